@@ -374,16 +374,19 @@ class _Run:
         return verdict.is_proven, verdict.explain()
 
     def _row(self, number: int, injected: Injected) -> dict[str, Any]:
-        effect = self._effect(injected)
+        effect, tally = self._effect(injected), self._load.tally
+        at_s = injected.at_s - tally.began_s
+        end = None if injected.restored_s is None else math.floor(at_s + injected.restored_s) + 1
         return {
             "step": number,
             "kind": injected.part.kind,
             "target": injected.target.name,
-            "at_s": round(injected.at_s - self._load.tally.began_s, 2),
+            "at_s": round(at_s, 2),
             "evidence": list(effect.evidence),
             "detected_ms": effect.detected_ms,
             "stable_ms": effect.stable_ms,
             "redundancy_restored_s": injected.restored_s,
+            "throughput_rps": tally.per_second[max(0, math.floor(at_s)) : end],
         }
 
 

@@ -41,7 +41,8 @@ def report_of(faults: Sequence[Mapping[str, Any]], outcome: Outcome) -> dict[str
         "doubled_writes": None if accounts is None else len(accounts.doubled),
         "revived_writes": None if accounts is None else len(accounts.revived),
         "writes": {} if accounts is None else _named(accounts),
-        "wrong_convictions": list(outcome.wrong_convictions),
+        "wrong_convictions": len(outcome.wrong_convictions),
+        "wrongly_convicted": list(outcome.wrong_convictions),
         "state_digests_equal": len(set(outcome.state_digests.values())) == 1,
         "state_digests": dict(outcome.state_digests),
         "linearizable": outcome.linearizable,
@@ -101,7 +102,7 @@ def summary_lines(document: Mapping[str, Any]) -> list[str]:
         f"{document['doubled_writes']} doubled"
     )
     requests = f"{document['requests']} requests, {document['failed_requests']} failed"
-    convictions = f"{len(document['wrong_convictions'])} wrong convictions"
+    convictions = f"{document['wrong_convictions']} wrong convictions"
     states = f"states {'equal' if document['state_digests_equal'] else 'NOT EQUAL'}"
     lines = [f"{len(document['faults'])} faults under load: {requests}; {writes}; {convictions}; {states}"]
     lines += [_fault_line(fault) for fault in document["faults"]]
