@@ -173,6 +173,8 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
     if state:
         size = f"a state of {state['state_bytes'] >> 20} MiB"
         lines.append(f"{size}: {_phases_text(state)}; managers up to {_peak_mib(state)} MiB")
+        spans = (f"{name} {begin_s:.1f} to {end_s:.1f}" for name, (begin_s, end_s) in state["stream_s"].items())
+        lines.append(f"  its parts, seconds after the point: {', '.join(spans)}")
     lines += _data_set_lines(document.get("data_set"))
     words = {True: "reached", False: "MISSED"}
     return [*lines, *(f"{words[bar['is_met']]}: {bar['sentence']}" for bar in document["bars"])]

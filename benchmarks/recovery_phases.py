@@ -20,7 +20,10 @@ KINDS = (
     "next_booting",
     "domain_ready",
     "recovery_ordered",
+    "state_given",
+    "filling_began",
     "repair_state_agreed",
+    "state_handed_over",
     "next_filled",
     "role_changed",
     "recovery_complete",
@@ -42,6 +45,16 @@ INCIDENTS = (
 """Events that a recovery does not need: what else happened tells why it took long, or clients had to wait."""
 PHASES = ("boot", "refresh and take", "fill", "switch", "old one gone")
 """In their order; each from the end of the one before."""
+STREAM = {
+    "take": ("recovery_ordered", "state_given"),
+    "vote": ("filling_began", "repair_state_agreed"),
+    "transfer": ("filling_began", "state_handed_over"),
+    "set": ("filling_began", "next_filled"),
+}
+"""What happens to the parts of a state, each from its first event of one kind to its last one of another.
+
+These overlap: the first part is agreed on, and goes into the next generation, while later ones are still taken.
+"""
 ENDS = ("recovery_complete", "recovery_incomplete")
 
 
@@ -79,6 +92,8 @@ class RecoverySteps:
     """Of the state that was agreed on; 0: nobody tells."""
     phases_s: dict[str, float]
     """Seconds by `PHASES`; a phase that nobody came through is missing."""
+    stream_s: dict[str, tuple[float, float]]
+    """Begin and end by `STREAM`, seconds after the point; what nobody came through is missing."""
     servers: list[ServerSteps]
     incidents: list[str]
     """What else happened since its begin, in a line each."""
@@ -123,6 +138,7 @@ def steps_of(events: Iterable[Event], number: int) -> RecoverySteps:
         ended_us,
         max((event["data"]["parts"] for event in inside if event["kind"] == "repair_state_agreed"), default=0),
         _phases_s(began_us, own, ended_us),
+        _stream_s(inside),
         [one.steps() for one in own],
         [_incident(event, began_us) for event in ordered if event["kind"] in INCIDENTS and event["at_us"] >= began_us],
     )
@@ -224,6 +240,17 @@ def _phases_s(began_us: int, own: Sequence[_Moments], ended_us: int) -> dict[str
             found[phase] = seconds(at_us, max(at_us, end_us))
             at_us = max(at_us, end_us)
     return found
+
+
+def _stream_s(ordered: Sequence[Event]) -> dict[str, tuple[float, float]]:
+    point = next((event for event in ordered if event["kind"] == "recovery_ordered"), None)
+    if point is None:
+        return {}
+    # A repair or a checkpoint meanwhile has states given at a point of its own; `next_filled` names none.
+    own = [event for event in ordered if event["data"].get("point") in (None, point["data"]["point"])]
+    first_s = {event["kind"]: seconds(point["at_us"], event["at_us"]) for event in reversed(own)}
+    last_s = {event["kind"]: seconds(point["at_us"], event["at_us"]) for event in own}
+    return {name: (first_s[begin], last_s[end]) for name, (begin, end) in STREAM.items() if {begin, end} <= set(last_s)}
 
 
 def _latest(moments: Iterable[int | None]) -> int | None:

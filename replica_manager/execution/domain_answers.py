@@ -161,6 +161,7 @@ class DomainAnswers:
             return
         del self._readers[feed.domain]
         feed.on_state_given(part.point)
+        output.events.append(NamedEvent("state_given", {"domain": feed.domain, "point": part.point}))
         self._tell_state(feed.domain, reader, output)
 
     def _was_on_its_way(self, domain: DomainId, point: int) -> bool:

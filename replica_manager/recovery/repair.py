@@ -21,7 +21,7 @@ Source: design "Repair" (Deviates: the thesis waits for the next recovery), "Pro
 
 from collections.abc import Mapping, Sequence
 
-from exec_wrapper.wire import Pong, StateSet
+from exec_wrapper.wire import Pong, SetPart, StateSet
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.entries import (
     DomainReady,
@@ -188,6 +188,7 @@ class Repair:
     def _fill(self, fresh: FreshDomain, vote: StateVote, output: CoreOutput) -> None:
         if fresh.filling is None:
             fresh.filling = self._new_filling(fresh.name, vote)
+            output.events.append(NamedEvent("filling_began", {"domain": fresh.name, "point": vote.point.point}))
         if vote.is_whole and not fresh.filling.is_whole:
             fresh.filling.is_whole = True
             data = {"domain": fresh.name, "point": vote.point.point, "parts": len(vote.agreed)}
@@ -205,7 +206,10 @@ class Repair:
         if filling is None or filling.is_set or fresh.failure:
             return
         ask_for_parts(filling, self._server, output)
-        output.frames.extend((filling.domain, frame) for frame in filling.frames())
+        for frame in filling.frames():
+            output.frames.append((filling.domain, frame))
+            if isinstance(frame, SetPart) and frame.is_last:
+                output.events.append(NamedEvent("state_handed_over", {"domain": fresh.name, "point": filling.point}))
 
     def on_part(self, part: Part, output: CoreOutput) -> None:
         """A part was read, here or by a peer."""

@@ -60,6 +60,8 @@ def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_p
 def test_a_recovery_with_many_values_tells_its_phases_and_the_managers_memory(tmp_path: Path) -> None:
     found = bench(tmp_path, "--part", "large-state", "--values", "1000")["large_state"]
     assert found["state_bytes"] == 1000 * 4096
+    assert list(found["stream_s"]) == ["take", "vote", "transfer", "set"]
+    assert all(0 <= begin_s <= end_s for begin_s, end_s in found["stream_s"].values())
     assert tuple(found["phases_s"]) == PHASES
     for server in ("manager 0", "manager 1"):
         assert found["manager_peak_bytes"][server] >= found["manager_peak_bytes_when_filled"][server] > 10_000_000

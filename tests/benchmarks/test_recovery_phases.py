@@ -30,7 +30,10 @@ def of_server(server: int, number: int, booting_s: float, filled_s: float, switc
         event(booting_s, server, "next_booting", domain=fresh),
         event(booting_s + 5, server, "domain_ready", domain=fresh),
         event(30 + server / 10, server, "recovery_ordered", point=7),
+        event(30.5 + server, server, "filling_began", domain=fresh, point=7),
+        event(31.8 + server / 10, server, "state_given", domain=sleeper, point=7),
         event(32 + server, server, "repair_state_agreed", domain=fresh, point=7, parts=12),
+        event(filled_s - 1, server, "state_handed_over", domain=fresh, point=7),
         event(filled_s, server, "next_filled", domain=fresh),
         role(switched_s, server, fresh, "passive", f"recovery {number}"),
         role(switched_s, server, sleeper, "active", f"recovery {number}"),
@@ -53,6 +56,13 @@ def test_phases_follow_each_other_and_add_up_to_the_recovery() -> None:
     assert tuple(steps.phases_s) == PHASES
     assert sum(steps.phases_s.values()) == pytest.approx(steps.duration_s)
     assert (steps.duration_s, steps.kind, steps.is_complete) == (40.0, "lightweight", True)
+
+
+def test_taking_voting_transferring_and_setting_overlap() -> None:
+    """A state that is given for a checkpoint meanwhile is none of the recovery's."""
+    other = event(44, 0, "state_given", domain="s0.g2", point=9)
+    steps = steps_of([*whole_recovery(), other], 4)
+    assert steps.stream_s == {"take": (0.0, 1.9), "vote": (0.5, 3.0), "transfer": (0.5, 7.0), "set": (0.5, 8.0)}
 
 
 def test_the_parts_of_the_agreed_state_are_told() -> None:

@@ -51,6 +51,7 @@ def document(**half: Any) -> dict[str, Any]:
         "duration_s": 500.0,
         "is_complete": True,
         "phases_s": dict.fromkeys(PHASES, 100.0),
+        "stream_s": {"take": (0.0, 99.0), "vote": (1.0, 100.0)},
         "manager_peak_bytes": {"manager 0": 200 * MIB, "manager 1": 180 * MIB},
     }
     return {

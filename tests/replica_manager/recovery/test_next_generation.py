@@ -91,11 +91,21 @@ def test_in_a_recovery_parts_go_in_while_the_rest_is_still_voted_on() -> None:
     for donor in (A0, A1, P0, P1):
         bench.give(donor, GOOD, count=1)
     assert bench.asked() == [(A0, 0)]
-    assert bench.told() == []
+    assert bench.told() == ["filling_began"]
     for donor in (A0, A1, P0, P1):
         bench.give(donor, GOOD)
     assert bench.asked() == [(A0, 1)]
     assert bench.told() == ["repair_state_agreed"]
+
+
+def test_the_way_of_a_state_into_a_next_generation_is_told_once() -> None:
+    bench = Bench(is_immediate=False)
+    point = recovery_point(bench)
+    for donor in (A0, A1, P0, P1):
+        bench.give(donor, GOOD)
+    bench.put_in()
+    assert {(event.data["domain"], event.data["point"]) for event in bench.output.events} == {(FRESH, point)}
+    assert bench.told() == ["filling_began", "repair_state_agreed", "state_handed_over"]
 
 
 def test_a_next_generation_is_not_relied_on_before_all_states_were_compared() -> None:

@@ -50,7 +50,7 @@ def test_parts_are_asked_for_when_the_whole_state_is_agreed_on_from_this_server_
     bench.give(A0, GOOD)
     assert bench.output.parts_wanted == [PartWanted(point, A0, 0, None), PartWanted(point, A0, 1, None)]
     assert bench.output.frames == [(FRESH, SetState(point, 1))]
-    assert bench.told() == ["repair_state_agreed"]
+    assert bench.told() == ["filling_began", "repair_state_agreed"]
 
 
 def test_digests_of_another_point_are_nothing_to_this_one() -> None:
