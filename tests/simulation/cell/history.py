@@ -8,6 +8,7 @@ from typing import Any
 from agreement.changes import Change, Entry
 from replica_manager.cell.effects import RequestResolved
 from replica_manager.cell.entries import Request, decode_entry
+from replica_manager.cell.recoveries import RESILIENT
 from replica_manager.identifiers import DomainId
 from tests.simulation.cell.images import BAD_KINDS
 from tests.simulation.cell.misbehaviour import Misbehaviour
@@ -57,6 +58,7 @@ class History:
         """Of all domains that the cell has ever known."""
         self.names_taken: set[DomainId] = set()
         """Names that were known already when a domain was booted under them: its server may not have read of that."""
+        self._successors: set[DomainId] = set()
         self.operations: list[Operation] = []
         self.events: Counter[str] = Counter()
         self.faulty: dict[DomainId, str] = {}
@@ -129,13 +131,22 @@ class History:
             self.names_known.add(data["domain"])
             is_used = data["role"] in ("active", "passive") and data["domain"] in self.names_taken
             require(not is_used, "names of domains are never used again", data)
+            self._note_switch(data["domain"], data["role"], data["reason"])
         if kind == "repaired":
             self.repairs[server] += 1
             self.events["second repair"] += self.repairs[server] > 1
+        if kind == "recovery_complete" and data["recovery"] == RESILIENT:
+            self.events["resilient after an abort"] += self.events["recovery_incomplete"] > 0
         if kind == "request_held":
             self.held.setdefault(data["sequence"], now_us)
         if kind == "request_released":
             self.held.pop(data["sequence"], None)
+
+    def _note_switch(self, domain: DomainId, role: str, reason: str) -> None:
+        """A repair replaces domains too: only who goes for the successor of a `Switch` is a step of a recovery."""
+        if role == "active" and reason.startswith("recovery"):
+            self._successors.add(domain)
+        self.events["old domain gone"] += reason.removeprefix("replaced by ") in self._successors
 
     def requests(self) -> list[tuple[int, Request]]:
         """Return `(sequence, request)` of the longest order."""

@@ -39,8 +39,17 @@ NAMED_EVENTS = (
     "recovery_complete",
     "recovery_incomplete",
     "next_booting",
+    "state_given",
+    "filling_began",
+    "repair_state_agreed",
+    "part fetched",
+    "state_handed_over",
     "next_filled",
     "switch",
+    "old domain gone",
+    "lightweight recovery",
+    "resilient recovery",
+    "resilient after an abort",
     "roll_out_began",
     "roll_out_step_complete",
     "image_proved",
@@ -77,6 +86,8 @@ def names_of(kind: str, data: Mapping[str, Any]) -> list[str]:
         return _names_of_role(str(data["role"]), str(data["reason"]))
     if kind == "standing_changed" and data["standing"] == "serving" and data["former"] == "learning":
         return ["rejoined"]
+    if kind == "recovery_complete":
+        return [f"{data['recovery']} recovery"]
     if kind == "request_resolved" and not data["objection"]:
         return [str(data["action"])]
     return []

@@ -6,6 +6,11 @@ A mistake is planted by giving a part of a server's core a subclass that leaves 
 from collections.abc import Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
+from agreement.changes import Batch, Entry
+from agreement.log import Log
+from agreement.output import Delivery
 from exec_wrapper.wire import Execute, Executed, StatePart, ToWrapper
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.client_table import ClientTable, Verdict
@@ -193,6 +198,28 @@ def differ_in_state(server: SimulatedServer) -> None:
         domain.__class__ = StateOfItsOwn
 
 
+class ForgetsNumbers(Log):
+    """Delivers every entry as the first one of its origin, which is what a duplicate looks like."""
+
+    def append(self, raw: bytes, batch: Batch) -> list[Delivery]:
+        """Decide as ever, and deliver other numbers."""
+        return [
+            Delivery(one.sequence, replace(one.entry, number=1)) if isinstance(one.entry, Entry) else one
+            for one in super().append(raw, batch)
+        ]
+
+
+def forget_numbers(server: SimulatedServer) -> None:
+    """All servers alike, so that their orders are the same."""
+    server.agreement._context.log.__class__ = ForgetsNumbers
+
+
+def deliver_otherwise(server: SimulatedServer) -> None:
+    """One server alone."""
+    if server.number == 1:
+        forget_numbers(server)
+
+
 def for_every_feed(planted: type[Feed]) -> Plant:
     """Plant in every feed of a server."""
 
@@ -224,6 +251,8 @@ def repeat_executions(server: SimulatedServer) -> None:
 
 
 CANARIES = {
+    "delivers-otherwise": Canary(deliver_otherwise, "^order"),
+    "forgets-numbers": Canary(forget_numbers, "^at most once"),
     "believes-the-first": Canary(believe_the_first, "linearizable|only what is right"),
     "executes-twice": Canary(
         repeat_executions, "linearizable|state|vote|only what is right", lambda options: options.loss > 0

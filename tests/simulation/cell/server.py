@@ -456,6 +456,7 @@ class SimulatedServer(SimulatedMember):
                 self.core.on_part(part_read)
                 self.touch()
             else:
+                self.history.event(self.number, "part fetched")
                 self.post(MemberId.server(wanted.receiver), part_read)
         for point in output.points_ended:
             self.spool.drop(point)

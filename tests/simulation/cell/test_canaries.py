@@ -1,7 +1,7 @@
 """The simulation finds what it is there to find: each planted mistake, by the checker of its rule."""
 
 import re
-from itertools import chain, count, islice
+from itertools import chain
 
 import pytest
 
@@ -11,7 +11,11 @@ from tests.simulation.cell.run import run_seed
 
 pytestmark = pytest.mark.slow
 
-SEEDS_MAX = 500
+SEEDS_MAX = 1000
+"""Those that the suite runs."""
+RARE = {"ready-in-memory": 4000}
+"""Seeds for what shows only if the power fails in the moment between filling and syncing.  Its checkers have other
+mistakes that they must find within `SEEDS_MAX`."""
 SEEN_IN = {
     "activates-without-need": 6,
     "believes-first-state": 624,
@@ -43,8 +47,9 @@ the search; a change of the cores may hide a mistake there, and then it is searc
 @pytest.mark.parametrize("name", CANARIES)
 def test_a_planted_mistake_is_found(name: str) -> None:
     canary = CANARIES[name]
-    seeds = chain([SEEN_IN.get(name, 0)], count())
-    shown = islice((seed for seed in seeds if canary.shows(draw_options(seed))), SEEDS_MAX)
+    first, seeds = SEEN_IN.get(name, 0), range(RARE.get(name, SEEDS_MAX))
+    assert first in seeds
+    shown = (seed for seed in chain([first], seeds) if canary.shows(draw_options(seed)))
     found = []
     for seed in shown:
         try:

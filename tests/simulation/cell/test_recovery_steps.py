@@ -45,6 +45,11 @@ def kill(run: Run, server: SimulatedServer, is_meant: Callable[[DomainRecord], b
     return True
 
 
+def kill_next_generation(run: Run, server: SimulatedServer) -> bool:
+    """End the domain that was booted for the recovery, once the cell knows it."""
+    return kill(run, server, lambda one: generation_of(one.domain) > FIRST)
+
+
 def crash(run: Run, server: SimulatedServer) -> bool:
     """The whole server ends, and comes back."""
     run.faults.of_servers.crash_of(server)
@@ -58,22 +63,23 @@ def restart(run: Run, server: SimulatedServer) -> bool:
 
 
 def spoil_boots(run: Run, server: SimulatedServer) -> bool:
-    """The next fresh domains there say nothing."""
+    """The next fresh domains there say nothing; one that is there already ends, or none would boot any more."""
     left = [SPOILED_BOOTS]
 
     def spoil(domain: DomainId) -> None:
         if left[0]:
             left[0] -= 1
+            run.history.event(server.number, "boot spoiled")
             server.misbehave(domain, NeverHello(run.world.random))
 
     server.hosted.on_boot = spoil
-    return True
+    return kill_next_generation(run, server) or server.core.repair.fresh is None
 
 
 FAULTS: dict[str, Callable[[Run, SimulatedServer], bool]] = {
     "active domain ends": lambda run, server: kill(run, server, lambda one: one.role is Role.ACTIVE),
     "passive domain ends": lambda run, server: kill(run, server, lambda one: one.role is Role.PASSIVE),
-    "next generation ends": lambda run, server: kill(run, server, lambda one: generation_of(one.domain) > FIRST),
+    "next generation ends": kill_next_generation,
     "next generations do not boot": spoil_boots,
     "server crashes": crash,
     "manager restarts": restart,
@@ -111,3 +117,4 @@ def test_a_fault_at_any_step_leaves_a_cell_that_is_whole_in_the_end(
     run.go()
     assert run.history.events["recovery_complete"] > 0
     assert done or (step, fault) in IMPOSSIBLE, "the fault never came"
+    assert (run.history.events["boot spoiled"] > 0) == (FAULTS[fault] is spoil_boots)
