@@ -171,7 +171,8 @@ class FaultBenchmark:
     def _write(self) -> None:
         after = environment()
         self.document |= {"load_average_after": after["load_average"], "steal_percent_after": after["steal_percent"]}
-        self.document["bars"] = bars(self.document) if self._settings.driver != "subprocess" else []
+        timed = bars(self.document) if self._settings.driver != "subprocess" else []
+        self.document["bars"] = [*timed, *client_bars(self.document)]
         text = json.dumps(self.document, indent=2, default=str)
         (self._settings.directory / "report.json").write_text(text + "\n")
 
@@ -208,9 +209,10 @@ def bars(document: dict[str, Any]) -> list[dict[str, Any]]:
         value = row["median_ms"]
         found.append(_bar(f"{row['action']}: median ms", value, BAR_WAKE_UP_MS, is_met=value <= BAR_WAKE_UP_MS))
     for (service, fault, size, mode), value in worst_medians(document["latency"]).items():
-        if service == "key-value" and size == BAR_UPDATES and value is not None:
+        if service == "key-value" and size == BAR_UPDATES:
             bar = LATENCY_BARS_MS[mode]
-            found.append(_bar(f"{fault}, batch {size}, {mode}: median ms", value, bar, is_met=value <= bar))
+            is_met = value is not None and value <= bar
+            found.append(_bar(f"{fault}, batch {size}, {mode}: median ms", value, bar, is_met=is_met))
     half = [run for run in document.get("throughput", {}).get("runs", ()) if run["load"] == "half"]
     if half:
         late_ms = [BAR_RECOVERED_MS + 1 if run["recovered_ms"] is None else run["recovered_ms"] for run in half]
@@ -220,7 +222,17 @@ def bars(document: dict[str, Any]) -> list[dict[str, Any]]:
     return found
 
 
-def _bar(name: str, value: float, bar: float, *, is_met: bool) -> dict[str, Any]:
+def client_bars(document: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the bars that hold whatever the driver: every failure was borne, and no client saw an error."""
+    rows = [*document.get("throughput", {}).get("runs", ()), *document.get("outages", ())]
+    counts = {
+        "failed requests": sum(row.get("failed_requests", 0) for row in rows),
+        "failures after which the cell was not whole in time": sum("void" in row for row in rows),
+    }
+    return [_bar(name, count, 0, is_met=not count) for name, count in counts.items()] if rows else []
+
+
+def _bar(name: str, value: float | None, bar: float, *, is_met: bool) -> dict[str, Any]:
     return {"name": name, "value": value, "bar": bar, "is_met": is_met}
 
 
@@ -248,7 +260,7 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
         )
     if alone:
         lines.append("  alone: what a domain without a cell needs for the updates that wait")
-    return [*lines, *_throughput_lines(document), *_outage_lines(document), *_bar_lines(document)]
+    return [*lines, *_throughput_lines(document), *_outage_lines(document), *map(_bar_line, document.get("bars", ()))]
 
 
 def _throughput_lines(document: dict[str, Any]) -> list[str]:
@@ -279,8 +291,6 @@ def _outage_lines(document: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _bar_lines(document: dict[str, Any]) -> list[str]:
-    return [
-        f"{'reached' if bar['is_met'] else 'MISSED'}: {bar['name']} {bar['value']:.4g}, bar {bar['bar']:g}"
-        for bar in document.get("bars", ())
-    ]
+def _bar_line(bar: dict[str, Any]) -> str:
+    value = "without a sample" if bar["value"] is None else f"{bar['value']:.4g}"
+    return f"{'reached' if bar['is_met'] else 'MISSED'}: {bar['name']} {value}, bar {bar['bar']:g}"

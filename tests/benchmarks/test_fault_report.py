@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from benchmarks.fault_benchmark import bars, summary_lines, time_left_s
+from benchmarks.fault_benchmark import bars, client_bars, summary_lines, time_left_s
 from benchmarks.fault_cell import CellPlan, Driver, cell_text
 from benchmarks.fault_plots import latency_lines, plot_report
 from benchmarks.fault_service import SERVICES
@@ -58,8 +58,16 @@ def test_a_bar_is_met_by_the_median_at_batch_100_of_the_key_value_store_alone() 
     assert [(bar["bar"], bar["is_met"]) for bar in found] == [(60.0, True), (40.0, False)]
 
 
-def test_a_point_without_samples_meets_no_bar_and_misses_none() -> None:
-    assert bars({"latency": [row(None)]}) == []
+def test_a_point_without_samples_misses_its_bar() -> None:
+    lines = summary_lines({"latency": [], "bars": bars({"latency": [row(None)]})})
+    assert lines == ["MISSED: lie, batch 100, suspended: median ms without a sample, bar 60"]
+
+
+def test_a_failed_request_misses_a_bar_and_so_does_a_cell_that_is_not_whole_again() -> None:
+    report = document()
+    assert [bar["is_met"] for bar in client_bars(report)] == [True, False]
+    report["outages"] = [{"outage": "cut", "failed_requests": 1}]
+    assert [bar["is_met"] for bar in client_bars(report)] == [False, True]
 
 
 def test_throughput_that_never_comes_back_misses_its_bar() -> None:

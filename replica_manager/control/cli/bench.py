@@ -1,5 +1,6 @@
 """`spare bench`: measurements, each a report under var/bench."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
 
@@ -184,13 +185,14 @@ def faults_command(
     samples: int,
     quick: bool,
     output: str,
-) -> None:
+) -> int:
     """How long clients wait when something fails: report.json and pictures in the directory.
 
     Latency of fault handling in its worst case (the passive domain sleeps, U_max - 1 updates wait for it, an active
     domain lies or is killed), throughput after the crash of an active domain, time without service when a server is
     killed, frozen or cut off; and how long a domain takes to sleep and to wake up.  Key-value service, and the latency
-    of RUBiS; with virtual machines or containers it needs root, with virtual machines the better part of an hour.
+    of RUBiS; with virtual machines or containers it needs root, with virtual machines an hour or two.  The exit code
+    is 1 if a bar is missed.
     """
     from benchmarks.fault_benchmark import PARTS, FaultBenchmark, FaultSettings, summary_lines
     from benchmarks.fault_throughput import ThroughputSettings
@@ -209,12 +211,7 @@ def faults_command(
         ("killed",) if quick else FaultSettings.outages,
     )
     document = FaultBenchmark(settings, progress()).run()
-    if output == "json":
-        print_json(document)
-        return
-    for line in summary_lines(document):
-        click.echo(line)
-    click.echo(f"report: {directory / 'report.json'}")
+    return _conclude(document, summary_lines(document), directory, output)
 
 
 @bench.command("agreement")
@@ -394,10 +391,15 @@ def recovery_command(
         DataSetSettings(data_set, interval_s=interval_s),
     )
     document = RecoveryBenchmark(settings, progress()).run()
+    return _conclude(document, summary_lines(document), directory, output)
+
+
+def _conclude(document: dict[str, Any], lines: Sequence[str], directory: Path, output: str) -> int:
+    """Print a report that has bars; return the exit code."""
     if output == "json":
         print_json(document)
     else:
-        for line in summary_lines(document):
+        for line in lines:
             click.echo(line)
         click.echo(f"report: {directory / 'report.json'}")
     return ExitCode.OK if all(bar["is_met"] for bar in document["bars"]) else ExitCode.ERROR
