@@ -13,7 +13,7 @@ from replica_manager.config_addresses import parse_address
 from replica_manager.identifiers import ClientId
 from replica_manager.intake.port import Outcome
 from replica_manager.network import namespaces
-from tests.vm.vm_cell import VmCell
+from tests.vm.vm_cell import OperatedCell
 from tests.vm.waiting import PATIENCE_S
 
 Result = TypeVar("Result")
@@ -23,7 +23,7 @@ Answer = tuple[Outcome, bytes]
 class FramedUsers:
     """An event loop on the clients' network with a connection to every server."""
 
-    def __init__(self, cell: VmCell) -> None:
+    def __init__(self, cell: OperatedCell) -> None:
         """Connect."""
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(
@@ -88,7 +88,7 @@ class User:
 
 
 @contextmanager
-def framed_users(cell: VmCell) -> Iterator[FramedUsers]:
+def framed_users(cell: OperatedCell) -> Iterator[FramedUsers]:
     """Give users of `cell`."""
     users = FramedUsers(cell)
     try:

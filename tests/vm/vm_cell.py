@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from images.overlay import PROJECT_ROOT
 from replica_manager.cell_paths import CellPaths
@@ -21,6 +21,8 @@ from replica_manager.control.process_records import ProcessRecords
 from replica_manager.control.processes import ProcessIdentity, wait_until_ended
 from replica_manager.network.address_plan import namespace_name
 from tests.vm.waiting import BOOT_PATIENCE_S
+
+CellT = TypeVar("CellT", bound="OperatedCell")
 
 ASK_TIMEOUT_S = 60.0
 
@@ -120,6 +122,10 @@ class OperatedCell:
         except ControlError:
             return False
 
+    def is_live(self, server: int, *, observer: int) -> bool:
+        """Whether a server is a member of the cell, as another one sees it."""
+        return any(row["server"] == server and row["live"] for row in self.status(observer)["servers"])
+
     def is_whole(self) -> bool:
         """Whether every server serves, with an active and a passive domain of its own."""
         try:
@@ -209,7 +215,7 @@ def press_ctrl_c(process: "subprocess.Popen[str]") -> None:
 
 
 @contextmanager
-def running(cell: VmCell) -> Iterator[VmCell]:
+def running(cell: CellT) -> Iterator[CellT]:
     """Run `cell`; nothing of it is left afterwards."""
     cell.down()
     try:
