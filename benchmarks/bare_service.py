@@ -111,7 +111,7 @@ def _serve_site(options: argparse.Namespace) -> None:
     from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration
 
     data, working = options.directory / "data", options.directory / "run"
-    files = ServiceConfiguration(DatabaseKind.MARIADB, data, working, is_bound=True)
+    files = ServiceConfiguration(DatabaseKind.MARIADB, data, working, options.cache_mib, is_bound=True)
     replica = ReplicaOfRubis(files)
     try:
         replica.start()
@@ -127,6 +127,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("service", nargs="?", choices=("key-value", "rubis"), default="key-value")
     parser.add_argument("directory", nargs="?", type=Path, help="of the auction site; its database is in `data`")
+    parser.add_argument("--cache-mib", type=int, default=32, help="page cache of its database")
     parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--port", type=int, default=0)
     parser.add_argument("--until-stdin-closes", action="store_true", help="end with the process that holds the pipe")

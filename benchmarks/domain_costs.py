@@ -112,7 +112,7 @@ def running_domain(label: str, rubis: NativeRubis, number: int) -> Iterator[Meas
     """Start a domain as `label` says, `KIND` or `KIND@CHECKOUT`; end it afterwards."""
     checkout = Path(label.partition("@")[2] or PROJECT).resolve()
     socket = rubis.directory / f"d{number}.sock"
-    command = [*rubis.command()[:-2], f"d{number}", str(socket)]
+    command = [*rubis.command()[:-3], f"d{number}", str(socket)]  # without the size: older checkouts take none
     with (rubis.directory / f"d{number}.log").open("wb") as log:
         process = subprocess.Popen(
             command, cwd=checkout, env={**os.environ, "PYTHONPATH": str(checkout)}, stderr=log, start_new_session=True

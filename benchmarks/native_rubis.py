@@ -1,6 +1,6 @@
 """RUBiS in child processes: a data set that is made once, and the command of a domain that begins with a copy of it.
 
-`python -m benchmarks.native_rubis DATABASE DIRECTORY DOMAIN CHANNEL` copies the data set and becomes the domain.
+`python -m benchmarks.native_rubis DATABASE DIRECTORY DOMAIN CHANNEL [SIZE]` copies the data set and becomes the domain.
 """
 
 import os
@@ -24,6 +24,9 @@ DATA_SET = "tiny"
 SEED = 1
 START_TIME_US = 1_700_000_000_000_000
 """Data set, seed and start are those of the images of RUBiS: the states of all are the same."""
+CACHE_MIB = {"tiny": 32, "small": 512, "large": 1024}
+"""By data set.  A database that reads from its disk all the time costs every mode so much that they seem to cost the
+same.  The large one does not fit: a dozen replicas share one machine."""
 
 
 @dataclass(frozen=True)
@@ -41,13 +44,20 @@ class NativeRubis:
         """The database's files as they were filled."""
         return self.directory / f"data-set-{self.kind}"
 
+    @property
+    def cache_mib(self) -> int:
+        """Page cache of each database."""
+        return CACHE_MIB[self.size]
+
     def create(self) -> None:
         """Make and fill the data set.
 
         Raises:
             MissingProgram, ProcessFailed: the database cannot be run here.
         """
-        server = database_server(ServiceConfiguration(self.kind, self.data_set, self.directory / "filling"))
+        server = database_server(
+            ServiceConfiguration(self.kind, self.data_set, self.directory / "filling", self.cache_mib)
+        )
         server.initialise()
         server.start()
         try:
@@ -61,7 +71,7 @@ class NativeRubis:
     def command(self, cell: str = "") -> list[str]:
         """Return the wrapper command for `[service] command`; `cell` tells the domains of several cells apart."""
         module = [sys.executable, "-P", "-m", "benchmarks.native_rubis"]
-        return [*module, str(self.kind), str(self.directory), f"{cell}{{domain}}", "{channel}"]
+        return [*module, str(self.kind), str(self.directory), f"{cell}{{domain}}", "{channel}", self.size]
 
     def place_of(self, domain: str) -> Path:
         """Return the directory of a domain: `data` and `run` of its database and web site."""
@@ -77,7 +87,7 @@ class NativeRubis:
         place = self.copy(domain)
         guest = [sys.executable, "-P", "-m", "rubis_adapter.guest", "--link", f"unix:{channel}"]
         files = ["--database", str(self.kind), "--data-dir", str(place / "data"), "--run-dir", str(place / "run")]
-        os.execv(sys.executable, [*guest, *files])  # noqa: S606
+        os.execv(sys.executable, [*guest, *files, "--cache-mib", str(self.cache_mib)])  # noqa: S606
 
     def copy(self, name: str) -> Path:
         """Make a directory with the data set as it was made, in `data`, and return it."""
@@ -116,5 +126,5 @@ def native_rubis(kind: DatabaseKind, size: str = DATA_SET, directory: Path | Non
 
 
 if __name__ == "__main__":
-    database, where, name, socket = sys.argv[1:]
-    NativeRubis(DatabaseKind(database), Path(where)).become(name, socket)
+    database, where, name, socket, *maybe_size = sys.argv[1:]
+    NativeRubis(DatabaseKind(database), Path(where), *maybe_size).become(name, socket)

@@ -23,15 +23,18 @@ from benchmarks.evaluation.matrix import (
     UpdateWork,
 )
 from benchmarks.evaluation.parts import measure_part
-from benchmarks.evaluation.profile import Profile
+from benchmarks.evaluation.profile import Load, Profile
 from benchmarks.evaluation.services import Service, prepared
 from benchmarks.evaluation.system import System
 from benchmarks.evaluation.systems import Place, remove_all_systems, remove_system, running
 from benchmarks.evaluation.update_cost import UpdateCost, update_cost
 from benchmarks.fault_cell import Report
+from benchmarks.load_process import LoadFailed
 from benchmarks.native_rubis import native_rubis
 from benchmarks.run_directory import databases_of
 from rubis_adapter.tiers.service_processes import DatabaseKind
+
+WARM_UP_LOAD = Load(16, 0.0)
 
 
 class StageBench:
@@ -73,6 +76,17 @@ class StageBench:
                 remove_system(directory)
                 return sample
 
+    def warm_up(self, key: SystemKey) -> None:
+        """Saturate an auction site for a session that does not count: its caches are empty when it starts.
+
+        Raises:
+            LoadFailed: requests failed, which does count.
+        """
+        self._report(f"warming {key.key} up")
+        work = LoadWork(key, WARM_UP_LOAD, self._profile.session_s, round=0)
+        if failed := measure(self.systems[key], work, self._profile, seed=0).failed_requests:
+            raise LoadFailed(f"{failed} requests failed while {key.key} warmed up")
+
     def _cell_system(self, key: SystemKey) -> CellSystem:
         system = self.systems[key]
         assert isinstance(system, CellSystem), key
@@ -108,4 +122,6 @@ def open_bench(stage: Stage, profile: Profile, place: Place, report: Report) -> 
             if kind not in services:
                 services[kind] = stack.enter_context(prepared(*kind, place.driver, place.images, report, databases))
             bench.systems[key] = stack.enter_context(running(key, services[kind], place, report))
+            if key.service == "rubis":
+                bench.warm_up(key)
         yield bench

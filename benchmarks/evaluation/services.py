@@ -53,7 +53,7 @@ class RubisService:
 
     def alone_command(self) -> list[str]:
         """See `Service`."""
-        return [*BARE, "rubis", str(self.rubis.copy("alone"))]
+        return [*BARE, "rubis", str(self.rubis.copy("alone")), "--cache-mib", str(self.rubis.cache_mib)]
 
 
 @contextmanager

@@ -107,7 +107,9 @@ def update_cost(rubis: NativeRubis) -> Iterator[UpdateCost]:
 @contextmanager
 def _replica(rubis: NativeRubis, name: str) -> Iterator[ReplicaOfRubis]:
     place = rubis.copy(name)
-    replica = ReplicaOfRubis(ServiceConfiguration(rubis.kind, place / "data", place / "run", is_bound=True))
+    replica = ReplicaOfRubis(
+        ServiceConfiguration(rubis.kind, place / "data", place / "run", rubis.cache_mib, is_bound=True)
+    )
     try:
         replica.start()
         yield replica
