@@ -1,6 +1,7 @@
 """From the configuration to libvirt: how a server reaches it, and which acceleration its machines get."""
 
 from pathlib import Path
+from typing import Literal
 
 from replica_manager.cell_paths import CellPaths
 from replica_manager.config import Config
@@ -24,9 +25,13 @@ def open_libvirt(config: Config, server_id: int, paths: CellPaths) -> LibvirtHyp
     options, disk_cache = libvirt_options(config, server_id, paths), disk_cache_of(config.cell.durability)
     if options.full_uri.startswith("test:"):
         return LibvirtHypervisor(options, VirtualMachines(_test_type, disk_cache))
-    cache_file = Path(config.hypervisor.image_dir) / HOST_DIRECTORY / "acceleration.json"
-    chooser = AccelerationChooser(config.hypervisor.acceleration, cache_file)
+    chooser = acceleration_chooser(config.hypervisor.acceleration, Path(config.hypervisor.image_dir))
     return LibvirtHypervisor(options, VirtualMachines(chooser.choose, disk_cache))
+
+
+def acceleration_chooser(wanted: Literal["auto", "kvm", "tcg"], image_dir: Path) -> AccelerationChooser:
+    """Return a chooser that shares what it finds out with everybody who boots from these images."""
+    return AccelerationChooser(wanted, image_dir / HOST_DIRECTORY / "acceleration.json")
 
 
 def open_containers(config: Config, server_id: int, paths: CellPaths) -> LibvirtHypervisor:

@@ -27,7 +27,13 @@ def bench() -> None:
     help="Of everything.",
 )
 @click.option("--images", type=click.Path(path_type=Path), default=Path("var/images"), show_default=True)
-@click.option("--driver", type=click.Choice(["subprocess", "lxc", "libvirt"]), default="subprocess", show_default=True)
+@click.option(
+    "--driver",
+    type=click.Choice(["subprocess", "native", "lxc", "libvirt"]),
+    default="subprocess",
+    show_default=True,
+    help="native: virtual machines where a probe shows that KVM works, else containers.",
+)
 @click.option(
     "--part",
     "parts",
@@ -61,9 +67,15 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
     code is 1 then.  quick takes up to 20 minutes, full up to 8 hours.  RUBiS runs in child processes, or with --driver
     lxc in containers, at native speed; as root each server has networks of its own, and what they carry is told apart.
     """
-    from benchmarks.evaluation.profile import PROFILES, adjusted
+    from benchmarks.evaluation.profile import IMAGES_DATA_SET, PROFILES, adjusted
     from benchmarks.evaluation.run import Evaluation, RunSettings
 
+    if wishes["driver"] != "subprocess" and set(wishes["data_sets"]) - {IMAGES_DATA_SET}:
+        raise click.UsageError(f"images carry the data set {IMAGES_DATA_SET}; any other needs --driver subprocess")
+    if wishes["driver"] == "native":
+        from benchmarks.evaluation.native_speed import native_driver
+
+        wishes["driver"] = native_driver(images.absolute(), progress())
     place = (directory or Path("var/bench") / name).absolute()
     settings = RunSettings(place, images.absolute(), adjusted(PROFILES[name], **wishes), is_fresh=fresh)
     outcome = Evaluation(settings, progress()).run()
