@@ -40,7 +40,7 @@ durability = "{durability}"
 
 [timeouts]
 boot_ms = 600_000
-
+{timeouts}
 [hypervisor]
 driver = "{driver}"
 {hypervisor}
@@ -90,6 +90,8 @@ class MeasuredPlan:
     """Of child processes; machines have namespaces."""
     refresh_updates_max: int = 0
     """`U_max`; 0: the configuration's default, and for modes without passive domains."""
+    stall_start_ms: int = 0
+    """0: the configuration's default."""
 
     @property
     def is_on_loopback(self) -> bool:
@@ -215,6 +217,7 @@ def cell_text(plan: MeasuredPlan) -> str:
     """Return the configuration file of the cell."""
     is_small = plan.driver == "subprocess"
     text = TEMPLATE.format(
+        timeouts=f"stall_start_ms = {plan.stall_start_ms}\n" if plan.stall_start_ms else "",
         name=plan.name,
         mark=directory_mark(plan.directory),
         mode=plan.mode,

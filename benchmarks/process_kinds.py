@@ -8,18 +8,20 @@ from benchmarks.evaluation.ledger import Process, family_of
 
 Sums = Mapping[str, float]
 """By name."""
-KINDS: Mapping[str, str] = {"nginx": "web server", "python": "application server", "mariadbd": "database"}
+WRAPPER, APPLICATION_SERVER = "wrapper", "application server"
+KINDS: Mapping[str, str] = {"nginx": "web server", "python": APPLICATION_SERVER, "mariadbd": "database"}
 """By the beginning of the process's name; the wrapper, another Python, leads the session."""
 
 
 def cpu_by_kind(leader: int, processes: Mapping[int, Process]) -> Sums:
     """Return the seconds of CPU time that a domain's processes have used so far; `leader` is its wrapper."""
-    return added({_kind(pid, leader): processes[pid].total.cpu_s} for pid in family_of(leader, processes))
+    return added({kind_of(pid, leader): processes[pid].total.cpu_s} for pid in family_of(leader, processes))
 
 
-def _kind(pid: int, leader: int) -> str:
+def kind_of(pid: int, leader: int) -> str:
+    """Return what a process is in the domain whose wrapper is `leader`."""
     if pid == leader:
-        return "wrapper"
+        return WRAPPER
     try:
         name = Path(f"/proc/{pid}/comm").read_text().strip()
     except OSError:

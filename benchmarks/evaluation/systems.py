@@ -32,6 +32,8 @@ class Place:
     driver: Driver = "subprocess"
     has_networks: bool = True
     """Network namespaces, in which traffic is told apart; needs root.  Otherwise 127.0.0.1, without machines."""
+    stall_start_ms: int = 0
+    """Of cells; 0: the configuration's default."""
 
 
 @contextmanager
@@ -85,6 +87,7 @@ def _started(key: SystemKey, service: Service, place: Place, directory: Path) ->
         name=f"{key.mode}-f{key.f}",
         network="namespaces" if place.has_networks else "loopback",
         refresh_updates_max=key.batch,
+        stall_start_ms=place.stall_start_ms,
     )
     with measured_cell(measured, lambda _: None) as cell:
         system = CellSystem(key, FaultCell(cell.config))

@@ -1,9 +1,9 @@
 """Sessions with and without sampling in turn, on one cell; the report.
 
-Shares come from sessions in which py-spy samples the managers, CPU times from those beside them in which it does not:
+Shares come from sessions in which py-spy samples processes, CPU times from those beside them in which it does not:
 so what sampling costs is in the report, and in no figure.  Flame graphs are of a session of their own.
 
-py-spy stops a manager while it takes a sample.  Without that (`--nonblocking`) it gets hold of little but long system
+py-spy stops a process while it takes a sample.  Without that (`--nonblocking`) it gets hold of little but long system
 calls: frames that change while it reads are lost.  With C frames (`--native`) it stops it for much longer.  Where it is
 late all the same, because the machine has other work, it takes samples right after each other, of threads that it has
 just woken itself: the report then has a warning.
@@ -12,23 +12,24 @@ just woken itself: the report then has a warning.
 import json
 import os
 import shutil
+import signal
 import statistics
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.environment import PROJECT, environment
-from benchmarks.null_cell import NullCell, null_cell
+from benchmarks.environment import environment
+from benchmarks.evaluation.profile import ServiceName
 from benchmarks.request_profile.components import parse, shares
+from benchmarks.request_profile.profiled_cell import ProfiledCell, Target, profiled_cell
 from benchmarks.request_profile.rows import component_rows, slowdown
+from benchmarks.run_directory import alone_in
 
 Report = Callable[[str], None]
-ROOT = f"{PROJECT}/"
 END_TIMEOUT_S = 120.0
 SLOWDOWN_MAX = 0.25
 """Beyond this the cell that was sampled is not the one whose CPU times stand beside."""
@@ -41,7 +42,7 @@ class ProfilerMissing(Exception):
 
 
 class ProfilerFailed(Exception):
-    """Raised when py-spy cannot look into a manager, or ends without a result: mostly a want of rights."""
+    """Raised when py-spy cannot look into a process, or ends without a result: mostly a want of rights."""
 
     hint = "it needs root, or CAP_SYS_PTRACE: see ptrace(2) and /proc/sys/kernel/yama/ptrace_scope"
 
@@ -51,6 +52,7 @@ class ProfileSettings:
     """How long and how often."""
 
     directory: Path
+    service: ServiceName = "key-value"
     clients: int = 64
     rounds: int = 3
     session_s: float = 10.0
@@ -92,29 +94,31 @@ def run_profile(settings: ProfileSettings, report: Report) -> dict[str, Any]:
     before = environment()
     sessions = _Sessions()
     total = 2 * settings.rounds + 1
-    with null_cell(settings.directory, report) as cell:
-        managers = {f"manager {server.id}": cell.manager_pid(server.id) for server in cell.config.server}
-        leader = cell.leader()
+    with (
+        alone_in(settings.directory),
+        profiled_cell(settings.service, settings.clients, settings.directory, report) as cell,
+    ):
+        cell.session(settings.warm_up_s)
+        targets = cell.targets()
         for number in range(settings.rounds):
-            _plain(settings, cell, leader, sessions)
+            _plain(settings, cell, sessions)
             report(f"{2 * number + 1}/{total} without sampling: {sessions.plain_rps[-1]:.0f}/s")
-            _profiled(settings, cell, leader, program, managers, sessions)
+            _profiled(settings, cell, program, targets, sessions)
             report(f"{2 * number + 2}/{total} sampled: {sessions.profiled_rps[-1]:.0f}/s")
-        graphs = {name: settings.directory / f"{name.replace(' ', '-')}.svg" for name in managers}
-        with _sampling(settings, program, managers, graphs, "flamegraph"):
-            _load(settings, cell.addresses[leader])
+        graphs = {name: settings.directory / f"{name.replace(' ', '-')}.svg" for name in targets}
+        with _sampling(settings, program, targets, graphs, "flamegraph"):
+            cell.session(settings.session_s)
         report(f"{total}/{total} flame graphs")
     document = {
         **before,
         "settings": {**asdict(settings), "directory": str(settings.directory)},
         "clients": settings.clients,
-        "leader": f"manager {leader}",
         "throughput_rps": statistics.median(sessions.plain_rps),
         "rounds_rps": {"plain": sessions.plain_rps, "profiled": sessions.profiled_rps},
         "sampling_slowdown": slowdown(sessions.plain_rps, sessions.profiled_rps),
         "warnings": _warnings(sessions),
         "cpu_us_per_request": {name: round(statistics.median(us), 2) for name, us in sessions.cpu_us.items()},
-        "components": {name: component_rows(sessions.shares[name], sessions.cpu_us[name]) for name in managers},
+        "components": {name: component_rows(sessions.shares[name], sessions.cpu_us[name]) for name in targets},
         "flame_graphs": [file.name for file in graphs.values()],
         "load_average_after": environment()["load_average"],
     }
@@ -133,54 +137,44 @@ def _warnings(sessions: _Sessions) -> list[str]:
     return found
 
 
-def _plain(settings: ProfileSettings, cell: NullCell, leader: int, sessions: _Sessions) -> None:
-    before = cell.cpu_seconds()
-    load = _load(settings, cell.addresses[leader])
-    time.sleep(1.1)  # the hypervisor is asked for CPU times once a second
-    after = cell.cpu_seconds()
-    spent = {name: 1e6 * (after[name] - before.get(name, 0.0)) / load["requests_sent"] for name in after}
-    spent["client"] = load["client_cpu_us_per_request"]
-    for name, us in spent.items():
+def _plain(settings: ProfileSettings, cell: ProfiledCell, sessions: _Sessions) -> None:
+    session = cell.session(settings.session_s)
+    for name, us in session.cpu_us.items():
         sessions.cpu_us.setdefault(name, []).append(us)
-    sessions.plain_rps.append(load["throughput_rps"])
+    sessions.plain_rps.append(session.throughput_rps)
 
 
 def _profiled(
-    settings: ProfileSettings,
-    cell: NullCell,
-    leader: int,
-    program: str,
-    managers: Mapping[str, int],
-    sessions: _Sessions,
+    settings: ProfileSettings, cell: ProfiledCell, program: str, targets: Mapping[str, Target], sessions: _Sessions
 ) -> None:
-    files = {name: settings.directory / f"{name.replace(' ', '-')}.stacks" for name in managers}
-    with _sampling(settings, program, managers, files, "raw") as complaints:
-        load = _load(settings, cell.addresses[leader])
+    files = {name: settings.directory / f"{name.replace(' ', '-')}.stacks" for name in targets}
+    with _sampling(settings, program, targets, files, "raw") as complaints:
+        sessions.profiled_rps.append(cell.session(settings.session_s).throughput_rps)
     sessions.late += sum(text.count("behind in sampling") for text in complaints)
     for name, file in files.items():
-        sessions.shares.setdefault(name, []).append(shares(parse(file.read_text()), ROOT))
-    sessions.profiled_rps.append(load["throughput_rps"])
+        sessions.shares.setdefault(name, []).append(shares(parse(file.read_text()), targets[name].classify))
 
 
 @contextmanager
 def _sampling(
     settings: ProfileSettings,
     program: str,
-    managers: Mapping[str, int],
+    targets: Mapping[str, Target],
     files: Mapping[str, Path],
     form: Literal["raw", "flamegraph"],
 ) -> Iterator[list[str]]:
-    """Sample the managers while the block runs; each gets its file.  What py-spy said is in the list afterwards."""
+    """Sample the targets while the block runs; each gets its file.  What py-spy said is in the list afterwards."""
     said: list[str] = []
-    duration_s = str(round(settings.warm_up_s + settings.session_s))
-    command = [program, "record", "--format", form, "--rate", str(settings.rate_hz), "--duration", duration_s]
+    command = [program, "record", "--format", form, "--rate", str(settings.rate_hz)]
     processes: dict[str, subprocess.Popen[str]] = {}
     try:
-        for name, pid in managers.items():
+        for name, target in targets.items():
             files[name].unlink(missing_ok=True)
-            words = [*command, "--full-filenames", "--pid", str(pid), "--output", str(files[name])]
+            words = [*command, "--full-filenames", "--pid", str(target.pid), "--output", str(files[name])]
             processes[name] = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
         yield said
+        for process in processes.values():
+            process.send_signal(signal.SIGINT)  # it writes its file then
         for name, process in processes.items():
             _, complaints = process.communicate(timeout=END_TIMEOUT_S)
             said.append(complaints)
@@ -191,11 +185,3 @@ def _sampling(
             if process.poll() is None:
                 process.kill()
             process.communicate()
-
-
-def _load(settings: ProfileSettings, address: str) -> dict[str, Any]:
-    command = [sys.executable, "-m", "benchmarks.null_load", address, "--clients", str(settings.clients)]
-    command += ["--warm-up-s", str(settings.warm_up_s), "--session-s", str(settings.session_s)]
-    done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=True)
-    result: dict[str, Any] = json.loads(done.stdout)
-    return result

@@ -12,7 +12,7 @@ Python's, and counts for nobody.
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 TLS, EVENT_LOOP, OTHER = "TLS", "event loop, sockets", "other"
@@ -64,6 +64,10 @@ class Frame(NamedTuple):
     file: str
 
 
+Classify = Callable[[Sequence[Frame]], str]
+"""Names the component of a stack."""
+
+
 class Sampled(NamedTuple):
     """A stack and how often it was seen."""
 
@@ -105,11 +109,11 @@ def component_of(frames: Sequence[Frame], root: str) -> str:
     return OTHER
 
 
-def shares(samples: Iterable[Sampled], root: str) -> dict[str, float]:
+def shares(samples: Iterable[Sampled], classify: Classify) -> dict[str, float]:
     """Return the share of every component in the samples that do not wait, the largest first."""
     counts: Counter[str] = Counter()
     for frames, times in samples:
         if frames and not is_waiting(frames):
-            counts[component_of(frames, root)] += times
+            counts[classify(frames)] += times
     total = sum(counts.values())
     return {component: count / total for component, count in counts.most_common()}

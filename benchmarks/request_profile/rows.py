@@ -36,11 +36,11 @@ def summary_lines(document: Mapping[str, Any]) -> list[str]:
     """Return what the command prints."""
     lines = [
         f"{document['clients']} clients, {document['throughput_rps']:.0f} requests/s",
-        f"{document['sampling_slowdown']:.1%} less while the managers are sampled",
+        f"{document['sampling_slowdown']:.1%} less while processes are sampled",
         *(f"warning: {warning}" for warning in document["warnings"]),
         "CPU time per request, without sampling:",
     ]
-    lines += [f"  {name:<18}{us:>8.1f} µs" for name, us in document["cpu_us_per_request"].items()]
+    lines += [f"  {name:<26}{us:>8.1f} µs" for name, us in document["cpu_us_per_request"].items()]
     for name, rows in document["components"].items():
         lines.append(f"{name}, by component (share of samples, that share of its CPU time):")
         lines += [f"  {row['component']:<20}{row['share']:>7.1%}{row['cpu_us_per_request']:>8.1f} µs" for row in rows]

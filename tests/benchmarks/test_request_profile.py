@@ -1,6 +1,7 @@
 """To which component a stack belongs, and a short profile of a real cell."""
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -9,9 +10,11 @@ from click.testing import CliRunner
 from benchmarks.environment import PROJECT
 from benchmarks.request_profile.components import COMPONENTS, PLACES, Frame, Sampled, component_of, parse, shares
 from benchmarks.request_profile.rows import component_rows, slowdown
+from benchmarks.request_profile.service_components import service_component_of
 from replica_manager.control.cli.root import spare
 
 ROOT = "/checkout/"
+OF_MANAGER = partial(component_of, root=ROOT)
 LOOP = (
     "/usr/lib/python3.11/runpy.py",
     "/checkout/replica_manager/event_loop.py",
@@ -47,6 +50,14 @@ def test_the_innermost_frame_of_the_product_decides(frames: tuple[Frame, ...], c
     assert component in COMPONENTS
 
 
+def test_libraries_of_the_site_count_for_themselves_unless_the_update_manager_calls_them() -> None:
+    page = ("/lib/flask/app.py", "rubis_adapter/auction/pages/bidding.py")
+    query = ("/lib/sqlalchemy/engine/base.py", "/lib/pymysql/cursors.py", "/usr/lib/python3.11/socket.py")
+    assert service_component_of(stack(*page)) == "pages"
+    assert service_component_of(stack(*page, *query)) == "database driver"
+    assert service_component_of(stack(*page, "rubis_adapter/update_manager/manager.py", *query)) == "update manager"
+
+
 def test_every_place_is_there() -> None:
     """A module that was renamed would otherwise be counted elsewhere in silence."""
     for start, _ in PLACES:
@@ -67,11 +78,11 @@ def test_a_thread_that_waits_counts_for_nobody() -> None:
         (),
     ]
     samples = [*(Sampled(frames, 50) for frames in waits), Sampled(below("agreement/node.py"), 1)]
-    assert shares(samples, ROOT) == {"agreement": 1.0}
+    assert shares(samples, OF_MANAGER) == {"agreement": 1.0}
 
 
 def test_shares_add_up_and_the_cpu_time_is_that_of_sessions_without_sampling() -> None:
-    found = shares([Sampled(below("agreement/node.py"), 3), Sampled(below(), 1)], ROOT)
+    found = shares([Sampled(below("agreement/node.py"), 3), Sampled(below(), 1)], OF_MANAGER)
     assert found == {"agreement": 0.75, "event loop, sockets": 0.25}
     rows = component_rows([found, {"agreement": 0.5, "event loop, sockets": 0.5}], [100.0, 300.0])
     assert [(row["component"], row["share"], row["cpu_us_per_request"]) for row in rows] == [
@@ -96,3 +107,15 @@ def test_a_short_profile_of_a_real_cell_gives_each_manager_its_components_and_a_
     assert {name for name in report["cpu_us_per_request"] if name.startswith("manager")} == set(report["components"])
     for name in report["flame_graphs"]:
         assert (tmp_path / name).read_text().startswith("<?xml")
+
+
+@pytest.mark.db
+def test_a_profile_of_the_auction_site_looks_into_its_tiers(tmp_path: Path) -> None:
+    words = ["bench", "profile", "--service", "rubis", "--rounds", "1", "--session-s", "2", "--clients", "8"]
+    done = CliRunner().invoke(spare, [*words, "--directory", str(tmp_path)])
+    assert done.exit_code == 0, done.output
+    report = json.loads((tmp_path / "report.json").read_text())
+    assert report["cpu_us_per_request"]["s0.g1 database"] > 0
+    components = {row["component"] for row in report["components"]["s0.g1 application server"]}
+    assert components & {"SQLAlchemy", "database driver", "templates", "Flask"}, "the worker, not who watches it"
+    assert "gunicorn" in (tmp_path / "s0.g1-application-server.svg").read_text()

@@ -305,21 +305,30 @@ def agreement_command(
 @bench.command("profile")
 @output_option
 @click.option("--directory", type=click.Path(path_type=Path), default=Path("var/bench/profile"), show_default=True)
+@click.option("--service", type=click.Choice(["key-value", "rubis"]), default="key-value", show_default=True)
 @click.option("--clients", type=click.IntRange(1, 4096), default=64, show_default=True)
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="Interleaved repetitions.")
 @click.option("--session-s", type=click.FloatRange(1, 600), default=10, show_default=True, help="One measurement.")
 @click.option("--rate-hz", type=click.IntRange(5, 500), default=50, show_default=True, help="Samples per second.")
-def profile_command(directory: Path, clients: int, rounds: int, session_s: float, rate_hz: int, output: str) -> None:
+def profile_command(
+    directory: Path,
+    service: Literal["key-value", "rubis"],
+    clients: int,
+    rounds: int,
+    session_s: float,
+    rate_hz: int,
+    output: str,
+) -> None:
     """Where the CPU time of a request goes: report.json and flame graphs in the directory.
 
-    The cell of `spare bench null`.  py-spy (pip install 'spare[profile]') samples both managers in every other
-    session; CPU times are those of the sessions between, and how much sampling slows the cell down is said.  Needs
-    root, or the right to trace processes.
+    A cell of child processes.  py-spy (pip install 'spare[profile]') samples both managers in every other session, and
+    wrapper and application server of RUBiS; CPU times are those of the sessions between, and how much sampling slows
+    the cell down is said.  Needs root, or the right to trace processes.
     """
     from benchmarks.request_profile.benchmark import ProfileSettings, run_profile
     from benchmarks.request_profile.rows import summary_lines
 
-    settings = ProfileSettings(directory.absolute(), clients, rounds, session_s, rate_hz=rate_hz)
+    settings = ProfileSettings(directory.absolute(), service, clients, rounds, session_s, rate_hz=rate_hz)
     document = run_profile(settings, progress())
     if output == "json":
         print_json(document)

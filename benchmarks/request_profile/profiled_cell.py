@@ -1,0 +1,105 @@
+"""The cell that is profiled: its clients, the CPU time of its processes, and which of them are sampled."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.environment import PROJECT
+from benchmarks.evaluation.ledger import family_of
+from benchmarks.evaluation.load_run import measure
+from benchmarks.evaluation.matrix import LoadWork, reference_key
+from benchmarks.evaluation.profile import QUICK, Load, ServiceName, adjusted
+from benchmarks.evaluation.services import prepared
+from benchmarks.evaluation.system import System
+from benchmarks.evaluation.systems import Place, running
+from benchmarks.evaluation.usage import look_at_processes
+from benchmarks.fault_cell import Report
+from benchmarks.load_process import LoadFailed
+from benchmarks.process_kinds import APPLICATION_SERVER, WRAPPER, Sums, cpu_by_kind, difference, kind_of
+from benchmarks.request_profile.components import Classify, component_of
+from benchmarks.request_profile.service_components import service_component_of
+from benchmarks.run_directory import databases_of
+
+STALL_START_MS = 15_000
+"""A domain that py-spy holds up is not to be suspected and replaced."""
+
+
+class Target(NamedTuple):
+    """A process that is sampled."""
+
+    pid: int
+    classify: Classify
+
+
+class Session(NamedTuple):
+    """One load without think time."""
+
+    throughput_rps: float
+    cpu_us: Sums
+    """Per request, by process: `manager 0`, `s0.g1 database`."""
+
+
+class ProfiledCell:
+    """A running cell of child processes, f = 1."""
+
+    def __init__(self, system: System, clients: int) -> None:
+        """Send it the requests of so many clients."""
+        self._system = system
+        self._load = Load(clients, 0.0)
+        self._seeds = count()
+
+    def targets(self) -> dict[str, Target]:
+        """Return both managers and, of the auction site, the Python of one active domain; named as in `Session`."""
+        parts, of_manager = self._system.components(), partial(component_of, root=f"{PROJECT}/")
+        found = {part.name: Target(part.pid, of_manager) for part in parts if part.role == "manager"}
+        if self._system.key.service == "rubis":
+            domain = next(part for part in parts if part.role == "active")
+            found[f"{domain.name} {WRAPPER}"] = Target(domain.pid, service_component_of)
+            found[f"{domain.name} {APPLICATION_SERVER}"] = Target(_worker_of(domain.pid), service_component_of)
+        return found
+
+    def session(self, duration_s: float) -> Session:
+        """Let the clients work.
+
+        Raises:
+            LoadFailed: they were not all served.
+        """
+        before, seed = self._cpu_s(), next(self._seeds)
+        sample = measure(self._system, LoadWork(self._system.key, self._load, duration_s, seed), QUICK, seed)
+        if sample.failed_requests or not sample.requests:
+            raise LoadFailed(f"{sample.failed_requests} of {sample.requests} requests failed")
+        used = difference(self._cpu_s(), before)
+        return Session(sample.throughput_rps, {name: 1e6 * cpu_s / sample.requests for name, cpu_s in used.items()})
+
+    def _cpu_s(self) -> Sums:
+        parts, processes = self._system.components(), look_at_processes()
+        found = {part.name: processes[part.pid].own.cpu_s for part in parts if not part.is_family}
+        for domain in (part for part in parts if part.is_family):
+            found |= {f"{domain.name} {kind}": cpu_s for kind, cpu_s in cpu_by_kind(domain.pid, processes).items()}
+        return found
+
+
+@contextmanager
+def profiled_cell(service: ServiceName, clients: int, directory: Path, report: Report) -> Iterator[ProfiledCell]:
+    """Run a cell below `directory`; it is gone afterwards.
+
+    Raises:
+        ControlError, NotInTime, MissingProgram: it does not start.
+    """
+    key = reference_key(adjusted(QUICK, service=service), "spare")
+    place = Place(directory, directory, has_networks=False, stall_start_ms=STALL_START_MS)
+    with (
+        prepared(service, key.data_set, place.driver, place.images, report, databases_of(directory)) as ready,
+        running(key, ready, place, report) as system,
+    ):
+        yield ProfiledCell(system, clients)
+
+
+def _worker_of(wrapper: int) -> int:
+    """Return the process that draws the pages: gunicorn's first one, a child of the wrapper, only watches it."""
+    processes = look_at_processes()
+    servers = (pid for pid in family_of(wrapper, processes) if kind_of(pid, wrapper) == APPLICATION_SERVER)
+    return next(pid for pid in servers if processes[pid].parent != wrapper)
