@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from benchmarks.machine_traces import left_behind
-from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get, encode_set
 from images.catalog import Catalog, Image
 from replica_manager.control.processes import is_alive
 from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
-from tests.vm.framed_users import FramedUsers, User, framed_users
+from tests.vm.framed_users import FramedUsers, framed_users
+from tests.vm.ledger import Ledger
 from tests.vm.vm_cell import VmCell, kill, press_ctrl_c, start_spare
 from tests.vm.waiting import BOOT_PATIENCE_S, until
 
@@ -103,39 +103,6 @@ def test_a_passive_domain_sleeps_while_others_are_read(cell: VmCell) -> None:
         assert row["cursor"] == began[name]["cursor"]
 
 
-class Ledger:
-    """Writes that the cell has acknowledged; no two ledgers write alike."""
-
-    def __init__(self, cell: VmCell) -> None:
-        """Begin with none."""
-        self._cell = cell
-        self._name = b"%d" % time.monotonic_ns()
-        self.written: dict[bytes, bytes] = {}
-
-    def write(self, users: FramedUsers, count: int) -> None:
-        """Have `count` more writes acknowledged by the first server, each of a key of its own."""
-        user = users.enter(self._cell.servers[0])
-        for number in range(len(self.written), len(self.written) + count):
-            key, value = b"key %s-%d" % (self._name, number), b"value %s-%d" % (self._name, number)
-            assert user.ask(encode_set(key, value)) == OK
-            self.written[key] = value
-
-    def read(self, user: User) -> None:
-        """Find all of it."""
-        for key, value in self.written.items():
-            assert user.ask(encode_get(key)) == OK + encode_field(value)
-
-    def require(self) -> None:
-        """All of it is there, whichever server is asked, and the states of all four domains are equal."""
-        with framed_users(self._cell) as users:
-            for server in self._cell.servers:
-                self.read(users.enter(server))
-        digests = self._cell.ask_spare("checkpoint")["digests"]
-        assert set(digests) == {*self._cell.domains("active"), *self._cell.domains("passive")}
-        assert len(digests) == 4
-        assert len(set(digests.values())) == 1
-
-
 def _keep_busy(users: FramedUsers, cell: VmCell, ledger: Ledger) -> None:
     """Read until every active domain has been seen to use CPU time for it."""
     before = cell.domains("active")
@@ -214,16 +181,12 @@ def test_a_killed_server_comes_back_with_its_redundancy(cell: VmCell) -> None:
         ledger.write(users, WRITES)
         cell.kill_server(victim)
         ledger.write(users, WRITES)
-    until(lambda: not _is_live(cell, stays, victim), f"the cell goes on without server {victim}")
+    until(lambda: not cell.is_live(victim, observer=stays), f"the cell goes on without server {victim}")
     cell.spare("server", "join", str(victim))
     until(cell.is_whole, "redundancy is restored", BOOT_PATIENCE_S)
     assert not former & {*cell.domains("active"), *cell.domains("passive")}
     until(lambda: len(cell.machines()) == 4, "what was replaced is gone", BOOT_PATIENCE_S)
     ledger.require()
-
-
-def _is_live(cell: VmCell, observer: int, server: int) -> bool:
-    return any(row["server"] == server and row["live"] for row in cell.status(observer)["servers"])
 
 
 def test_a_cell_that_was_stopped_starts_again_from_its_disks(cell: VmCell, before: Traces) -> None:

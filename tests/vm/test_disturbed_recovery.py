@@ -1,0 +1,97 @@
+"""Something ends in the middle of a proactive recovery of virtual machines: nothing is lost, all is whole again.
+
+A choice; `tests/simulation/cell/test_recovery_steps.py` has every fault at every step.
+Source: design "Proactive recovery".
+"""
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from images.catalog import Catalog, Image
+from replica_manager.control.leftovers import find_domains
+from replica_manager.control.orders import order
+from replica_manager.control.processes import send
+from tests.vm.framed_users import framed_users
+from tests.vm.ledger import Ledger
+from tests.vm.vm_cell import VmCell, kill, running
+from tests.vm.waiting import BOOT_PATIENCE_S, until
+
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+WRITES = 10
+
+
+@pytest.fixture(scope="module")
+def cell(directory: Path, catalog: Catalog, key_value_image: Image) -> Iterator[VmCell]:
+    """One cell lives through all of it."""
+    sections = f'[service]\nimage = "{key_value_image.image_id}"\nlisten = "framed"\n'
+    with running(VmCell(directory, "t-disturbed", catalog.directory, sections)) as started:
+        yield started
+
+
+@contextmanager
+def recovering(cell: VmCell, kind: str) -> Iterator[None]:
+    """Begin a recovery for the block to disturb; then clients are served, and every server is renewed by itself."""
+    ledger, veterans = Ledger(cell), set(cell.domains("active"))
+    with framed_users(cell) as users:
+        ledger.write(users, WRITES)
+        order(cell.config, "recover", kind=kind)
+        yield
+        ledger.write(users, WRITES)
+    until(lambda: _is_renewed(cell), "a recovery is complete, and redundancy restored", BOOT_PATIENCE_S)
+    assert not veterans & {*cell.domains("active"), *cell.domains("passive")}
+    ledger.require()
+
+
+def _is_renewed(cell: VmCell) -> bool:
+    status = cell.status(0)
+    is_complete = not status["recovery"] and not status["last_recovery"]["given_up"]
+    return is_complete and cell.is_whole() and len(cell.machines()) == 4
+
+
+def _recovery(cell: VmCell) -> dict[str, Any]:
+    return until(lambda: cell.status(0)["recovery"], "a recovery is under way")
+
+
+def _of_server(cell: VmCell, server: int, role: str) -> str:
+    return next(name for name, row in cell.domains(role).items() if row["server"] == server)
+
+
+def _hold_at_the_point(cell: VmCell) -> str:
+    """Stop the machine of server 1's sleeper, whose state is awaited; return its name when the point is ordered."""
+    sleeper = _of_server(cell, 1, "passive")
+    send(cell.machine_of(sleeper), signal.SIGSTOP)
+    until(lambda: _recovery(cell)["point"], "the point is ordered", BOOT_PATIENCE_S)
+    return sleeper
+
+
+def test_a_sleeper_dies_when_it_is_to_give_its_state(cell: VmCell) -> None:
+    """One state alone proves nothing: the lightweight recovery is aborted, and a resilient one follows."""
+    with recovering(cell, "lightweight"):
+        kill([cell.machine_of(_hold_at_the_point(cell))])
+    assert {event["data"]["recovery"] for event in cell.events("recovery_incomplete")} == {"lightweight"}
+    assert cell.status(0)["last_recovery"]["recovery"] == "resilient"
+
+
+def test_a_next_generation_dies_before_its_hello_and_then_an_active_domain(cell: VmCell) -> None:
+    """The first is no fault of the cell, for it has no role yet."""
+    former = set(find_domains(cell.paths))
+    with recovering(cell, "lightweight"):
+        (fresh,) = until(lambda: set(find_domains(cell.paths)) - former, "a next generation boots")
+        kill([cell.machine_of(fresh)])
+        until(lambda: any(row["next"] for row in _recovery(cell)["servers"]), "another one has booted")
+        kill([cell.machine_of(_of_server(cell, 1, "active"))])
+
+
+def test_a_manager_is_killed_while_states_are_given(cell: VmCell) -> None:
+    """To the others its server has crashed.  Started again it ends the machines that it finds, and rejoins."""
+    with recovering(cell, "resilient"):
+        _hold_at_the_point(cell)
+        kill([cell.members()["server 1"]])
+        until(lambda: not cell.is_live(1, observer=0), "the cell goes on without server 1")
+        cell.spare("server", "join", "1")
