@@ -1,14 +1,16 @@
 # Two commands do everything on a fresh Debian 12 (root, git, make): `make demo` and `make test`.
 SHELL := /bin/bash
 PYTHON_BIN := .venv/bin
+# Cells and tests start many processes; without bytecode each would compile the whole product again.
+unexport PYTHONDONTWRITEBYTECODE
 
 IMAGES := key-value key-value+next key-value+treacherous rubis-mariadb rubis-mariadb+treacherous \
   rubis-mariadb+rounded-bids rubis-postgres
 
-.PHONY: help setup images demo test check format sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss replay clean
+.PHONY: help setup images demo test check format sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
 
 help:  ## Say what the commands do
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
 
 setup:  ## Install Debian packages and the virtual environment .venv
 	@.ci/setup
@@ -51,6 +53,8 @@ bench-null: setup  ## Cost of replication alone; report in var/bench/null
 
 bench-faults: setup  ## How long clients wait when something fails; report and pictures in var/bench/faults
 	$(PYTHON_BIN)/spare bench faults
+
+recovery: bench-recovery  ## The same as bench-recovery
 
 bench-recovery: setup  ## What clients notice of proactive recoveries; report and pictures in var/bench/recovery
 	$(PYTHON_BIN)/spare bench recovery
