@@ -1,6 +1,7 @@
 """Building images from Debian's packages, and what is left when a build does not come to its end."""
 
 import re
+import shutil
 import signal
 import tempfile
 import threading
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from images.build import STEP_COUNT, build
-from images.catalog import Catalog, Image
+from images.catalog import Catalog, Image, open_image
 from images.errors import BuildFailed, BuildToolMissing, DiskFull, RecipeUnknown
 from images.progress import BuildProgress
 from images.recipe import RECIPES
@@ -85,7 +86,7 @@ def test_a_damaged_image_is_built_again(
     """It is not taken for finished; with its layers there, that takes no network."""
     catalog = Catalog(tmp_path / "images")
     link_layers(project_catalog, catalog)
-    image = build("key-value", catalog, lambda progress: None, project_root=sources)
+    image = open_image(shutil.copytree(key_value_image.directory, catalog.directory / key_value_image.directory.name))
     disk = image.disk.read_bytes()
     image.disk.chmod(0o644)
     image.disk.write_bytes(disk[:-1] + bytes([disk[-1] ^ 1]))
