@@ -3,6 +3,7 @@
 Source: design "Fault model and promises", the two assumptions about the private network.
 """
 
+import os
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -25,7 +26,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 CELL = """\
 [cell]
-name = "t-split"
+name = "t-split-{pid}"
 state_dir = "state"
 restart = "never"
 {assumption}
@@ -48,7 +49,7 @@ def cell(assumption: str) -> Iterator[OperatedCell]:
     with tempfile.TemporaryDirectory(prefix="spare-") as directory:
         file = Path(directory) / "cell.toml"
         command = COMMAND.format(python=sys.executable, service=SERVICE)
-        file.write_text(CELL.format(assumption=assumption, command=command))
+        file.write_text(CELL.format(pid=os.getpid(), assumption=assumption, command=command))
         with running(OperatedCell(file)) as started:
             yield started
 

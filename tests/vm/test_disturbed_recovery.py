@@ -21,7 +21,7 @@ from tests.vm.ledger import Ledger
 from tests.vm.vm_cell import VmCell, kill, running
 from tests.vm.waiting import BOOT_PATIENCE_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.xdist_group("second")]
 
 WRITES = 10
 
@@ -51,7 +51,8 @@ def recovering(cell: VmCell, kind: str) -> Iterator[None]:
 def _is_renewed(cell: VmCell) -> bool:
     status = cell.status(0)
     is_complete = not status["recovery"] and not status["last_recovery"]["given_up"]
-    return is_complete and cell.is_whole() and len(cell.machines()) == 4
+    is_at_rest = cell.is_whole() and not any(cell.status(server)["repair"] for server in cell.servers)
+    return is_complete and is_at_rest and len(cell.machines()) == 4
 
 
 def _recovery(cell: VmCell) -> dict[str, Any]:
@@ -65,6 +66,7 @@ def _of_server(cell: VmCell, server: int, role: str) -> str:
 def _hold_at_the_point(cell: VmCell) -> str:
     """Stop the machine of server 1's sleeper, whose state is awaited; return its name when the point is ordered."""
     sleeper = _of_server(cell, 1, "passive")
+    until(lambda: cell.domains("passive")[sleeper]["power"] == "suspended", f"{sleeper} sleeps")
     send(cell.machine_of(sleeper), signal.SIGSTOP)
     until(lambda: _recovery(cell)["point"], "the point is ordered", BOOT_PATIENCE_S)
     return sleeper
@@ -80,11 +82,11 @@ def test_a_sleeper_dies_when_it_is_to_give_its_state(cell: VmCell) -> None:
 
 def test_a_next_generation_dies_before_its_hello_and_then_an_active_domain(cell: VmCell) -> None:
     """The first is no fault of the cell, for it has no role yet."""
-    former = set(find_domains(cell.paths))
+    former = {"", *find_domains(cell.paths)}  # a process that is just ending has no name
     with recovering(cell, "lightweight"):
         (fresh,) = until(lambda: set(find_domains(cell.paths)) - former, "a next generation boots")
         kill([cell.machine_of(fresh)])
-        until(lambda: any(row["next"] for row in _recovery(cell)["servers"]), "another one has booted")
+        until(lambda: any(row["next"] for row in _recovery(cell)["servers"]), "another one has booted", BOOT_PATIENCE_S)
         kill([cell.machine_of(_of_server(cell, 1, "active"))])
 
 

@@ -21,9 +21,9 @@ from tests.vm.framed_users import User, framed_users
 from tests.vm.vm_cell import VmCell, running, spare_command
 from tests.vm.waiting import BOOT_PATIENCE_S, PATIENCE_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(5400)]
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(5400), pytest.mark.xdist_group("first")]
 
-PROVING_VOTES = 40
+PROVING_VOTES = 120
 ROLL_S = 3600.0
 """Eight boots of emulated machines, one after the other, and their states."""
 USERS_PER_SERVER = 2
@@ -121,12 +121,12 @@ def test_an_image_that_deviates_is_halted_and_the_former_one_is_back(
 ) -> None:
     """The first domain on it is ordered to lie when it serves: no client sees that, and nobody boots it again."""
     with load(cell), framed_users(cell) as users:
+        tempter = users.enter(0)  # beforehand: its order has to come within the proving votes
         process = start_roll(cell, treacherous_image)
-        until(lambda: _proving(cell) is not None, "a domain proves the image", BOOT_PATIENCE_S)
-        liar = _proving(cell)
+        liar = until(lambda: _proving(cell), "a domain proves the image", BOOT_PATIENCE_S)
         assert liar is not None
         order = FaultOrder(1, liar, FaultKind.WRONG_REPLY, first=1, amount=1000)
-        users.enter(0).ask(key_value_read(order))
+        tempter.ask(key_value_read(order))
         code, ended, told = end_of(process)
         assert (code, ended.get("outcome")) == (1, "rolled back"), f"{ended}\n{told}"
         assert liar in ended["halted"]
