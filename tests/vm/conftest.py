@@ -1,4 +1,4 @@
-"""What every test here needs: root, programs, images."""
+"""What every test here needs: root, programs, images, and the machine for itself."""
 
 import fcntl
 import os
@@ -14,7 +14,7 @@ from images.catalog import Catalog, Image
 from images.overlay import PROJECT_ROOT
 from tests.vm.waiting import until
 
-LOCKS = PROJECT_ROOT / "var" / "vm-tests.locks"
+LOCK = PROJECT_ROOT / "var" / "vm-tests.lock"
 LOCK_PATIENCE_S = 1800.0
 NEEDED_PROGRAMS = {
     "qemu-system-x86_64": "qemu-system-x86",
@@ -30,16 +30,15 @@ NEEDED_PROGRAMS = {
 """Programs and the Debian packages that bring them."""
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _machine(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Root, the programs, and no other run of the same tests, whose cells would have the same names."""
+@pytest.fixture(scope="package", autouse=True)
+def _machine() -> Iterator[None]:
+    """Root, the programs, and no other run of these tests: two cells at a time are too much for two processors."""
     assert os.geteuid() == 0, "cells of virtual machines need root: run the tests as root"
     missing = sorted({package for program, package in NEEDED_PROGRAMS.items() if shutil.which(program) is None})
     assert not missing, f"programs are missing: apt-get install {' '.join(missing)}"
-    LOCKS.mkdir(parents=True, exist_ok=True)
-    lock = LOCKS / request.path.stem
-    with lock.open("w") as file:
-        until(lambda: _take(file.fileno()), f"{lock} is free: another run of these tests ends", LOCK_PATIENCE_S)
+    LOCK.parent.mkdir(exist_ok=True)
+    with LOCK.open("w") as file:
+        until(lambda: _take(file.fileno()), f"{LOCK} is free: another run of these tests ends", LOCK_PATIENCE_S)
         yield
 
 

@@ -17,7 +17,7 @@ from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
 from tests.vm.vm_cell import OperatedCell, press_ctrl_c, start_spare
 from tests.vm.waiting import BOOT_PATIENCE_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 ACTIVE, PASSIVE = {"s0.g1", "s1.g1"}, {"s0.g2", "s1.g2"}
 PASSIVE_CPU_SHARE_MAX = 0.05

@@ -21,7 +21,7 @@ from tests.vm.ledger import Ledger
 from tests.vm.vm_cell import VmCell, kill, running
 from tests.vm.waiting import BOOT_PATIENCE_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.xdist_group("second")]
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 WRITES = 10
 

@@ -16,7 +16,7 @@ from benchmarks.machine_traces import left_behind, machine_traces
 from images.catalog import Catalog
 from replica_manager.recording.recording_file import Recording
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 DOMAINS = {"s0.g1", "s0.g2", "s1.g1", "s1.g2"}
 CELL_NAME = "t-heterogeneous"

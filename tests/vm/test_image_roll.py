@@ -21,7 +21,7 @@ from tests.vm.framed_users import User, framed_users
 from tests.vm.vm_cell import VmCell, running, spare_command
 from tests.vm.waiting import BOOT_PATIENCE_S, PATIENCE_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(5400), pytest.mark.xdist_group("first")]
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(5400)]
 
 PROVING_VOTES = 120
 ROLL_S = 3600.0

@@ -18,7 +18,7 @@ from tests.vm.ledger import Ledger
 from tests.vm.vm_cell import VmCell, kill, press_ctrl_c, start_spare
 from tests.vm.waiting import BOOT_PATIENCE_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.xdist_group("first")]
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 REFRESH_UPDATES_MAX = 10
 WRITES = 3 * REFRESH_UPDATES_MAX

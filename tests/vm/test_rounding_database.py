@@ -21,7 +21,7 @@ from tests.vm.auction_users import AuctionUser, auction_user
 from tests.vm.vm_cell import VmCell, running
 from tests.vm.waiting import BOOT_PATIENCE_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.xdist_group("second")]
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 START_US = 1_700_000_000_000_000
 """When the image's data set begins."""

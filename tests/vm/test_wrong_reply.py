@@ -21,7 +21,7 @@ from tests.vm.framed_users import Answer, FramedUsers, User, framed_users
 from tests.vm.vm_cell import VmCell, running
 from tests.vm.waiting import PATIENCE_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.xdist_group("second")]
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 USERS_PER_SERVER = 12
 HONEST, LIAR = "s0.g1", "s1.g1"

@@ -38,7 +38,6 @@ image_dir = "{images}"
 
 [timeouts]
 boot_ms = 600_000
-crash_ms = 8000  # another cell may keep the disk busy
 stall_start_ms = {stall_start_ms}
 """
 STALL_START_MS = 15_000
