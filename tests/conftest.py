@@ -1,7 +1,6 @@
 """What all tests share: one hypothesis profile, without deadlines, since machines are shared and noisy; an order."""
 
 import contextlib
-import gc
 import os
 import signal
 from collections.abc import Iterator
@@ -30,12 +29,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Files with long tests come first: whole files are dealt out to processors, and none is to be idle at the end."""
     long_files = {item.path for item in items if any(item.get_closest_marker(marker) for marker in LONG_MARKERS)}
     items.sort(key=lambda item: (item.path.name != LONGEST, item.path not in long_files))
-
-
-def pytest_collection_finish() -> None:
-    """Thousands of tests and their modules stay until the end: the collector need not look at them again and again."""
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.fixture
