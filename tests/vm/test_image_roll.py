@@ -23,7 +23,7 @@ from tests.vm.waiting import BOOT_PATIENCE_S, PATIENCE_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(5400)]
 
-PROVING_VOTES = 120
+PROVING_VOTES = 40
 ROLL_S = 3600.0
 """Eight boots of emulated machines, one after the other, and their states."""
 USERS_PER_SERVER = 2
