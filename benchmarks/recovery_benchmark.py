@@ -1,7 +1,8 @@
 """`spare bench recovery`: what clients notice of proactive recoveries, and how long those take.
 
 Parts with a cell of their own: recoveries in a row under the bidding mix, one with a large state, and, if asked for,
-one of each kind with a data set of the thesis.
+one of each kind with a data set of the thesis.  A part that is complete is kept in a journal.  One that was interrupted
+begins again: what it shows is that one cell lives through all of it.
 
 Source: SPARE §4.5; design "Proactive recovery".
 """
@@ -18,6 +19,7 @@ from benchmarks.environment import environment
 from benchmarks.fault_cell import KEY_VALUE, CellPlan, Driver, FaultCell, Report, fault_cell, running_cell
 from benchmarks.fault_plots import can_plot
 from benchmarks.image_building import build_image
+from benchmarks.journal import Journal
 from benchmarks.live_recording import machine_cell, native_cell
 from benchmarks.native_rubis import native_rubis
 from benchmarks.null_cell import directory_mark
@@ -65,30 +67,52 @@ class RecoveryBenchmark:
         self._report = report
         self.document: dict[str, Any] = {**environment(), "settings": _plain(settings)}
 
-    def run(self) -> dict[str, Any]:
-        """Measure everything; return the report, which is also written.
+    def run(self, *, is_fresh: bool = False) -> dict[str, Any]:
+        """Measure the parts that the journal lacks, or all of them afresh; return the report, which is also written.
 
         Raises:
             ControlError, ImageError, NetworkError: a cell cannot be started; nothing is left behind.
+            DirectoryInUse, JournalDamaged: the journal cannot be gone on with.
             NotInTime: a cell does not become whole again.
             LoadFailed: clients ended.
         """
-        self._settings.directory.mkdir(parents=True, exist_ok=True)
-        if "load" in self._settings.parts:
-            with self._rubis_cell() as cell:
-                session = RecoverySession(cell, self._settings.session, self._report, self._write)
-                self.document["load"] = session.document
-                session.run()
-        if "large-state" in self._settings.parts:
-            with self._large_cell() as cell:
-                self.document["large_state"] = measure_large_state(cell, self._settings.state, self._report)
-        if "data-set" in self._settings.parts:
-            # Child processes, whatever the driver: images carry the tiny data set.
-            with self._native_cell(self._settings.data_set.data_set) as cell:
-                measure_data_set(cell, self._settings.data_set, self._report, self._save_data_set)
-        self._write()
-        self._plot()
+        parts = (
+            ("load", "load", self._measure_load),
+            ("large-state", "large_state", self._measure_large_state),
+            ("data-set", "data_set", self._measure_data_set),
+        )
+        # Which other parts are asked for changes nothing about one of them.
+        settings = {name: value for name, value in self.document["settings"].items() if name != "parts"}
+        header = {"commit": self.document["commit"], "settings": settings}
+        with Journal(self._settings.directory, header, is_fresh=is_fresh) as journal:
+            for part, key, measure in parts:
+                if part not in self._settings.parts:
+                    continue
+                if key in journal.samples:
+                    self._report(f"the part {part} was measured before; --fresh measures anew")
+                else:
+                    before = environment()
+                    measure()
+                    journal.record(key, {**self.document[key], "environment": before})
+                self.document[key] = journal.samples[key]
+                self._write()
+            self._plot()
         return self.document
+
+    def _measure_load(self) -> None:
+        with self._rubis_cell() as cell:
+            session = RecoverySession(cell, self._settings.session, self._report, self._write)
+            self.document["load"] = session.document
+            session.run()
+
+    def _measure_large_state(self) -> None:
+        with self._large_cell() as cell:
+            self.document["large_state"] = measure_large_state(cell, self._settings.state, self._report)
+
+    def _measure_data_set(self) -> None:
+        # Child processes, whatever the driver: images carry the tiny data set.
+        with self._native_cell(self._settings.data_set.data_set) as cell:
+            measure_data_set(cell, self._settings.data_set, self._report, self._save_data_set)
 
     @contextmanager
     def _rubis_cell(self) -> Iterator[FaultCell]:

@@ -50,4 +50,4 @@ def measure_part(
                 profile.recoveries, profile.recovery_interval_s, profile.recovery_users, profile.recovery_saturation_s
             )
             recovery = RecoverySettings(directory, images, profile.driver, ("load",), session)
-            return RecoveryBenchmark(recovery, report).run()
+            return RecoveryBenchmark(recovery, report).run(is_fresh=True)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from benchmarks.journal import parse
 from benchmarks.recovery_phases import PHASES
 from replica_manager.cell_paths import CellPaths
 from replica_manager.config_check import load
@@ -39,9 +40,8 @@ def bench(directory: Path, *words: str) -> dict[str, Any]:
 @pytest.mark.db
 def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_path: Path) -> None:
     """At half of the saturation throughput, and then one more at saturation."""
-    found = bench(
-        tmp_path, "--part", "load", "--recoveries", "2", "--interval-s", "3", "--saturation-s", "2", "--users", "8"
-    )["load"]
+    words = ("--part", "load", "--recoveries", "2", "--interval-s", "3", "--saturation-s", "2", "--users", "8")
+    found = bench(tmp_path, *words)["load"]
     assert found["load_rps"] == pytest.approx(found["saturation_rps"] / 2, abs=0.1)
     assert found["half"]["failed_requests"] == 0 < found["half"]["requests"]
     first, second = found["half"]["recoveries"]
@@ -55,6 +55,7 @@ def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_p
     assert found["served_at_start"] == ["s0.g1", "s0.g2", "s1.g1", "s1.g2"]
     assert not set(found["checkpoint"]["digests"]) & set(found["served_at_start"])
     assert {file.name for file in tmp_path.glob("*.png")} == {"recoveries.png", "recovery.png", "saturated.png"}
+    assert bench(tmp_path, *words)["load"] == found, "the same command measures nothing twice"
 
 
 def test_a_recovery_with_many_values_tells_its_phases_and_the_managers_memory(tmp_path: Path) -> None:
@@ -65,6 +66,8 @@ def test_a_recovery_with_many_values_tells_its_phases_and_the_managers_memory(tm
     assert tuple(found["phases_s"]) == PHASES
     for server in ("manager 0", "manager 1"):
         assert found["manager_peak_bytes"][server] >= found["manager_peak_bytes_when_filled"][server] > 10_000_000
+    anew = bench(tmp_path, "--part", "large-state", "--values", "1000", "--fresh")["large_state"]
+    assert anew["began_us"] > found["ended_us"]
 
 
 @pytest.mark.db
@@ -93,6 +96,7 @@ def test_after_ctrl_c_nothing_is_left(tmp_path: Path) -> None:
         process.send_signal(signal.SIGINT)
         _, complaints = process.communicate(timeout=PATIENCE_S)
     assert process.returncode == ExitCode.INTERRUPTED, complaints
+    assert not parse((tmp_path / "samples.jsonl").read_bytes()).samples, "half a part is none"
     config = load(tmp_path / "cell.toml")
     assert not has_leftovers(CellPaths.of(config), LoopbackNetwork())
     assert not Path(config.cell.state_dir).exists()

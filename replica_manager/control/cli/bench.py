@@ -10,6 +10,8 @@ from replica_manager.control.cli.exit_codes import ExitCode
 from replica_manager.control.cli.options import output_option
 from replica_manager.control.cli.output import console, print_json, progress, table
 
+fresh_option = click.option("--fresh", is_flag=True, help="Measure anew; earlier samples are moved aside.")
+
 
 @click.group()
 def bench() -> None:
@@ -57,7 +59,7 @@ def bench() -> None:
 @click.option("--rounds", type=click.IntRange(1, 1000), default=None, help="Figures are judged from 7 on.")
 @click.option("--session-s", type=click.FloatRange(0.1, 540), default=None, help="One measurement under load.")
 @click.option("--timeline-s", type=click.FloatRange(0, 540), default=None, help="CPU time over time; 0: leave it out.")
-@click.option("--fresh", is_flag=True, help="Measure anew; earlier samples are moved aside.")
+@fresh_option
 def run_command(output: str, name: str, directory: Path | None, images: Path, fresh: bool, **wishes: Any) -> int:
     """Reproduce the evaluation of the thesis: figures, tables and pictures in the directory.
 
@@ -376,6 +378,7 @@ def profile_command(
     show_default=True,
     help="Of the part data-set.",
 )
+@fresh_option
 def recovery_command(
     directory: Path,
     images: Path,
@@ -387,6 +390,7 @@ def recovery_command(
     saturation_s: float,
     values: int,
     data_set: str,
+    fresh: bool,
     output: str,
 ) -> int:
     """What clients notice of proactive recoveries, and how long those take: report.json and pictures in the directory.
@@ -395,7 +399,7 @@ def recovery_command(
     and one at saturation; then one recovery of a key-value store with a large state.  With --part data-set one
     lightweight and one resilient recovery of the auction site with a data set of the thesis, a few requests a second
     beside them, in child processes whatever the driver.  The exit code is 1 if a bar is missed.  With virtual machines
-    or containers it needs root, and an hour or two.
+    or containers it needs root, and an hour or two; the same command goes on with the part that was interrupted.
     """
     from benchmarks.recovery_benchmark import PARTS, RecoveryBenchmark, RecoverySettings, summary_lines
     from benchmarks.recovery_data_set import DataSetSettings
@@ -411,7 +415,7 @@ def recovery_command(
         StateSettings(values),
         DataSetSettings(data_set, interval_s=interval_s),
     )
-    document = RecoveryBenchmark(settings, progress()).run()
+    document = RecoveryBenchmark(settings, progress()).run(is_fresh=fresh)
     return _conclude(document, summary_lines(document), directory, output)
 
 
