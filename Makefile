@@ -56,15 +56,15 @@ bench-faults: setup  ## How long clients wait when something fails; report and p
 
 recovery: bench-recovery  ## The same as bench-recovery
 
-bench-recovery: setup  ## What clients notice of proactive recoveries; report and pictures in var/bench/recovery
+bench-recovery: setup  ## What clients notice of proactive recoveries, resumable; report and pictures in var/bench/recovery
 	$(PYTHON_BIN)/spare bench recovery
 
 bench-agreement: setup  ## The agreement stage alone beside etcd and PySyncObj, half an hour, resumable; report and figures in var/bench/agreement
 	$(PYTHON_BIN)/spare bench agreement
 
 SCHEDULES ?= standard pairs
-chaos: setup  ## Faults under load on real virtual machines: make chaos SCHEDULES="quick standard pairs"; reports in var/chaos
-	for schedule in $(SCHEDULES); do $(PYTHON_BIN)/spare chaos $$schedule --directory var/chaos/$$schedule || exit 1; done
+chaos: setup  ## Faults under load on real virtual machines, resumable: make chaos SCHEDULES="quick standard pairs"; reports in var/chaos
+	for schedule in $(SCHEDULES); do $(PYTHON_BIN)/spare chaos $$schedule --skip-passed --directory var/chaos/$$schedule || exit 1; done
 
 DRIVER ?= libvirt
 power-loss: setup  ## Power cuts of whole cells: make power-loss DRIVER=subprocess; report in var/power-loss

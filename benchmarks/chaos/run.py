@@ -18,6 +18,7 @@ from benchmarks.chaos.cell_under_test import (
     wait_for,
 )
 from benchmarks.chaos.databases import count_key_value
+from benchmarks.chaos.earlier_run import passed_report, schedule_digest
 from benchmarks.chaos.event_tail import EventTail
 from benchmarks.chaos.evidence import observe, wrong_convictions
 from benchmarks.chaos.fault_kinds import KINDS, Means
@@ -28,7 +29,7 @@ from benchmarks.chaos.plot import draw, is_plot_possible
 from benchmarks.chaos.schedule import Schedule, StepPart
 from benchmarks.chaos.tokens import Accounts
 from benchmarks.chaos.verdict import Outcome, report_of, summary_lines
-from benchmarks.environment import environment
+from benchmarks.environment import commit, environment
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.model import KeyValueModel
 from benchmarks.linearizability.recorded import read_history
@@ -64,6 +65,13 @@ class ChaosSettings:
     images: Path
     plot: bool | None = None
     """Whether to draw the throughput; None: if matplotlib is there."""
+    skips_passed: bool = False
+    """Whether a report that says that this schedule has passed with these sources is as good as a run."""
+
+    @property
+    def report_file(self) -> Path:
+        """Where the outcome is written."""
+        return self.directory / "report.json"
 
 
 def run_chaos(settings: ChaosSettings, report: Report) -> dict[str, Any]:
@@ -76,6 +84,9 @@ def run_chaos(settings: ChaosSettings, report: Report) -> dict[str, Any]:
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
     with alone_in(settings.directory):
+        if settings.skips_passed and (passed := passed_report(settings.report_file, settings.schedule, commit())):
+            report("this schedule has passed with these sources; it is not run again")
+            return passed
         _build_images(settings, report)
         return _conclude(settings, _run(settings, report))
 
@@ -111,7 +122,7 @@ def _build_images(settings: ChaosSettings, report: Report) -> None:
 
 def _conclude(settings: ChaosSettings, document: dict[str, Any]) -> dict[str, Any]:
     document["summary"] = "\n".join(summary_lines(document)) + "\n"
-    path = settings.directory / "report.json"
+    path = settings.report_file
     path.write_text(json.dumps(document, indent=2, default=str) + "\n")
     if settings.plot if settings.plot is not None else is_plot_possible():
         draw(document, settings.directory / "throughput.png")
@@ -174,6 +185,7 @@ class _Run:
             self._load.stop(patience_s)
         document["throughput_rps"] = self._load.tally.per_second
         document["schedule"] = self._schedule.name
+        document["schedule_digest"] = schedule_digest(self._schedule)
         document["seed"] = self._schedule.seed
         document["duration_s"] = round(time.monotonic() - began_s, 1)
         self._tail.write(self._settings.directory / "events.jsonl")

@@ -16,8 +16,16 @@ from replica_manager.control.cli.output import print_json, progress
 @click.option("--seed", type=int, default=None, help="Instead of the schedule's.")
 @click.option("--check", "is_check", is_flag=True, help="Only check the schedule.")
 @click.option("--plot/--no-plot", default=None, help="Draw throughput.png; by default if matplotlib is installed.")
+@click.option("--skip-passed", is_flag=True, help="Show the last report instead, if it passed with the same sources.")
 def chaos(
-    file: str, directory: Path, images: Path, seed: int | None, is_check: bool, plot: bool | None, output: str
+    file: str,
+    directory: Path,
+    images: Path,
+    seed: int | None,
+    is_check: bool,
+    plot: bool | None,
+    skip_passed: bool,
+    output: str,
 ) -> None:
     """Run the schedule FILE of faults on a one-machine cell under load, and check the outcome.
 
@@ -40,7 +48,9 @@ def chaos(
     if is_check:
         click.echo(f"{schedule.name}: {len(schedule.step)} steps, {len(schedule.faults)} faults: no mistakes found")
         return
-    document = run_chaos(ChaosSettings(schedule, directory.absolute(), images.absolute(), plot), progress())
+    document = run_chaos(
+        ChaosSettings(schedule, directory.absolute(), images.absolute(), plot, skip_passed), progress()
+    )
     if output == "json":
         print_json(document)
     else:
