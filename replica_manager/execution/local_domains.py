@@ -164,19 +164,18 @@ class LocalDomains:
                 return False  # it was given up meanwhile
         self._domains[domain] = record = _Domain(spec)
         started_s = time.monotonic()
+        # From here on: a child process boots while the hypervisor starts it, a machine afterwards.
+        hurry = asyncio.get_running_loop().call_later(self._boot_limit_s / 2, lambda: self._spawn(self._hurry(record)))
         try:
             await self._hypervisor.define(spec)
             # A domain that does not serve yet must not take the CPU from those that do.
-            await self._hypervisor.set_cpu_weight(domain, self._background_weight)
+            await self._hypervisor.set_cpu_weight(domain, 1.0 if record.is_hurried else self._background_weight)
             await self._hypervisor.start(domain)
+            answer = await self._first_answer(record)
         except HypervisorError:
             if record.is_ending:
                 return False  # it was given up in the middle
             raise
-        loop = asyncio.get_running_loop()
-        hurry = loop.call_later(self._boot_limit_s / 2, lambda: self._spawn(self._hurry(record)))
-        try:
-            answer = await self._first_answer(record)
         except LinkError as error:
             # One bad domain must not keep the others from serving.
             self._gone(domain, str(error))

@@ -35,7 +35,9 @@ def open_hypervisor(config: Config, server_id: int, paths: CellPaths | None = No
         DomainRefused: `driver = "subprocess"` without `isolation = "none"`.
     """
     if config.hypervisor.driver == "subprocess":
-        return SubprocessHypervisor(isolation=config.hypervisor.isolation)
+        return SubprocessHypervisor(
+            isolation=config.hypervisor.isolation, start_timeout_s=config.timeouts.boot_ms / 1000
+        )
     # Only where it is needed: libvirt and the libraries that it needs are 12 MiB.
     from replica_manager.hypervisor.libvirt_selection import open_libvirt
 

@@ -37,7 +37,7 @@ from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
 from replica_manager.identifiers import DomainId
 
 START_TIMEOUT_S: Final = 60.0
-"""Until the process listens on its channel."""
+"""Until the process listens on its channel, where no cell says how long a boot may take."""
 SIGNAL_TIMEOUT_S: Final = 5.0
 """Until a signal has had its effect; a process in an uninterruptible system call takes it late."""
 _POLL_INTERVAL_S: Final = 0.001
@@ -72,11 +72,12 @@ class SubprocessHypervisor:
     The kernel counts the end of the *thread* that started a child as the parent's end.
     """
 
-    def __init__(self, *, isolation: Literal["vm", "none"]) -> None:
+    def __init__(self, *, isolation: Literal["vm", "none"], start_timeout_s: float = START_TIMEOUT_S) -> None:
         """Prepare.
 
         Args:
             isolation: Must be `none`: whoever uses this has to say that they know.
+            start_timeout_s: Until a process listens on its channel, which is most of its boot.
 
         Raises:
             DomainRefused: it is not.
@@ -85,6 +86,7 @@ class SubprocessHypervisor:
             raise DomainRefused(
                 'Child processes do not isolate domains; say isolation = "none" in [hypervisor] to use them anyway.'
             )
+        self._start_timeout_s = start_timeout_s
         self._children: dict[DomainId, _Child] = {}
         self._watch = ProcessWatch()
         self._on_event: Callable[[DomainEvent], None] | None = None
@@ -201,7 +203,7 @@ class SubprocessHypervisor:
         what = f"Domain {child.spec.domain_id} does not listen on {child.spec.channel_path}"
         await _until(
             lambda: child.pid is None or is_listening(child.spec.channel_path),
-            START_TIMEOUT_S,
+            self._start_timeout_s,
             what,
             _LISTENING_POLL_INTERVAL_S,
         )

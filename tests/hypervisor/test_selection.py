@@ -1,5 +1,7 @@
 """From the configuration to a hypervisor."""
 
+import asyncio
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
@@ -7,13 +9,14 @@ import msgspec
 import pytest
 
 from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
+from replica_manager.config import Config, TimeoutsSection
 from replica_manager.hypervisor.domain_xml import disk_cache_of
-from replica_manager.hypervisor.hypervisor import DomainRefused
+from replica_manager.hypervisor.hypervisor import DomainRefused, HypervisorError
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_selection import libvirt_options
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
+from tests.hypervisor.benches import child_spec
 
 
 def config(hypervisor: dict[str, str], server_uri: str = "") -> Config:
@@ -77,3 +80,21 @@ def test_the_driver_is_the_configured_one() -> None:
     assert isinstance(open_hypervisor(config({"driver": "subprocess", "isolation": "none"}), 0), SubprocessHypervisor)
     with pytest.raises(DomainRefused, match="isolation"):
         open_hypervisor(config({"driver": "subprocess"}), 0)
+
+
+def test_a_child_process_has_the_time_to_boot_that_the_cell_gives(tmp_path: Path) -> None:
+    """A service starts its database before it listens."""
+    processes = config({"driver": "subprocess", "isolation": "none"})
+    hypervisor = open_hypervisor(msgspec.structs.replace(processes, timeouts=TimeoutsSection(boot_ms=1000)), 0)
+    spec = replace(child_spec(tmp_path, 1), command=("sh", "-c", "exec sleep 600", "{channel}"))
+
+    async def boot() -> None:
+        await hypervisor.define(spec)
+        try:
+            await hypervisor.start(spec.domain_id)
+        finally:
+            await hypervisor.destroy(spec.domain_id)
+            await hypervisor.close()
+
+    with pytest.raises(HypervisorError, match=r"does not listen on .* within 1 s"):
+        asyncio.run(boot())

@@ -369,8 +369,9 @@ def test_a_domain_that_is_retired_twice_is_destroyed_once(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(("is_filled", "afterwards"), [(True, 1.0), (False, 0.1)])
+@pytest.mark.parametrize("slow_step", ["start", "connect"], ids=["child process", "machine"])
 def test_a_boot_that_has_used_half_its_time_gets_a_full_share(
-    tmp_path: Path, is_filled: bool, afterwards: float
+    tmp_path: Path, slow_step: str, is_filled: bool, afterwards: float
 ) -> None:
     """On busy processors a background share alone would not get it ready in time.  Source: docs/decisions/0020."""
 
@@ -380,16 +381,26 @@ def test_a_boot_that_has_used_half_its_time_gets_a_full_share(
         def call_soon(_delay_s: float, action: Callable[[], None]) -> None:
             loop.call_soon(action)
 
-        hypervisor = FakeHypervisor(time.monotonic, call_soon)
-
-        async def connect(*_: object) -> tuple[DomainLink, WrapperHello]:
+        async def boot(step: str) -> None:
+            if step != slow_step:
+                return
             seen[0] = hypervisor.simulated.domains[BAD].weight
             async with asyncio.timeout(10):
                 while hypervisor.simulated.domains[BAD].weight != 1.0:
                     await asyncio.sleep(0)
+
+        class Booting(FakeHypervisor):
+            async def start(self, domain_id: DomainId) -> None:
+                await super().start(domain_id)
+                await boot("start")
+
+        hypervisor = Booting(time.monotonic, call_soon)
+
+        async def connect(*_: object) -> tuple[DomainLink, WrapperHello]:
+            await boot("connect")
             return SilentLink(), WrapperHello(b"e" * 16, 1, 1, True, "s", "1", "i")
 
-        domains = LocalDomains(hypervisor, connect, Heard(), 0.1, boot_limit_s=0.01)
+        domains = LocalDomains(hypervisor, connect, Heard(), 0.1, boot_limit_s=2.0)
         await domains.open(keep_disks=False)
         await domains.start(DomainSpec(BAD, "i", tmp_path / "a", tmp_path / "b", tmp_path / "c"), is_filled=is_filled)
         weight = hypervisor.simulated.domains[BAD].weight
