@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from benchmarks.loopback_ports import free_port
 from benchmarks.native_rubis import START_TIME_US, NativeRubis
-from replica_manager.config import Config, TimeoutsSection
+from replica_manager.config import Config, HypervisorSection, TimeoutsSection
 from replica_manager.config_addresses import parse_address
 from replica_manager.config_check import load
 from replica_manager.control.cell_down import plan_down, take_down
@@ -31,6 +31,7 @@ EVENTS_READ_MAX = 1000
 TOLD_EVERY_S = 10.0
 RECORDINGS = "recordings"
 """Directory of the recordings, beside the cell's file."""
+CPU_WEIGHT_BACKGROUND = HypervisorSection().cpu_weight_background
 Report = Callable[[str], None]
 PassiveMode = Literal["suspended", "running"]
 
@@ -93,11 +94,13 @@ def native_cell(
     record: str = RECORDINGS,
     passive_mode: PassiveMode = "suspended",
     stall_start_ms: int = TimeoutsSection().stall_start_ms,
+    cpu_weight_background: float = CPU_WEIGHT_BACKGROUND,
 ) -> Config:
     """Return a cell of child processes on this machine, whose files are below `directory`; an empty `record`: none."""
     text = _HEAD % {"name": name, "network": "loopback", "record": record, "passive_mode": passive_mode}
     words = ", ".join(f'"{word}"' for word in rubis.command())
     text += f'command = [{words}]\n\n[hypervisor]\ndriver = "subprocess"\nisolation = "none"\n'
+    text += f"cpu_weight_background = {cpu_weight_background}\n"
     text += f"\n[timeouts]\nstall_start_ms = {stall_start_ms}\n"
     for server in range(2):
         text += f'\n[[server]]\nid = {server}\npublic_address = "127.0.0.1:{free_port()}"\n'
@@ -114,6 +117,7 @@ def machine_cell(
     name: str = "live",
     record: str = RECORDINGS,
     driver: str = "libvirt",
+    cpu_weight_background: float = CPU_WEIGHT_BACKGROUND,
 ) -> Config:
     """Return a cell of virtual machines or containers, each member in a network namespace of its own.
 
@@ -124,9 +128,11 @@ def machine_cell(
         name: of the cell; cells with different names do not get in each other's way.
         record: directory of the recordings; empty: none.
         driver: of the hypervisor.
+        cpu_weight_background: share of a busy processor for domains that nobody waits for.
     """
     text = _HEAD % {"name": name, "network": "namespaces", "record": record, "passive_mode": "suspended"}
     text += f'\n[hypervisor]\ndriver = "{driver}"\nimage_dir = "{images}"\n'
+    text += f"cpu_weight_background = {cpu_weight_background}\n"
     for server, image in enumerate(server_images):
         text += f'\n[[server]]\nid = {server}\nimage = "{image}"\n'
     return _written(directory, text)

@@ -20,7 +20,7 @@ from benchmarks.fault_cell import KEY_VALUE, CellPlan, Driver, FaultCell, Report
 from benchmarks.fault_plots import can_plot
 from benchmarks.image_building import build_image
 from benchmarks.journal import Journal
-from benchmarks.live_recording import machine_cell, native_cell
+from benchmarks.live_recording import CPU_WEIGHT_BACKGROUND, machine_cell, native_cell
 from benchmarks.native_rubis import native_rubis
 from benchmarks.null_cell import directory_mark
 from benchmarks.recovery_bars import MIB, bars, headline
@@ -56,6 +56,8 @@ class RecoverySettings:
     session: SessionSettings = field(default_factory=SessionSettings)
     state: StateSettings = field(default_factory=StateSettings)
     data_set: DataSetSettings = field(default_factory=DataSetSettings)
+    cpu_weight_background: float = CPU_WEIGHT_BACKGROUND
+    """Of the cells of the auction site: less makes recoveries longer, and replies meanwhile faster."""
 
 
 class RecoveryBenchmark:
@@ -120,7 +122,13 @@ class RecoveryBenchmark:
         if settings.driver != "subprocess":
             image = build_image(RUBIS_IMAGE, settings.images, self._report)
             config = machine_cell(
-                settings.directory, [image] * 2, settings.images, name, record="", driver=settings.driver
+                settings.directory,
+                [image] * 2,
+                settings.images,
+                name,
+                record="",
+                driver=settings.driver,
+                cpu_weight_background=settings.cpu_weight_background,
             )
             with running_cell(config, self._report) as cell:
                 yield cell
@@ -134,7 +142,12 @@ class RecoveryBenchmark:
         self._report(f"making the data set {size}")
         with native_rubis(DatabaseKind.MARIADB, size, databases_of(directory)) as rubis:
             config = native_cell(
-                directory, rubis, f"{NAME}-{directory_mark(directory)}", record="", stall_start_ms=PATIENCE_MS
+                directory,
+                rubis,
+                f"{NAME}-{directory_mark(directory)}",
+                record="",
+                stall_start_ms=PATIENCE_MS,
+                cpu_weight_background=self._settings.cpu_weight_background,
             )
             with running_cell(config, self._report) as cell:
                 yield cell

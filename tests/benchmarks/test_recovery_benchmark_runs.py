@@ -22,7 +22,8 @@ from replica_manager.control.leftovers import has_leftovers
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 120.0
-WORDS = ["bench", "recovery", "--driver", "subprocess"]
+WORDS = ["bench", "recovery", "--driver", "subprocess", "--cpu-weight-background", "1"]
+"""With less, boots would yield to all other tests, while this one's load goes on."""
 
 
 def bench(directory: Path, *words: str) -> dict[str, Any]:

@@ -378,6 +378,12 @@ def profile_command(
     show_default=True,
     help="Of the part data-set.",
 )
+@click.option(
+    "--cpu-weight-background",
+    type=click.FloatRange(0.01, 1),
+    show_default="that of a cell",
+    help="Share of a busy processor for auction sites that boot, are filled or give their state.",
+)
 @fresh_option
 def recovery_command(
     directory: Path,
@@ -390,6 +396,7 @@ def recovery_command(
     saturation_s: float,
     values: int,
     data_set: str,
+    cpu_weight_background: float | None,
     fresh: bool,
     output: str,
 ) -> int:
@@ -414,6 +421,7 @@ def recovery_command(
         SessionSettings(recoveries, interval_s, users, saturation_s),
         StateSettings(values),
         DataSetSettings(data_set, interval_s=interval_s),
+        cpu_weight_background or RecoverySettings.cpu_weight_background,
     )
     document = RecoveryBenchmark(settings, progress()).run(is_fresh=fresh)
     return _conclude(document, summary_lines(document), directory, output)
