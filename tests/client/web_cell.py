@@ -31,6 +31,7 @@ runtime_dir = "{directory}/run"
 restart = "never"
 
 [hypervisor]
+cpu_weight_background = 1.0  # or boots wait for every load on this machine
 driver = "subprocess"
 isolation = "none"
 

@@ -38,6 +38,7 @@ runtime_dir = "run"
 [service]
 {service}
 [hypervisor]
+cpu_weight_background = 1.0  # or boots wait for every load on this machine
 driver = "subprocess"
 isolation = "none"
 [timeouts]

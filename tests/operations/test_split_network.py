@@ -33,6 +33,7 @@ restart = "never"
 [service]
 {command}
 [hypervisor]
+cpu_weight_background = 1.0  # or boots wait for every load on this machine
 driver = "subprocess"
 isolation = "none"
 [timeouts]

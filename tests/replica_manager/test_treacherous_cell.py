@@ -34,6 +34,7 @@ network = "loopback"
 state_dir = "cell"
 restart = "never"
 [hypervisor]
+cpu_weight_background = 1.0  # or boots wait for every load on this machine
 driver = "subprocess"
 isolation = "none"
 [updates]

@@ -44,7 +44,7 @@ def cell(tmp_path_factory: pytest.TempPathFactory, rubis: NativeRubis) -> Iterat
     """A cell whose passive domains run, so that somebody can get at their databases."""
     directory: Path = tmp_path_factory.mktemp("corruption")
     name = f"corruption-{directory_mark(directory)}"
-    config = native_cell(directory, rubis, name, record="", passive_mode="running")
+    config = native_cell(directory, rubis, name, record="", passive_mode="running", cpu_weight_background=1.0)
     with running_cell(config, say) as found:
         yield found
 

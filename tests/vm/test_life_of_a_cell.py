@@ -23,6 +23,8 @@ pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 REFRESH_UPDATES_MAX = 10
 WRITES = 3 * REFRESH_UPDATES_MAX
 """So many before and after an accident: some are applied to passive domains, some wait for them."""
+PAUSE_S = 0.02
+"""Between two writes during a recovery: each of them is read back from every server."""
 TICK_S = 0.011
 """One tick of the clock may have been counted late."""
 READING_CPU_S = 0.15
@@ -146,7 +148,7 @@ def test_every_machine_is_renewed_twice_while_a_client_writes(cell: VmCell) -> N
 
     def write() -> None:
         with framed_users(cell) as users:
-            while not is_over.is_set():
+            while not is_over.wait(PAUSE_S):
                 ledger.write(users, 1)
 
     with ThreadPoolExecutor(1) as pool:

@@ -33,6 +33,7 @@ state_dir = "cell"
 restart = "never"
 
 [hypervisor]
+cpu_weight_background = 1.0  # or boots wait for every load on this machine
 driver = "{driver}"
 image_dir = "{images}"
 
