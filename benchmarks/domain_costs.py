@@ -11,7 +11,6 @@ CPU time is what the kernel counts; statements are those that MariaDB counts, an
 import argparse
 import json
 import os
-import random
 import subprocess
 import sys
 from collections import Counter
@@ -28,19 +27,15 @@ from benchmarks.environment import PROJECT, environment
 from benchmarks.evaluation.intervals import median_interval
 from benchmarks.evaluation.usage import look_at_processes
 from benchmarks.fault_cell import wait_until
+from benchmarks.mix_users import MixUsers
 from benchmarks.native_rubis import DATA_SET, START_TIME_US, NativeRubis, native_rubis
 from benchmarks.process_kinds import Sums, added, cpu_by_kind, difference
 from exec_wrapper.encoding import encode_execute, encode_frame
 from exec_wrapper.framing import decode_from_wrapper
 from exec_wrapper.links import Channel, open_link
 from exec_wrapper.wire import FRAME_BYTES_MAX, Executed, FromWrapper, Hello, OmitUpdates, WrapperHello
-from rubis_adapter.client_emulator.replies import Reply
-from rubis_adapter.client_emulator.transitions import load_mix
-from rubis_adapter.client_emulator.visitor import Visitor
-from rubis_adapter.population.data_sets import data_set
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
-VISITORS = 20
 BLOCK = 25
 """Requests of one domain before it is the next one's turn."""
 WARM_UP = 200
@@ -126,40 +121,19 @@ def running_domain(label: str, rubis: NativeRubis, number: int) -> Iterator[Meas
         process.wait()
 
 
-class _Users:
-    """Requests of the mix, in an order that depends on the seed alone."""
-
-    def __init__(self, seed: int) -> None:
-        table, users = load_mix("bidding"), data_set(DATA_SET).users
-        self._visitors = [Visitor(table, users, seed, number) for number in range(VISITORS)]
-        self._random = random.Random(seed)
-
-    def serve(self, count: int, leader: MeasuredDomain) -> tuple[list[bytes], list[Executed]]:
-        """Have `leader` execute the next requests, each made from the reply to the one before."""
-        payloads, answers = [], []
-        for _ in range(count):
-            visitor = self._random.choice(self._visitors)
-            payloads.append(visitor.next_request()[1].encode("auctions.example"))
-            answers.append(leader.execute(payloads[-1]))
-            head, _, body = answers[-1].reply.partition(b"\r\n\r\n")
-            visitor.record_page(Reply(int(head.split(b" ", 2)[1]), body, closes=False))
-            visitor.advance()
-        return payloads, answers
-
-
 def measure(domains: Sequence[MeasuredDomain], rounds: int, requests: int, seed: int) -> list[dict[str, _Counts]]:
     """Have all domains execute the same requests; return what each used, by round.
 
     Requests are made from replies, so in every block one domain leads, with pauses in which users think of the next
     one, and the others follow without: they lead in turn.
     """
-    users, found = _Users(seed), []
+    users, found = MixUsers(DATA_SET, seed), []
     for number in range(-1, rounds):
         counts = {domain.label: _Counts() for domain in domains}
         before = {domain.label: (domain.cpu_s(), domain.statements()) for domain in domains}
         for block in range((WARM_UP if number < 0 else requests) // BLOCK):
             leader = domains[block % len(domains)]
-            payloads, expected = users.serve(BLOCK, leader)
+            payloads, expected = users.serve(BLOCK, leader.execute)
             for domain in domains:
                 answers = expected if domain is leader else [domain.execute(payload) for payload in payloads]
                 assert [a.reply for a in answers] == [a.reply for a in expected], f"{domain.label} answers otherwise"

@@ -13,6 +13,8 @@ from urllib.parse import urlencode
 
 from benchmarks.native_rubis import START_TIME_US, NativeRubis
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
+from exec_wrapper.wire import Executed
+from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.auction.addresses import SERVLETS
 from rubis_adapter.guest import ReplicaOfRubis
 from rubis_adapter.population.data_sets import data_set
@@ -54,14 +56,9 @@ class UpdateCost:
     def _bid(self, count: int) -> tuple[float, list[SequencedUpdate]]:
         """Execute bids; return the time, and the updates."""
         requests = [self._request() for _ in range(count)]
-        changes = []
         began_s = time.perf_counter()
-        for request in requests:
-            sequence = self._executing.cursor()
-            seed = hashlib.sha256(sequence.to_bytes(8)).digest()
-            context = RequestContext(sequence, START_TIME_US + sequence * 1_000_000, seed)
-            changes.append(SequencedUpdate(sequence, self._executing.execute(request, context).update))
-        return time.perf_counter() - began_s, changes
+        answers = [execute_next(self._executing, request) for request in requests]
+        return time.perf_counter() - began_s, [SequencedUpdate(one.sequence, one.update) for one in answers]
 
     def _apply(self, changes: Sequence[SequencedUpdate]) -> None:
         self._applying.apply_updates([change for change in changes if change.update], changes[-1].sequence)
@@ -85,6 +82,14 @@ class UpdateCost:
         return f"GET {SERVLETS}StoreBid?{urlencode(bid)} HTTP/1.1\r\nHost: auctions.example\r\n\r\n".encode()
 
 
+def execute_next(adapter: RubisAdapter, request: bytes) -> Executed:
+    """Execute a request with the next number, a second after the one before."""
+    sequence = adapter.cursor()
+    seed = hashlib.sha256(sequence.to_bytes(8)).digest()
+    context = RequestContext(sequence, START_TIME_US + sequence * 1_000_000, seed)
+    return Executed(sequence, *adapter.execute(request, context))
+
+
 def _timed(action: Callable[[], object]) -> float:
     began_s = time.perf_counter()
     action()
@@ -98,14 +103,15 @@ def update_cost(rubis: NativeRubis) -> Iterator[UpdateCost]:
     Raises:
         MissingProgram, ProcessFailed: they do not start.
     """
-    with _replica(rubis, "executing") as executing, _replica(rubis, "applying") as applying:
+    with running_replica(rubis, "executing") as executing, running_replica(rubis, "applying") as applying:
         measurement = UpdateCost(rubis, executing, applying)
         measurement.warm_up()
         yield measurement
 
 
 @contextmanager
-def _replica(rubis: NativeRubis, name: str) -> Iterator[ReplicaOfRubis]:
+def running_replica(rubis: NativeRubis, name: str) -> Iterator[ReplicaOfRubis]:
+    """Run the tiers of a replica on a copy of the data set, with its adapter in this process."""
     place = rubis.copy(name)
     replica = ReplicaOfRubis(
         ServiceConfiguration(rubis.kind, place / "data", place / "run", rubis.cache_mib, is_bound=True)

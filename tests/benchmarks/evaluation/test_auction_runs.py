@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import refresh_costs
 from benchmarks.evaluation.load_run import measure
 from benchmarks.evaluation.matrix import LoadWork, reference_key
 from benchmarks.evaluation.profile import QUICK, Load
 from benchmarks.evaluation.services import Service, prepared
 from benchmarks.evaluation.systems import Place, running
 from benchmarks.evaluation.update_cost import update_cost
-from benchmarks.native_rubis import native_rubis
+from benchmarks.native_rubis import NativeRubis, native_rubis
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 pytestmark = [pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -67,8 +68,20 @@ def test_users_are_served_and_every_process_of_a_domain_is_counted(
     assert other.series == []
 
 
-def test_a_request_costs_more_than_its_update_and_that_more_than_its_share_of_a_batch() -> None:
-    with native_rubis(DatabaseKind.MARIADB) as rubis, update_cost(rubis) as cost:
+@pytest.fixture(scope="module")
+def rubis() -> Iterator[NativeRubis]:
+    with native_rubis(DatabaseKind.MARIADB) as made:
+        yield made
+
+
+def test_a_sleeper_reads_less_when_it_is_warm_and_logs_less_in_one_batch(rubis: NativeRubis) -> None:
+    (costs,) = refresh_costs.measure(rubis, rounds=1, batch=4, report=print)
+    assert costs["cold"].pages_read > costs["warm"].pages_read
+    assert costs["warm"].redo_bytes > costs["warm, one batch"].redo_bytes > 0
+
+
+def test_a_request_costs_more_than_its_update_and_that_more_than_its_share_of_a_batch(rubis: NativeRubis) -> None:
+    with update_cost(rubis) as cost:
         first, second = cost.round(20, 2), cost.round(40, 1)
     for row in (first, second):
         assert row["request_ms"] > row["single_update_ms"] > row["batch_update_ms"] > 0

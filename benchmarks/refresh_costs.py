@@ -1,0 +1,135 @@
+"""What the updates of the bidding mix cost a passive database, and what would make them cheaper.
+
+`python -m benchmarks.refresh_costs` has one replica execute the mix, and hands its updates to three others in turn:
+one as it has booted, one that has read all its indexes before, and one of those that gets larger batches.
+Pages and bytes are MariaDB's own counts, and do not depend on the machine.
+"""
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection, func, select
+
+from benchmarks.environment import environment
+from benchmarks.evaluation.intervals import median_interval
+from benchmarks.evaluation.part_figures import GOAL_BATCH
+from benchmarks.evaluation.update_cost import execute_next, running_replica
+from benchmarks.fault_cell import Report
+from benchmarks.mix_users import MixUsers
+from benchmarks.native_rubis import CACHE_MIB, SEED, NativeRubis, native_rubis
+from exec_wrapper.service_adapter import SequencedUpdate
+from rubis_adapter.adapter import RubisAdapter
+from rubis_adapter.databases import open_engine
+from rubis_adapter.schema import SERVICE_TABLES
+from rubis_adapter.tiers.service_processes import DatabaseKind
+
+BATCHES_PER_ROUND = 3
+
+
+class Cost(NamedTuple):
+    """Per batch of the usual size."""
+
+    ms: float
+    pages_read: float
+    redo_bytes: float
+
+
+class _Sleeper(NamedTuple):
+    adapter: RubisAdapter
+    database: Connection
+    batch: int
+
+    def apply(self, updates: Sequence[SequencedUpdate]) -> Cost:
+        pages, redo = self._counts()
+        began_s = time.perf_counter()
+        for begin in range(0, len(updates), self.batch):
+            batch = updates[begin : begin + self.batch]
+            self.adapter.apply_updates(batch, batch[-1].sequence)
+        ms = 1000 * (time.perf_counter() - began_s)
+        pages_after, redo_after = self._counts()
+        return Cost(*(whole / BATCHES_PER_ROUND for whole in (ms, pages_after - pages, redo_after - redo)))
+
+    def _counts(self) -> tuple[int, int]:
+        status = {row[0]: row[1] for row in self.database.exec_driver_sql("SHOW GLOBAL STATUS")}
+        return int(status["Innodb_buffer_pool_reads"]), int(status["Innodb_lsn_current"])
+
+
+@contextmanager
+def _sleeper(rubis: NativeRubis, name: str, batch: int, *, is_warm: bool) -> Iterator[_Sleeper]:
+    with running_replica(rubis, name) as replica, ExitStack() as stack:
+        engine = open_engine(replica.processes.database.administrator_url())
+        stack.callback(engine.dispose)
+        database = stack.enter_context(engine.connect())
+        if is_warm:
+            _read_indexes(database)
+        yield _Sleeper(replica.adapter, database, batch)
+
+
+def _read_indexes(database: Connection) -> None:
+    with database.begin():
+        for table in SERVICE_TABLES:
+            for index in ("PRIMARY", *(index.name for index in table.indexes)):
+                database.execute(select(func.count()).select_from(table).with_hint(table, f"FORCE INDEX ({index})"))
+
+
+def _updates(users: MixUsers, adapter: RubisAdapter) -> Iterator[SequencedUpdate]:
+    while True:
+        _, (answer,) = users.serve(1, partial(execute_next, adapter))
+        if answer.update:
+            yield SequencedUpdate(answer.sequence, answer.update)
+
+
+def measure(rubis: NativeRubis, rounds: int, batch: int, report: Report) -> list[dict[str, Cost]]:
+    """Return, by round, what the same updates cost each kind of sleeper.
+
+    Raises:
+        MissingProgram, ProcessFailed: the replicas do not start.
+    """
+    with (
+        running_replica(rubis, "executing") as executing,
+        _sleeper(rubis, "cold", batch, is_warm=False) as cold,
+        _sleeper(rubis, "warm", batch, is_warm=True) as warm,
+        _sleeper(rubis, "seldom", BATCHES_PER_ROUND * batch, is_warm=True) as seldom,
+    ):
+        sleepers = [("cold", cold), ("warm", warm), ("warm, one batch", seldom)]
+        source, found = _updates(MixUsers(rubis.size, SEED), executing.adapter), []
+        for number in range(rounds):
+            report(f"round {number + 1} of {rounds}")
+            updates, first = list(islice(source, BATCHES_PER_ROUND * batch)), number % len(sleepers)
+            found.append({name: one.apply(updates) for name, one in (*sleepers[first:], *sleepers[:first])})
+    return found
+
+
+def figures(rounds: Sequence[Mapping[str, Cost]]) -> dict[str, Any]:
+    """Return median and interval of every cost of every sleeper.  Pure."""
+    return {
+        name: {
+            cost: [round(figure, 1) for figure in median_interval([getattr(row[name], cost) for row in rounds])]
+            for cost in Cost._fields
+        }
+        for name in rounds[0]
+    }
+
+
+def main() -> None:
+    """Run from the command line."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.refresh_costs", description=__doc__)
+    parser.add_argument("--data-set", choices=list(CACHE_MIB), default="small")
+    parser.add_argument("--rounds", type=int, choices=range(1, 101), default=7, metavar="1..100")
+    options = parser.parse_args()
+    begin, report = environment(), partial(print, file=sys.stderr)
+    report(f"making the data set {options.data_set}")
+    with native_rubis(DatabaseKind.MARIADB, options.data_set) as rubis:
+        rounds = measure(rubis, options.rounds, GOAL_BATCH, report)
+    json.dump({**begin, "batch": GOAL_BATCH, "sleepers": figures(rounds)}, sys.stdout, indent=1)
+
+
+if __name__ == "__main__":
+    main()
