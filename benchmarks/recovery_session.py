@@ -40,6 +40,8 @@ class SessionSettings:
     users: int = 64
     saturation_s: float = 60.0
     """How long saturation is measured at a time; every load warms up for half of it first."""
+    recovers_at_saturation: bool = True
+    """Whether one more follows at saturation, where a boot gets little time and takes several times as long."""
 
 
 class _Recovered(NamedTuple):
@@ -89,7 +91,8 @@ class RecoverySession:
         self.document["checkpoint"] = {"point": checkpoint.point, "digests": dict(checkpoint.digests)}
         self.document["left_of_them"] = remains_of(self._cell, veterans)
         self._save()
-        self._measure("saturated", 0.0, 1)
+        if self._settings.recovers_at_saturation:
+            self._measure("saturated", 0.0, 1)
 
     def _load(self, rate_rps: float) -> MixLoad:
         self._seed += 1

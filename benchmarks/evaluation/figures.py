@@ -51,7 +51,8 @@ def load_samples(samples: Mapping[str, Any]) -> list[LoadSample]:
 def _of_failures(loads: Sequence[LoadSample], samples: Mapping[str, Any]) -> Iterator[Figure]:
     counts = [sample.failed_requests for sample in [*loads, *scaling_samples(samples)]]
     counts += [sample.failed_requests for sample in growth_samples(samples)]
-    series = [*crash_runs(samples), *(load[name] for load in recovery_loads(samples) for name in ("half", "saturated"))]
+    recoveries = [load[name] for load in recovery_loads(samples) for name in ("half", "saturated") if name in load]
+    series = [*crash_runs(samples), *recoveries]
     # Who waits for the reply of a service that stands still does not send what is due: no request of it fails.
     counts += [one["failed_requests"] + one["unsent_requests"] for one in series]
     counts += [int(failure["is_of_clients"]) for key, failure in samples.items() if key.startswith(FAILURE)]

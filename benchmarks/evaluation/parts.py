@@ -47,7 +47,11 @@ def measure_part(
             return FaultBenchmark(settings, report).run()
         case RecoveryWork():
             session = SessionSettings(
-                profile.recoveries, profile.recovery_interval_s, profile.recovery_users, profile.recovery_saturation_s
+                profile.recoveries,
+                profile.recovery_interval_s,
+                profile.recovery_users,
+                profile.recovery_saturation_s,
+                profile.recovers_at_saturation,
             )
             recovery = RecoverySettings(directory, images, profile.driver, ("load",), session)
             return RecoveryBenchmark(recovery, report).run(is_fresh=True)

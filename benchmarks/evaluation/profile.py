@@ -98,6 +98,8 @@ class Profile:
     recovery_interval_s: float = 5.0
     recovery_users: int = 16
     recovery_saturation_s: float = 4.0
+    recovers_at_saturation: bool = False
+    """It takes minutes, for a picture and no figure."""
 
     @property
     def fault_service(self) -> ServiceName:
@@ -135,6 +137,7 @@ FULL: Final = Profile(
     recovery_interval_s=30.0,
     recovery_users=32,
     recovery_saturation_s=20.0,
+    recovers_at_saturation=True,
 )
 """At most 8 hours."""
 
