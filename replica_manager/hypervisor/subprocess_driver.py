@@ -140,9 +140,9 @@ class SubprocessHypervisor:
         child = self._children.get(domain_id)
         if child is None:
             return
+        child.is_ending = True  # a start that holds the lock waits no longer
         async with child.lock:
             if child.pid is not None:
-                child.is_ending = True
                 os.killpg(child.pid, signal.SIGKILL)
                 await _until(lambda: child.pid is None, SIGNAL_TIMEOUT_S, f"Domain {domain_id} did not end")
             child.spec.channel_path.unlink(missing_ok=True)
@@ -202,11 +202,13 @@ class SubprocessHypervisor:
             return
         what = f"Domain {child.spec.domain_id} does not listen on {child.spec.channel_path}"
         await _until(
-            lambda: child.pid is None or is_listening(child.spec.channel_path),
+            lambda: child.pid is None or child.is_ending or is_listening(child.spec.channel_path),
             self._start_timeout_s,
             what,
             _LISTENING_POLL_INTERVAL_S,
         )
+        if child.is_ending:
+            raise DomainNotRunning(f"Domain {child.spec.domain_id} was destroyed while it booted.")
         if child.pid is None:
             words = last_words(child.spec.console_path)
             raise HypervisorError(f"Domain {child.spec.domain_id} ended at its start ({child.end_reason}): {words}.")

@@ -249,3 +249,22 @@ def test_a_killed_domain_says_which_signal_it_was() -> None:
         assert bench.events[-1].reason == "killed by SIGSEGV"
 
     on_bench(scenario)
+
+
+def test_a_boot_that_hangs_is_not_waited_for_by_who_destroys_it(tmp_path: Path) -> None:
+    """Its time to boot may be many minutes."""
+    spec = dataclasses.replace(child_spec(tmp_path, 1), command=("sh", "-c", "exec sleep 600", "{channel}"))
+
+    async def scenario() -> None:
+        hypervisor, runs = SubprocessHypervisor(isolation="none", start_timeout_s=600), asyncio.Event()
+        await hypervisor.open(lambda _: runs.set())
+        await hypervisor.define(spec)
+        start = asyncio.create_task(hypervisor.start(spec.domain_id))
+        await runs.wait()
+        await asyncio.wait_for(hypervisor.destroy(spec.domain_id), WAIT_TIMEOUT_S)
+        with pytest.raises(HypervisorError, match="destroyed while it booted"):
+            await start
+        assert not await hypervisor.observe()
+        await hypervisor.close()
+
+    asyncio.run(scenario())
