@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.environment import environment
+from benchmarks.environment import commit, environment
 from benchmarks.fault_cell import KEY_VALUE, CellPlan, Driver, FaultCell, Report, fault_cell, running_cell
 from benchmarks.fault_plots import can_plot
 from benchmarks.image_building import build_image
@@ -28,7 +28,7 @@ from benchmarks.recovery_data_set import DataSetSettings, measure_data_set
 from benchmarks.recovery_plots import plot_report
 from benchmarks.recovery_session import RecoverySession, SessionSettings
 from benchmarks.recovery_state import StateSettings, measure_large_state
-from benchmarks.run_directory import databases_of
+from benchmarks.run_directory import databases_of, remove_cell
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 Part = Literal["load", "large-state", "data-set"]
@@ -74,7 +74,7 @@ class RecoveryBenchmark:
 
         Raises:
             ControlError, ImageError, NetworkError: a cell cannot be started; nothing is left behind.
-            DirectoryInUse, JournalDamaged: the journal cannot be gone on with.
+            DirectoryInUse, JournalDamaged, SourcesChanged: the journal cannot be gone on with.
             NotInTime: a cell does not become whole again.
             LoadFailed: clients ended.
         """
@@ -86,7 +86,9 @@ class RecoveryBenchmark:
         # Which other parts are asked for changes nothing about one of them.
         settings = {name: value for name, value in self.document["settings"].items() if name != "parts"}
         header = {"commit": self.document["commit"], "settings": settings}
-        with Journal(self._settings.directory, header, is_fresh=is_fresh) as journal:
+        with Journal(self._settings.directory, header, is_fresh=is_fresh, commit_now=commit) as journal:
+            # That of a run that was killed, before its databases and its file are replaced.
+            remove_cell(self._settings.directory, self._report)
             for part, key, measure in parts:
                 if part not in self._settings.parts:
                     continue

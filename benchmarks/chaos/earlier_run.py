@@ -24,6 +24,6 @@ def passed_report(file: Path, schedule: Schedule, commit: str) -> dict[str, Any]
         document = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
     except (FileNotFoundError, msgspec.DecodeError):
         return None
-    wanted = {"commit": commit, "schedule_digest": schedule_digest(schedule), "problems": []}
+    wanted = {"commit": commit, "commit_after": commit, "schedule_digest": schedule_digest(schedule), "problems": []}
     has_passed = commit != UNKNOWN and all(document.get(key) == value for key, value in wanted.items())
     return document if has_passed else None

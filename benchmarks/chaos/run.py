@@ -88,6 +88,9 @@ def run_chaos(settings: ChaosSettings, report: Report) -> dict[str, Any]:
             report("this schedule has passed with these sources; it is not run again")
             return passed
         _build_images(settings, report)
+        if settings.report_file.exists():
+            # It must not speak for this run, if that ends without a report.
+            settings.report_file.replace(settings.report_file.with_suffix(".former.json"))
         return _conclude(settings, _run(settings, report))
 
 
@@ -103,6 +106,7 @@ def _run(settings: ChaosSettings, report: Report) -> dict[str, Any]:
         report("removing the cell")
         cell.down(report)
     document["load_average_after"] = environment()["load_average"]
+    document["commit_after"] = commit()
     return document
 
 

@@ -99,7 +99,7 @@ class Profile:
     recovery_users: int = 16
     recovery_saturation_s: float = 4.0
     recovers_at_saturation: bool = False
-    """It takes minutes, for a picture and no figure."""
+    """It takes minutes, for a picture and more requests that could fail."""
 
     @property
     def fault_service(self) -> ServiceName:

@@ -14,7 +14,7 @@ from benchmarks.environment import UNKNOWN
 SCHEDULE = load_schedule(find_schedule("quick"))
 SHORTER = msgspec.structs.replace(SCHEDULE, step=SCHEDULE.step[:1])
 COMMIT = "0123456789ab"
-PASSED = {"commit": COMMIT, "schedule_digest": schedule_digest(SCHEDULE), "problems": []}
+PASSED = {"commit": COMMIT, "commit_after": COMMIT, "schedule_digest": schedule_digest(SCHEDULE), "problems": []}
 
 
 @pytest.fixture
@@ -31,6 +31,7 @@ def test_the_same_schedule_has_passed_with_the_same_sources(file: Path) -> None:
     "difference",
     [
         {"commit": f"{COMMIT}+0a0b0c0d"},
+        {"commit_after": f"{COMMIT}+0a0b0c0d"},
         {"schedule_digest": schedule_digest(SHORTER)},
         {"problems": ["a write is lost"]},
     ],
@@ -41,7 +42,7 @@ def test_what_differs_or_failed_is_run_again(file: Path, difference: dict[str, A
 
 
 def test_unknown_sources_are_never_the_same(file: Path) -> None:
-    file.write_text(json.dumps(PASSED | {"commit": UNKNOWN}))
+    file.write_text(json.dumps(PASSED | {"commit": UNKNOWN, "commit_after": UNKNOWN}))
     assert passed_report(file, SCHEDULE, UNKNOWN) is None
 
 
