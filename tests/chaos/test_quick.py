@@ -47,7 +47,8 @@ def test_every_kind_of_fault_is_borne_and_proven_by_events(tmp_path: Path) -> No
     events = {json.loads(line)["name"] for line in lines}
     assert all(set(fault["evidence"]) <= events for fault in document["faults"])
     assert not [name for name in namespaces.names() if "chaos-quick" in name]
-    assert json.loads(chaos(tmp_path, "quick", "--skip-passed", "-o", "json").stdout) == document
+    again = chaos(tmp_path, "quick", "--skip-passed", "-o", "json")
+    assert json.loads(again.stdout) == json.loads(done.stdout)
 
 
 def test_a_schedule_with_mistakes_starts_nothing(tmp_path: Path) -> None:
