@@ -122,12 +122,6 @@ def test_a_damaged_file_is_refused_with_the_part(cell: FakeCell, file: Path) -> 
     assert "No such file" in result.stderr
 
 
-def test_the_help_says_how_a_cell_begins_with_a_state(cell: FakeCell) -> None:
-    """There is no `spare state import`: a file is imported where a cell is made."""
-    words = " ".join(cell.run("state", "--help").stdout.split())
-    assert "`spare cell up --import FILE --digest HEX` starts a new cell with it" in words
-
-
 # -- in ----------------------------------------------------------------------------------------------------------
 
 
@@ -187,12 +181,13 @@ def test_only_a_new_cell_imports_a_state(cell: FakeCell, file: Path) -> None:
         bring_up(load(cell.file), LoopbackNetwork(), print, imported=ImportedState(file))
 
 
-def test_a_dry_run_reads_the_file_and_shows_what_would_be(cell: FakeCell, file: Path) -> None:
-    result = cell.run("cell", "up", "--dry-run", "--import", str(file))
+@pytest.mark.parametrize("command", [("state", "import"), ("cell", "up", "--import")])
+def test_a_dry_run_reads_the_file_and_shows_what_would_be(cell: FakeCell, file: Path, command: tuple[str, ...]) -> None:
+    result = cell.run(*command, str(file), "--dry-run")
     assert result.exit_code == 0, result.output
     assert result.stdout.endswith(f"would fill every domain with the state in {file}\n")
     file.write_bytes(file.read_bytes()[:-1])
-    result = cell.run("cell", "up", "--dry-run", "--import", str(file))
+    result = cell.run(*command, str(file), "--dry-run")
     assert result.exit_code == 1
     assert "its end record is cut off" in result.stderr
 

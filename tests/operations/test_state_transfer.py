@@ -69,7 +69,7 @@ def test_a_service_moves_into_another_cell_which_keeps_it(
     assert (shown["cell"], shown["service"]) == (old.config.cell.name, "key-value")
 
     new = make_cell(cell=NEVER, rest=SMALL_PARTS)
-    said = new.ok("cell", "up", "--import", str(file), "--digest", digest)
+    said = new.ok("state", "import", str(file), "--digest", digest)
     assert f"4 domains hold the imported state: equal to {file}, digest {digest}" in said
     assert checkpoint(new) == digest
     assert sorted(event["data"]["domain"] for event in new.events("state_imported")) == [
@@ -112,7 +112,7 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
     new = make_cell(cell=NEVER, rest=SMALL_PARTS)
 
     def refusal(path: Path, *words: str) -> str:
-        code, _, err = new.spare("cell", "up", "--import", str(path), *words)
+        code, _, err = new.spare("state", "import", str(path), *words)
         assert code == 1
         assert_not_started(new)
         return err

@@ -1,19 +1,19 @@
-"""`spare state export`, `spare state show`."""
+"""`spare state export|import|show`."""
 
 from pathlib import Path
 
 import click
 
+from replica_manager.control.cli.cell import up
 from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option
+from replica_manager.control.cli.options import Settings, config_option, output_option, plan_options
 from replica_manager.control.cli.output import bytes_text, print_json, progress, time_text
 
 
 @click.group()
 def state() -> None:
-    """Write the agreed state of a running cell to a file, and look at such files.
+    """Write the agreed state of a running cell to a file, look at such files, start a new cell with one.
 
-    A file is imported where a cell is made: `spare cell up --import FILE --digest HEX` starts a new cell with it.
     A cell that has served has a state of its own, and never takes another one in.
     """
 
@@ -30,7 +30,7 @@ def export_command(settings: Settings, file: Path, server_id: int | None, overwr
 
     Requests go on meanwhile.  FILE is on the machine of the server that writes, belongs to the user that it runs as
     (0600), and is there when it is whole.  Ctrl-C leaves nothing.  The digest is the one that `spare checkpoint` prints
-    of this state: note it, and give it to `spare cell up --import`.
+    of this state: note it, and give it to `spare state import`.
     """
     config = settings.load()
     if server_id is not None:
@@ -47,6 +47,24 @@ def export_command(settings: Settings, file: Path, server_id: int | None, overwr
         click.echo(f"{done['file']}: {done['parts']} parts, {size}, at sequence {done['point']}")
         click.echo(f"digest {done['digest']}")
     return ExitCode.OK
+
+
+@state.command("import")
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.option("--digest", metavar="HEX", default="", help="The digest that the state must have; `export` printed it.")
+@click.option("--fresh", is_flag=True, help="Discard the state of an earlier run of the cell first.")
+@config_option
+@plan_options
+@click.pass_context
+def import_command(context: click.Context, file: Path, digest: str, fresh: bool, yes: bool, dry_run: bool) -> int:
+    """Start a new one-machine cell whose domains begin with the state in FILE.
+
+    A torn or changed file is refused before anything starts, with the offending part.  Every domain is compared with
+    the file before the cell counts as started.  The same as `spare cell up --import FILE`.
+    """
+    return context.invoke(
+        up, import_file=file, digest=digest, fresh=fresh, without=(), accept_loss=False, yes=yes, dry_run=dry_run
+    )
 
 
 @state.command("show")
