@@ -99,7 +99,8 @@ class FaultBenchmark:
             self._latency(service, mode, size)
         if "throughput" in settings.parts:
             with self._cell() as cell:
-                self.document["throughput"] = measure_throughput(cell, settings.throughput, self._report)
+                found = measure_throughput(cell, settings.throughput, self._report)
+            self.document |= {"throughput": found, **{key: found[key] for key in ("load_rps", "saturation_rps")}}
             self._step_done()
         if "outage" in settings.parts:
             self._outages()

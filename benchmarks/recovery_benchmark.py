@@ -101,7 +101,7 @@ class RecoveryBenchmark:
                 self.document[key] = journal.samples[key]
                 self._write()
             self._plot()
-        return self.document
+        return self._with_headline()
 
     def _measure_load(self) -> None:
         with self._rubis_cell() as cell:
@@ -177,11 +177,14 @@ class RecoveryBenchmark:
         self.document["data_set"] = found
         self._write()
 
+    def _with_headline(self) -> dict[str, Any]:
+        return {**headline(self.document), **self.document}
+
     def _write(self) -> None:
         after = environment()
         self.document |= {"load_average_after": after["load_average"], "steal_percent_after": after["steal_percent"]}
         self.document["bars"] = bars(self.document, self._settings.driver)
-        text = json.dumps({**headline(self.document), **self.document}, indent=2, default=str)
+        text = json.dumps(self._with_headline(), indent=2, default=str)
         (self._settings.directory / "report.json").write_text(text + "\n")
 
     def _plot(self) -> None:

@@ -35,7 +35,7 @@ def test_a_short_run_measures_a_lie_and_a_crash_and_leaves_nothing_behind(tmp_pa
         assert all(sample["waiting_updates"] == 9 for sample in worst)
         assert all(sample["timeline"]["applied_updates"] == 9 for sample in worst)
         assert row["median_ms"] == pytest.approx(row["milestones_ms"]["answered"])
-    assert report["throughput"]["load_rps"] == pytest.approx(report["throughput"]["saturation_rps"] / 2, abs=0.1)
+    assert report["load_rps"] == pytest.approx(report["saturation_rps"] / 2, abs=0.1)
     assert all(run["failed_requests"] == 0 for run in report["throughput"]["runs"])
     assert {file.name for file in tmp_path.glob("*.png")} == {"latency.png", "throughput.png"}
     assert not has_leftovers(CellPaths.of(load(tmp_path / "cell.toml")), LoopbackNetwork())

@@ -57,6 +57,8 @@ def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_p
     assert not set(found["checkpoint"]["digests"]) & set(found["served_at_start"])
     assert {file.name for file in tmp_path.glob("*.png")} == {"recoveries.png", "recovery.png", "saturated.png"}
     assert bench(tmp_path, *words)["load"] == found, "the same command measures nothing twice"
+    printed = json.loads(CliRunner().invoke(spare, [*WORDS, "--directory", str(tmp_path), *words, "-o", "json"]).stdout)
+    assert (printed["failed_requests"], printed["load_rps"], len(printed["recoveries"])) == (0, found["load_rps"], 2)
 
 
 def test_a_recovery_with_many_values_tells_its_phases_and_the_managers_memory(tmp_path: Path) -> None:
