@@ -35,9 +35,12 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="default: drawn")
     parser.add_argument("--log-entries", type=int, default=500, help="entries between checkpoints (default: 500)")
     parser.add_argument("--images", type=Path, default=PROJECT / "var" / "images", help="default: var/images")
-    parser.add_argument("--directory", type=Path, default=DIRECTORY, help="default: var/power-loss")
+    parser.add_argument("--directory", type=Path, help="default: var/power-loss; below it for another durability")
     parser.add_argument("--fresh", action="store_true", help="forget the report of an earlier run")
     options = parser.parse_args()
+    if options.directory is None:
+        # Or the control that must lose something would replace the report that it is the control of.
+        options.directory = DIRECTORY if options.durability == "sync" else DIRECTORY / options.durability
     run = Run(options)
     try:
         return run.go()
