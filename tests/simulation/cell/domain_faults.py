@@ -6,13 +6,24 @@ from functools import partial
 from replica_manager.cell.roles import Role
 from replica_manager.identifiers import DomainId
 from tests.simulation.cell.budget import Budget
-from tests.simulation.cell.misbehaviour import FRESH_KINDS, KINDS, Stall, WrongHello
+from tests.simulation.cell.misbehaviour import (
+    FRESH_KINDS,
+    KINDS,
+    ShortState,
+    Stall,
+    WrongHello,
+    WrongReply,
+    WrongState,
+    WrongUpdate,
+)
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.server import SimulatedServer
 from tests.simulation.cell.world import World
 
 DISK_FULL_US = (200_000, 2_000_000)
 BOOT_FAULT_CHANCE = 0.5
+COMMON_DEFECTS = (WrongReply, WrongUpdate, WrongState, ShortState)
+"""They draw nothing: two domains with one of them confirm each other."""
 
 
 class DomainFaults:
@@ -59,6 +70,26 @@ class DomainFaults:
         kind = draw.choice(kinds)
         self._budget.note_bad(name)
         server.misbehave(name, kind(draw))
+        return True
+
+    def show_common_defect(self) -> bool:
+        """A defect of one server's image shows in two of its domains; in a diverse cell no other server has it.
+
+        Source: SPARE §4.6.2.
+        """
+        found = self._choose() if self._budget.free >= 2 else None
+        if found is None:
+            return False
+        server, _ = found
+        correct = [name for name in sorted(server.domains) if name not in server.history.faulty]
+        by_role = {server.core.cell.domains[name].role: name for name in correct if self._serves(server, name)}
+        if len(by_role) < 2:
+            return False
+        kind = self._world.random.choice(COMMON_DEFECTS)
+        for name in by_role.values():
+            self._budget.note_bad(name)
+            server.misbehave(name, kind(self._world.random))
+        server.history.event(server.number, "common defect")
         return True
 
     def kill(self) -> bool:

@@ -22,6 +22,7 @@ NAMED_EVENTS = (
     "demotion",
     "conviction",
     "conviction by state",
+    "common defect",
     "domain_suspected",
     "domain_misbehaved",
     "domain_gone",

@@ -99,6 +99,8 @@ class Options:
     """The service executes nothing while it gives its state."""
     extra_active: int = 0
     """Active domains beyond those that a vote needs, so that a server may have two."""
+    common_defects: int = 0
+    """Times that an active and a passive domain of one server, which share an image, begin to misbehave alike."""
     old_servers: tuple[int, ...] = ()
     """Servers that begin as the oldest program."""
     has_images: bool = False
@@ -258,7 +260,8 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     drawn = replace(drawn, is_blocking=draw.random() < 0.25)
     drawn = replace(drawn, extra_active=1 if draw.random() < 0.15 else 0)
     if drawn.mode.has_sleepers:
-        return drawn
+        # They are two faults.
+        return replace(drawn, common_defects=1 if is_faulty and f > 1 and draw.random() < 0.2 else 0)
     # There each fault takes its server with it.  One that leaves for want of history, through no fault of its own,
     # would be one more than the bound allows, and those that are left too few to fill anybody's domain.
     drawn = replace(drawn, recoveries=0, recovery_updates=0, history_bytes_max=HISTORY_BYTES_AMPLE, **_NO_IMAGES)
@@ -288,7 +291,7 @@ def quiet(f: int) -> Options:
             "domain_faults", "domain_kills", "latent_faults", "boot_faults", "is_hello_wrong", "is_poisoned",
             "full_disks", "slow_domain", "clock_steps", "checkpoints", "recoveries", "recovery_updates", "exports",
             "has_images", "roll_outs", "bad_roll_outs",
-            "is_upgraded", "old_servers", "still_servers", "is_blocking", "extra_active",
+            "is_upgraded", "old_servers", "still_servers", "is_blocking", "extra_active", "common_defects",
         )
     }  # fmt: skip
     ample = {"own_entries_max": 8192, "open_requests_max": 200, "refresh_updates_max": 10, "power_us_max": 5_000}
