@@ -253,7 +253,8 @@ def repeat_executions(server: SimulatedServer) -> None:
 CANARIES = {
     "delivers-otherwise": Canary(deliver_otherwise, "^order"),
     "forgets-numbers": Canary(forget_numbers, "^at most once"),
-    "believes-the-first": Canary(believe_the_first, "linearizable|only what is right"),
+    "believes-the-first": Canary(believe_the_first, "^linearizable"),
+    "believes-the-first-and-no-client-hears": Canary(believe_the_first, "^only what is right"),
     "executes-twice": Canary(
         repeat_executions, "linearizable|state|vote|only what is right", lambda options: options.loss > 0
     ),
@@ -265,9 +266,9 @@ CANARIES = {
         forget_own_entries, "liveness|rest", lambda options: options.own_entries_max == 1 and options.domain_kills > 0
     ),
     "skips-at-activation": Canary(
-        skip_at_activation, "can go on|liveness", lambda options: options.domain_kills + options.crashes > 0
+        skip_at_activation, "^every domain can go on", lambda options: options.domain_kills + options.crashes > 0
     ),
-    "helps-the-healthy": Canary(in_part("catch_up", HelpsTheHealthy), "quiet|no conviction"),
+    "helps-the-healthy": Canary(in_part("catch_up", HelpsTheHealthy), "^no conviction"),
     "feeds-sleepers": Canary(for_every_feed(FeedsSleepers), "asleep"),
     "sleepers-execute": Canary(for_every_feed(HasSleepersExecute), "passive domains execute nothing"),
     "shortens-requests": Canary(in_part("admission", ShortensRequests), "client history"),

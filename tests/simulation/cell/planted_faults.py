@@ -392,7 +392,7 @@ FAULT_CANARIES = {
     "never-stalls": Canary(in_part("faults", NeverStalls), "liveness|rest|can go on", has("silence")),
     "never-offers": Canary(in_part("faults", NeverOffers), "liveness|rest", has("votes")),
     "ignores-lies": Canary(in_part("faults", IgnoresLies), "liars are", has("votes")),
-    "activates-without-need": Canary(in_part("faults", ActivatesWithoutNeed), "are active|quiet"),
+    "activates-without-need": Canary(in_part("faults", ActivatesWithoutNeed), "^quiet"),
     "plans-without-guards": Canary(plan_without_guards, "rest|liveness"),
     "keeps-surplus": Canary(in_cell("table", KeepsSurplus), "rest: .*suspected", _is_silent_and_not_renewed),
     "holds-nothing": Canary(hold_nothing, "held|liveness", lambda options: options.is_poisoned),

@@ -3,6 +3,7 @@
 from replica_manager.cell.roll_outs import RollOut, RollOuts
 from replica_manager.recovery.fresh_need import FreshNeed
 from tests.simulation.cell.canary import Canary, in_part
+from tests.simulation.cell.images import FIRST_IMAGE
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.planted_faults import in_cell
 
@@ -38,11 +39,25 @@ class BootsWhatIsNewest(FreshNeed):
         return (newest and newest.targets.get(self._server)) or super().image
 
 
+class BootsWhatWasFirst(FreshNeed):
+    """Forgets, when a roll-out has ended, which image it has brought in."""
+
+    @property
+    def image(self) -> str:
+        """Return the first image, but for a roll-out."""
+        return FIRST_IMAGE if self._cell.roll_outs.current is None else super().image
+
+
+def _rolls_and_replaces(options: Options) -> bool:
+    return options.roll_outs > 0 and options.domain_kills + options.domain_faults + options.recoveries > 0
+
+
 def _rolls_badly(options: Options) -> bool:
     return options.bad_roll_outs > 0
 
 
 ROLL_OUT_CANARIES = {
-    "trusts-every-image": Canary(in_cell("roll_outs", RollsOutAtOnce), "unproven image|images", _rolls_badly),
-    "boots-what-is-newest": Canary(in_part("need", BootsWhatIsNewest), "unproven image|images|rest", _rolls_badly),
+    "trusts-every-image": Canary(in_cell("roll_outs", RollsOutAtOnce), "^an unproven image", _rolls_badly),
+    "boots-what-is-newest": Canary(in_part("need", BootsWhatIsNewest), "^an unproven image", _rolls_badly),
+    "boots-what-was-first": Canary(in_part("need", BootsWhatWasFirst), "^images", _rolls_and_replaces),
 }
