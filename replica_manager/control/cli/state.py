@@ -62,9 +62,10 @@ def import_command(context: click.Context, file: Path, digest: str, fresh: bool,
     A torn or changed file is refused before anything starts, with the offending part.  Every domain is compared with
     the file before the cell counts as started.  The same as `spare cell up --import FILE`.
     """
-    return context.invoke(
+    code: int = context.invoke(
         up, import_file=file, digest=digest, fresh=fresh, without=(), accept_loss=False, yes=yes, dry_run=dry_run
     )
+    return code
 
 
 @state.command("show")
