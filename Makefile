@@ -7,7 +7,7 @@ unexport PYTHONDONTWRITEBYTECODE
 IMAGES := key-value key-value+next key-value+treacherous rubis-mariadb rubis-mariadb+treacherous \
   rubis-mariadb+rounded-bids rubis-postgres
 
-.PHONY: help setup images demo test check format sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
+.PHONY: help setup images demo test check lint fast-tests format sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
 
 help:  ## Say what the commands do
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -24,12 +24,17 @@ demo: setup  ## Serve RUBiS from a one-machine cell of real virtual machines, un
 test: images  ## All tests: real virtual machines, databases, namespaces, simulation (forty minutes or more after set-up)
 	@.ci/test
 
-check: setup  ## Lint, types, import contracts and fast tests (about four minutes)
+check: setup  ## Lint, types, import contracts and fast tests (two minutes)
+	@$(MAKE) --no-print-directory --jobs=2 lint fast-tests
+
+lint: setup  ## Of check: lint, format, types, import contracts
 	$(PYTHON_BIN)/ruff check .
 	$(PYTHON_BIN)/ruff format --check .
 	$(PYTHON_BIN)/mypy
 	$(PYTHON_BIN)/lint-imports
-	$(PYTHON_BIN)/python -m pytest -q -n 2 -m "not vm and not netns and not disk and not db and not browser and not slow"
+
+fast-tests: setup  ## Of check: the tests that need no machine, no database and no seconds
+	$(PYTHON_BIN)/python -m pytest -q -n 3 --dist worksteal -m "not vm and not netns and not disk and not db and not browser and not slow"
 
 format: setup  ## Format and sort imports
 	$(PYTHON_BIN)/ruff check --fix .

@@ -7,6 +7,8 @@ import pytest
 
 from benchmarks.replicated_logs.plots import plot_report
 
+pytestmark = pytest.mark.slow
+
 
 def row(system: str, outstanding: int, value: float) -> dict[str, Any]:
     figure = {"low": value, "median": value, "high": value}

@@ -187,6 +187,7 @@ class NumbersAnew(FailoverCore):
 
 
 @pytest.mark.parametrize("kind", [ForgetsLostAttempts, BelievesRefusals, ForgetsWhatIsUnderWay, NumbersAnew])
+@pytest.mark.slow
 def test_each_rule_that_is_taken_out_is_missed(kind: type[FailoverCore]) -> None:
     """The search above finds what it is made for."""
     machine = type("Planted", (Failover,), {"kind": kind})

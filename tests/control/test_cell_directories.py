@@ -15,6 +15,8 @@ from replica_manager.control.errors import ForeignDirectory
 from replica_manager.control.leftovers import OWNER_MARK, SERVED_MARK, find_marked
 from tests.control.test_cell_processes import FILE, Cell
 
+pytestmark = pytest.mark.slow
+
 
 def neighbour(cell: Cell, *changes: tuple[str, str]) -> Config:
     """Write a file for a cell in the same directory; `changes` make the difference."""

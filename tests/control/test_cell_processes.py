@@ -33,6 +33,8 @@ from replica_manager.control.leftovers import (
 from replica_manager.control.process_records import ProcessRecords
 from replica_manager.control.processes import identify, is_alive
 
+pytestmark = pytest.mark.slow
+
 FILE = """\
 [cell]
 name = "proc"

@@ -20,6 +20,8 @@ from replica_manager.control.process_records import ProcessRecord, ProcessRecord
 from replica_manager.control.processes import is_alive
 from tests.control.test_cell_processes import Cell
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_delay_grows_with_every_early_end_and_begins_anew_after_a_long_life() -> None:
     """1 s to 30 s."""

@@ -43,6 +43,7 @@ def run(words: Path, *command: object) -> str:
     return result.stdout
 
 
+@pytest.mark.slow
 def test_the_adapter_of_the_page_passes_the_check_of_the_page(words: Path) -> None:
     """With the very command."""
     command = "PYTHONPATH=/path/to/spare /path/to/spare/.venv/bin/python -m pytest test_word_store.py"

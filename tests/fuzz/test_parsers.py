@@ -151,6 +151,7 @@ def test_a_parser_that_keeps_what_it_was_given_is_found() -> None:
     assert not outcome.is_good
 
 
+@pytest.mark.slow
 def test_a_parser_that_takes_the_square_of_its_input_is_found() -> None:
     """Time must stay flat too."""
 

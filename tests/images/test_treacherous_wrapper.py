@@ -39,6 +39,8 @@ from tests.contracts.wrapper_bench import SEED, Bench, execute
 from tests.contracts.wrapper_hosts import KEY_VALUE, UnixWrapper
 from tests.images.sleepy_service import EXECUTION_S
 
+pytestmark = pytest.mark.slow
+
 DOMAIN = "s0.g1"
 SILENCE_S = 0.3
 """How long something is not to come."""

@@ -24,6 +24,8 @@ from rubis_adapter.client_emulator.emulation import require_descriptors
 from rubis_adapter.client_emulator.interactions import MODIFYING, Interaction
 from tests.rubis_emulator.small_site import Answer, SeenRequest, SmallSite, http, page_for
 
+pytestmark = pytest.mark.slow
+
 
 def settings_for(*sites: SmallSite, **changes: Any) -> EmulatorSettings:
     values: dict[str, Any] = {

@@ -239,6 +239,7 @@ def test_the_table_has_measured_and_computed_side_by_side() -> None:
 
 
 @pytest.mark.parametrize("part", ["", "recovery"])
+@pytest.mark.slow
 def test_everything_is_in_one_picture(tmp_path: Path, part: str) -> None:
     """Also if only recoveries were measured so far."""
     samples = {key: sample for key, sample in samples_of().items() if part in key}

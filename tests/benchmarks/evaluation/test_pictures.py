@@ -13,6 +13,8 @@ from benchmarks.evaluation.plots import plot_all, remove_pictures
 from benchmarks.evaluation.profile import Profile
 from tests.benchmarks.evaluation.made_samples import PROFILE, samples_of
 
+pytestmark = pytest.mark.slow
+
 LOAD = replace(PROFILE, parts=("load",), rounds=2, timeline_s=0)
 
 

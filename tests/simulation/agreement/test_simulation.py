@@ -36,6 +36,7 @@ def options_for_hunting(tolerated_faults: int) -> Options:
 
 @pytest.mark.parametrize("tolerated_faults", [1, 2, 3])
 @pytest.mark.parametrize("first_seed", [0, 100])
+@pytest.mark.slow
 def test_no_schedule_breaks_a_promise(tolerated_faults: int, first_seed: int) -> None:
     """Every server delivers the same history, and after the faults everything that was proposed is delivered."""
     for seed in range(first_seed, first_seed + 12):
@@ -45,6 +46,7 @@ def test_no_schedule_breaks_a_promise(tolerated_faults: int, first_seed: int) ->
 
 
 @pytest.mark.parametrize("tolerated_faults", [1, 2])
+@pytest.mark.slow
 def test_no_schedule_breaks_a_promise_without_witnesses(tolerated_faults: int) -> None:
     """Fences take the witnesses' place, and servers that start are nobody."""
     for seed in range(12):
@@ -59,6 +61,7 @@ def test_a_seed_gives_the_same_schedule_again() -> None:
 
 
 @pytest.mark.parametrize("mistake", sorted(PLANTED))
+@pytest.mark.slow
 def test_a_planted_mistake_splits_the_cell_within_few_schedules(mistake: str) -> None:
     """The checkers find what others have got wrong; each schedule with the correct code passes."""
     options = options_for_hunting(tolerated_faults=2)
