@@ -240,7 +240,8 @@ def _bar(name: str, value: float | None, bar: float, *, is_met: bool) -> dict[st
 def summary_lines(document: dict[str, Any]) -> Sequence[str]:
     """Return the tables that the command prints."""
     lines = [
-        f"{row['action']} a domain: median {row['median_ms']:.1f} ms, p90 {row['p90_ms']:.1f} ms"
+        f"{row['action']} a domain: median {row['median_ms']:.1f} ms ({row['low_ms']:.1f} to {row['high_ms']:.1f}), "
+        f"p90 {row['p90_ms']:.1f} ms"
         for row in document.get("wake_up", ())
     ]
     if document["latency"]:

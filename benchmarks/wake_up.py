@@ -6,9 +6,9 @@ Asked as a manager asks it.  Source: design "Numbers to reach".
 import asyncio
 import time
 from pathlib import Path
-from statistics import median
 from typing import Any
 
+from benchmarks.evaluation.intervals import median_interval
 from benchmarks.fault_timeline import percentile
 from benchmarks.replay_domain import DomainSource, FreshDomain, fresh_domain
 from replica_manager.execution.feed import PowerAction
@@ -18,7 +18,7 @@ ACTIONS = (PowerAction.SUSPEND, PowerAction.RESUME)
 
 
 def measure_wake_up(directory: Path, source: DomainSource, rounds: int = ROUNDS) -> list[dict[str, Any]]:
-    """Return a row for suspending and one for resuming, with milliseconds.
+    """Return a row for suspending and one for resuming, with milliseconds; `low_ms` and `high_ms`: 95 %.
 
     Args:
         directory: for the domain's files; removed afterwards.
@@ -29,15 +29,19 @@ def measure_wake_up(directory: Path, source: DomainSource, rounds: int = ROUNDS)
         DomainFailed, HypervisorError, ImageError: it does not boot, or ends.
     """
     times_ms = asyncio.run(_measure(directory, source, rounds))
-    return [
-        {
-            "action": action.value,
-            "median_ms": round(median(samples), 2),
-            "p90_ms": round(percentile(samples, 0.9), 2),
-            "samples_ms": [round(sample, 2) for sample in samples],
-        }
-        for action, samples in times_ms.items()
-    ]
+    return [_row(action, samples) for action, samples in times_ms.items()]
+
+
+def _row(action: PowerAction, samples_ms: list[float]) -> dict[str, Any]:
+    middle = median_interval(samples_ms)
+    return {
+        "action": action.value,
+        "median_ms": round(middle.value, 2),
+        "low_ms": round(middle.low, 2),
+        "high_ms": round(middle.high, 2),
+        "p90_ms": round(percentile(samples_ms, 0.9), 2),
+        "samples_ms": [round(sample, 2) for sample in samples_ms],
+    }
 
 
 async def _measure(directory: Path, source: DomainSource, rounds: int) -> dict[PowerAction, list[float]]:

@@ -25,6 +25,7 @@ def test_a_short_run_measures_a_lie_and_a_crash_and_leaves_nothing_behind(tmp_pa
     assert {"commit", "command", "load_average", "load_average_after", "steal_percent"} <= report.keys()
     assert [row["action"] for row in report["wake_up"]] == ["suspend", "resume"]
     assert all(len(row["samples_ms"]) == 50 and 0 < row["median_ms"] <= row["p90_ms"] for row in report["wake_up"])
+    assert all(row["low_ms"] <= row["median_ms"] <= row["high_ms"] for row in report["wake_up"])
     assert [row["fault"] for row in report["latency"]] == ["lie"]
     assert [(row["service"], row["updates_max"], len(row["samples_ms"])) for row in report["alone"]] == [
         ("key-value", 10, 3)

@@ -45,7 +45,7 @@ def document() -> dict[str, Any]:
     """Return a report with everything in it."""
     outage = {"outage": "killed", "server": 0, "without_service_ms": 1.0, "longest_latency_ms": 2.0}
     return {
-        "wake_up": [{"action": "suspend", "median_ms": 2.25, "p90_ms": 3.5, "samples_ms": [2.25]}],
+        "wake_up": [{"action": "suspend", "median_ms": 2.25, "low_ms": 2.0, "high_ms": 2.5, "p90_ms": 3.5}],
         "alone": [{"service": "key-value", "updates_max": 100, "median_ms": 12.5, "samples_ms": [12.5]}],
         "latency": [row(50.0), row(70.0, 200), row(500.0, service="rubis"), row(30.0, mode="running")],
         "throughput": throughput(0),
@@ -92,7 +92,7 @@ def test_time_left_follows_the_steps_so_far() -> None:
 def test_the_summary_has_a_line_for_everything_that_was_measured() -> None:
     text = "\n".join(summary_lines({**document(), "bars": bars(document())}))
     for words in (
-        "suspend a domain: median 2.2 ms, p90 3.5 ms",
+        "suspend a domain: median 2.2 ms (2.0 to 2.5), p90 3.5 ms",
         "reached: suspend: median ms 2.25, bar 5",
         "key-value  lie   suspended    100     50.0     50.0     12.5",
         "key-value  lie   suspended    200     70.0     70.0        -",
