@@ -6,7 +6,7 @@ Source: libvirt, "QEMU driver", section "Embedded driver"; prctl(2).
 import ctypes
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -89,17 +89,17 @@ def adopt_orphans() -> None:
         raise OSError(number, os.strerror(number))
 
 
-def reap_probes() -> int:
-    """Reap ended QEMU children, which libvirt started to learn their capabilities; return how many.
+def reap_machines(watched: Container[int] = ()) -> int:
+    """Reap ended QEMU children; return how many.
 
-    libvirt kills each of them and then waits up to 20 s for its end to be noticed: with us as the parent nobody else
-    notices it.  Only to be called before the first domain starts.  Never waits for other children: they are
-    somebody's, and a status can be taken only once.
+    libvirt kills a QEMU and then waits 20 s and more for it to vanish: with us as the parent, it does not unless we
+    reap it.  Never waits for other children, nor for the `watched` ones: they are somebody's, and a status can be taken
+    only once.
     """
     reaped = 0
     for pid in _children():
         usage = process_usage(pid)
-        if usage is None or usage.state != "Z" or not _name_of(pid).startswith("qemu-system"):
+        if pid in watched or usage is None or usage.state != "Z" or not _name_of(pid).startswith("qemu-system"):
             continue
         try:
             reaped += os.waitpid(pid, os.WNOHANG)[0] == pid

@@ -53,9 +53,9 @@ class LibvirtHypervisor:
         """
         self._options = options
         self._form = form
-        self._session = LibvirtSession(options, form)
-        self._connection = self._session.connection
         self._watch = ProcessWatch()
+        self._session = LibvirtSession(options, form, self._watch)
+        self._connection = self._session.connection
         self._records: dict[DomainId, MachineRecord] = {}
         self._on_event: Callable[[DomainEvent], None] | None = None
         self._in_progress: set[asyncio.Task[None]] = set()
@@ -110,7 +110,7 @@ class LibvirtHypervisor:
         if record.lock.locked() and record.life is not None:
             # What is under way may wait for a machine that does not answer any more: its end is what frees the turn.
             record.life.is_ending = True
-            await self._session.in_thread(self._form.end, self._connection, record.name)
+            await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
         await self._in_turn(record, self._destroy, record, keep_disk)
 
     async def set_cpu_weight(self, domain_id: DomainId, weight: float) -> None:
@@ -205,11 +205,11 @@ class LibvirtHypervisor:
         xml = await self._form.describe(spec, record.name, life.uuid)
         if record.was_started:
             # libvirt may not have buried the former life yet, which we saw end earlier than it.
-            await self._session.in_thread(self._form.end, self._connection, record.name)
+            await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
             await self._session.in_thread(self._form.bury, record.name)
         record.life = life
         try:
-            await self._session.in_thread(self._form.boot, self._connection, spec, record.name, xml)
+            await self._session.in_thread_reaping(self._form.boot, self._connection, spec, record.name, xml)
         except HypervisorError:
             record.life = None
             raise
@@ -238,7 +238,7 @@ class LibvirtHypervisor:
         life = record.life
         if life is not None:
             life.is_ending = True
-        await self._session.in_thread(self._form.end, self._connection, record.name)
+        await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
         if life is not None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(life.ended.wait(), END_EVENT_TIMEOUT_S)

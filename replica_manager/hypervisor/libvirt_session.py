@@ -3,14 +3,14 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
 
 from replica_manager.hypervisor.domain_form import DomainForm
-from replica_manager.hypervisor.embedded_root import adopt_orphans, keep_capabilities, prepare_root, reap_probes
+from replica_manager.hypervisor.embedded_root import adopt_orphans, keep_capabilities, prepare_root, reap_machines
 from replica_manager.hypervisor.hypervisor import DomainState
 from replica_manager.hypervisor.libvirt_driver import EMBEDDED_URI, LibvirtConnection
 
@@ -19,7 +19,7 @@ Result = TypeVar("Result")
 
 THREADS_MAX: Final = 4
 """libvirt calls at a time: two domains being handled, one observation, one boot."""
-_PROBE_REAP_INTERVAL_S: Final = 0.02
+_REAP_INTERVAL_S: Final = 0.02
 
 OnLifecycle = Callable[[str, str, DomainState, str, float], None]
 """Name and UUID of the domain, its new state, the reason, and when it came (`time.monotonic()`)."""
@@ -49,16 +49,18 @@ class LibvirtOptions:
 class LibvirtSession:
     """Owns the connection and its threads."""
 
-    def __init__(self, options: LibvirtOptions, form: DomainForm) -> None:
+    def __init__(self, options: LibvirtOptions, form: DomainForm, watched: Container[int]) -> None:
         """Prepare.
 
         Args:
             options: How to reach libvirt.
             form: Makes sure that it runs, at every attempt to connect.
+            watched: Processes of machines that somebody else reaps.
         """
         self.connection = LibvirtConnection(options.full_uri)
         self._options = options
         self._form = form
+        self._watched = watched
         self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="hypervisor")
         self._on_lifecycle: OnLifecycle | None = None
         self._lost: str | None = None
@@ -95,6 +97,19 @@ class LibvirtSession:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._threads, lambda: call(*arguments, **keywords))
 
+    async def in_thread_reaping(
+        self, call: Callable[Arguments, Result], *arguments: Arguments.args, **keywords: Arguments.kwargs
+    ) -> Result:
+        """As `in_thread`, for a call that may wait until a QEMU that nobody watches yet is reaped."""
+        calling = asyncio.ensure_future(self.in_thread(call, *arguments, **keywords))
+        try:
+            while self._options.embedded_root is not None and not calling.done():
+                await asyncio.wait([calling], timeout=_REAP_INTERVAL_S)
+                reap_machines(self._watched)
+            return await calling
+        finally:
+            calling.cancel()
+
     async def reconnect_if_lost(self) -> None:
         """Connect again if the connection has broken.
 
@@ -124,12 +139,7 @@ class LibvirtSession:
 
     async def _learn_capabilities(self, root: Path) -> None:
         """Let libvirt ask QEMU what it can, with us reaping each QEMU that it starts and ends for that."""
-        learning = asyncio.ensure_future(self.in_thread(self.connection.probe))
-        while not learning.done():
-            reap_probes()
-            await asyncio.wait([learning], timeout=_PROBE_REAP_INTERVAL_S)
-        learning.result()
-        reap_probes()
+        await self.in_thread_reaping(self.connection.probe)
         if self._options.capabilities_cache is not None:
             await self.in_thread(keep_capabilities, root, self._options.capabilities_cache)
 

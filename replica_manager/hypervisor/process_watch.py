@@ -49,6 +49,10 @@ class ProcessWatch:
         asyncio.get_running_loop().add_reader(descriptor, self._ended, pid, on_end, leads_group)
         return True
 
+    def __contains__(self, pid: object) -> bool:
+        """Whether a process is watched, and so will be reaped here."""
+        return pid in self._descriptors
+
     def close(self) -> None:
         """Stop watching everything."""
         for pid in list(self._descriptors):

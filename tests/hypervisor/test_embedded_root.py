@@ -11,7 +11,7 @@ from replica_manager.hypervisor.embedded_root import (
     ROOT_PATH_BYTES_MAX,
     keep_capabilities,
     prepare_root,
-    reap_probes,
+    reap_machines,
 )
 from replica_manager.hypervisor.hypervisor import DomainRefused
 
@@ -58,5 +58,5 @@ def test_only_ended_machines_are_reaped() -> None:
     """Another child's status can be taken only once, and belongs to whoever started it."""
     child = os.posix_spawn("/bin/true", ["true"], {})
     os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
-    reap_probes()
+    reap_machines()
     assert os.waitpid(child, 0) == (child, 0)

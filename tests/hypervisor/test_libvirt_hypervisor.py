@@ -1,6 +1,7 @@
 """Real machines through libvirt: what is special about them beside the contract."""
 
 import asyncio
+import contextlib
 import dataclasses
 import os
 import signal
@@ -16,7 +17,7 @@ import pytest
 
 from replica_manager.hypervisor.console import CONSOLE_BYTES_MAX
 from replica_manager.hypervisor.domain_process import find_process
-from replica_manager.hypervisor.embedded_root import reap_probes
+from replica_manager.hypervisor.embedded_root import reap_machines
 from replica_manager.hypervisor.hypervisor import (
     DiskLeft,
     DomainEvent,
@@ -37,6 +38,8 @@ from tests.hypervisor.tiny_guest import guest_spec, kernel
 pytestmark = pytest.mark.vm
 
 WAIT_TIMEOUT_S = 120.0
+REAPED_WITHIN_S = 25.0
+"""Just below the time after which libvirt gives up by itself."""
 
 MANAGER = Path(__file__).with_name("embedding_process.py")
 
@@ -57,7 +60,7 @@ def reaped_orphans() -> Iterator[None]:
 
     def reap() -> None:
         while not is_over.wait(0.02):
-            reap_probes()
+            reap_machines()
 
     reaper = threading.Thread(target=reap)
     reaper.start()
@@ -120,6 +123,27 @@ def test_a_suspended_machine_uses_no_cpu_time_and_its_guest_stands_still() -> No
         assert used_s <= 0.011, f"a suspended machine used {used_s} s of CPU in a second"
         await bench.hypervisor.resume(spec.domain_id)
         await bench.cpu_moves(spec.domain_id)
+
+    on_bench(scenario)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_machine_that_ends_while_it_is_launched_holds_nobody_up(is_killed: bool) -> None:
+    """Destroyed or killed, it is our child, and libvirt waits 30 s and more for it to be reaped."""
+
+    async def scenario(bench: Bench) -> None:
+        spec = bench.spec(1)
+        await bench.hypervisor.define(spec)
+        starting = asyncio.ensure_future(bench.hypervisor.start(spec.domain_id))
+        await _until(lambda: _machine_below(spec.disk_path.parent) is not None)
+        async with asyncio.timeout(REAPED_WITHIN_S):
+            if is_killed:
+                bench.kill(spec)
+                await asyncio.wait([starting])
+            await bench.hypervisor.destroy(spec.domain_id)
+        with contextlib.suppress(HypervisorError):  # it may have been through
+            await starting
+        assert await bench.hypervisor.observe() == {}
 
     on_bench(scenario)
 
