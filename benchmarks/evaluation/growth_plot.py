@@ -24,6 +24,8 @@ STYLES: Mapping[str, Mapping[str, Any]] = {
     "fitted": {"color": FITTED, "lw": 1.2, "label": "formula, constants fitted"},
 }
 POINTS = {"color": MEASURED, "marker": "o", "ms": 4, "ls": "", "label": "measured"}
+HEADROOM = 1.05
+"""Or points of a cost that does not grow would be cut by the upper edge."""
 LOG = {"log": {"xscale": "log"}, "both": {"xscale": "log", "yscale": "log"}, "": {}}
 
 
@@ -94,7 +96,7 @@ def _draw_requests(
         # Bytes grow with the request over decades; the others by a factor.
         axes.set(ylabel=label, **LOG["log" if scale == "both" and kind != "computed" else scale])
         if axes.get_yscale() == "linear":
-            axes.set(ylim=(0, None))
+            axes.set(ylim=(0, HEADROOM * axes.get_ylim()[1]))
     if not scale:
         for axes in panels:
             axes.set_xticks(sorted(set(x)))
