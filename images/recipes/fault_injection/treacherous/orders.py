@@ -76,6 +76,8 @@ _COUNT = rb"([0-9]{1,9})"
 _TARGET = rb"(s[0-9]{1,3}(?:\.g[0-9]{1,6})?)"
 _FIELDS = (rb"spare-fault", _COUNT, _TARGET, rb"([a-z-]{1,24})", _COUNT, _COUNT, _COUNT, rb"(-?[0-9]{1,9})", rb"end")
 _ORDER = re.compile(rb"_".join(_FIELDS))
+_KINDS = {kind.value.encode(): kind for kind in FaultKind}
+"""Made once: every update of a batch is searched, while a stalled reply waits and its time is measured."""
 
 
 def encode_order(order: FaultOrder) -> bytes:
@@ -93,11 +95,10 @@ def encode_order(order: FaultOrder) -> bytes:
 
 def find_orders(data: bytes) -> List[FaultOrder]:
     """Return the orders within `data`, in their order.  What only resembles one is none."""
-    kinds = {kind.value.encode(): kind for kind in FaultKind}
     found = []
     for match in _ORDER.finditer(data):
         number, target, kind, *counts = match.groups()
         first, every, times, amount = (int(count) for count in counts)
-        if kind in kinds and first >= 1 and every >= 1:
-            found.append(FaultOrder(int(number), target.decode(), kinds[kind], first, every, times, amount))
+        if kind in _KINDS and first >= 1 and every >= 1:
+            found.append(FaultOrder(int(number), target.decode(), _KINDS[kind], first, every, times, amount))
     return found
