@@ -24,6 +24,8 @@ STATIC_NAMES = {
     "sell.html": "Sell",
     "about_me.html": "AboutMeAuth",
 }
+TURNS_UNTIL_SERVED = 5
+"""Of the event loop, between accepting a connection and the first line of who serves it: three, and some to spare."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,11 @@ class SmallSite:
     async def __aexit__(self, *_: object) -> None:
         if self._server is None:
             return
+        # A connection that is accepted and not yet served would outlive the site: first let them all arrive.
+        for listening in self._server.sockets:
+            asyncio.get_running_loop().remove_reader(listening)
+        for _ in range(TURNS_UNTIL_SERVED):
+            await asyncio.sleep(0)
         self._server.close()
         self.drop_connections()
         if self._tasks:

@@ -3,7 +3,9 @@
 import asyncio
 import json
 import resource
+import socket
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -132,6 +134,22 @@ def test_a_site_that_falls_silent_gives_timeouts_and_does_not_hold_the_emulation
     assert document["failed_requests"] == document["requests"] > 0
     assert document["throughput_rps"] == 0
     assert document["all_phases"]["failed_requests"] == len(site.seen)
+
+
+@pytest.mark.parametrize("turns", range(6))
+def test_a_site_that_ends_takes_a_connection_with_it_that_it_has_just_accepted(turns: int) -> None:
+    """Else a user of the next test stays with the dead server, now and then."""
+
+    async def run() -> None:
+        with socket.socket() as user, suppress(ConnectionResetError):
+            async with SmallSite() as site:
+                user.connect(site.address)
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+            user.setblocking(False)
+            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(user, 1), 10) == b""
+
+    asyncio.run(run())
 
 
 def test_a_dead_server_is_survived_by_going_to_the_other_one() -> None:
