@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import PROJECT, environment
+from benchmarks.environment import PROJECT, checkout_of, environment, labelled_checkout
 from benchmarks.evaluation.intervals import median_interval
 from benchmarks.evaluation.ledger import Process
 from benchmarks.evaluation.meter import Component
@@ -118,8 +118,7 @@ def _load_command(addresses: Sequence[str], plan: LoadPlan, seed: int) -> list[s
 @contextmanager
 def held_cell(label: str, service: str, directory: Path) -> Iterator[HeldCell]:
     """Run a cell as `label` says, `MODE` or `MODE@CHECKOUT`."""
-    mode, _, checkout = label.partition("@")
-    root = Path(checkout or PROJECT).resolve()
+    mode, root = label.partition("@")[0], checkout_of(label)
     command = [sys.executable, "-m", "benchmarks.held_cell", mode, service, str(directory)]
     process = subprocess.Popen(
         command,
@@ -182,7 +181,7 @@ def main() -> None:
     """Run from the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.cell_costs", description=__doc__)
     parser.add_argument("service", choices=("rubis", "key-value"))
-    parser.add_argument("cells", nargs="+", help="MODE, or MODE@CHECKOUT")
+    parser.add_argument("cells", nargs="+", type=labelled_checkout, help="MODE, or MODE@CHECKOUT")
     parser.add_argument("--clients", type=int, default=16)
     parser.add_argument("--think-time-scale", type=float, default=0.0, help="rubis; 0: none")
     parser.add_argument("--session-s", type=float, default=5.0)

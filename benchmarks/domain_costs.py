@@ -23,7 +23,7 @@ from typing import Any
 
 import pymysql
 
-from benchmarks.environment import PROJECT, environment
+from benchmarks.environment import checkout_of, environment, labelled_checkout
 from benchmarks.evaluation.intervals import median_interval
 from benchmarks.evaluation.usage import look_at_processes
 from benchmarks.fault_cell import wait_until
@@ -105,7 +105,7 @@ class MeasuredDomain:
 @contextmanager
 def running_domain(label: str, rubis: NativeRubis, number: int) -> Iterator[MeasuredDomain]:
     """Start a domain as `label` says, `KIND` or `KIND@CHECKOUT`; end it afterwards."""
-    checkout = Path(label.partition("@")[2] or PROJECT).resolve()
+    checkout = checkout_of(label)
     socket = rubis.directory / f"d{number}.sock"
     command = [*rubis.command()[:-3], f"d{number}", str(socket)]  # without the size: older checkouts take none
     with (rubis.directory / f"d{number}.log").open("wb") as log:
@@ -179,7 +179,7 @@ def _cpu(counts: _Counts) -> float:
 def main() -> None:
     """Run from the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.domain_costs", description=__doc__)
-    parser.add_argument("domains", nargs="+", help="update, omit, update@CHECKOUT, omit@CHECKOUT")
+    parser.add_argument("domains", nargs="+", type=labelled_checkout, help="update or omit, or either with @CHECKOUT")
     parser.add_argument("--requests", type=int, default=500, help="per round")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seed", type=int, default=1)

@@ -1,5 +1,6 @@
 """What every report says about where it was made."""
 
+import argparse
 import hashlib
 import os
 import platform
@@ -24,6 +25,27 @@ def environment() -> dict[str, Any]:
         "kernel": platform.release(),
         "steal_percent": steal_percent(),
     }
+
+
+def checkout_of(label: str) -> Path:
+    """Return the checkout that `NAME@CHECKOUT` names, this one for `NAME`.
+
+    Raises:
+        ValueError: that is no checkout.  Python would take the installed code instead, and compare it with itself.
+    """
+    root = Path(label.partition("@")[2] or PROJECT).resolve()
+    if not (root / "replica_manager" / "__init__.py").is_file():
+        raise ValueError(f"{label}: {root} is no checkout of this project")
+    return root
+
+
+def labelled_checkout(label: str) -> str:
+    """Return `label` if `checkout_of` takes it: the type of an argument."""
+    try:
+        checkout_of(label)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+    return label
 
 
 def commit(project: Path = PROJECT) -> str:

@@ -3,8 +3,12 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
+
+import pytest
 
 from benchmarks.cell_costs import Round, report
+from benchmarks.environment import PROJECT, checkout_of
 from benchmarks.evaluation.usage import look_at_processes
 from benchmarks.process_kinds import cpu_by_kind, difference
 
@@ -30,6 +34,12 @@ def test_ratios_are_taken_round_by_round() -> None:
     assert figures["spare"]["ratios to crash"]["cpu"] == [2.0, 2.0, 2.0]
     assert figures["spare"]["cpu_us"] == {"manager": 10_000_000.0}
     assert figures["crash"]["ratios to crash"]["throughput"] == [1.0, 1.0, 1.0]
+
+
+def test_a_directory_that_is_no_checkout_is_refused_and_not_replaced_by_this_one(tmp_path: Path) -> None:
+    assert checkout_of("spare") == checkout_of(f"spare@{PROJECT}") == PROJECT
+    with pytest.raises(ValueError, match="is no checkout"):
+        checkout_of(f"spare@{tmp_path}")
 
 
 def _round(cpu_s: int, requests: int) -> Round:
