@@ -3,9 +3,8 @@
 One table, an ordered map of bytes.  Each batch is one SQLite transaction; SQLite's write-ahead log turns it into one
 append and, with `durability = "sync"`, one `fdatasync`.
 
-Schema, statements and scans are SQLAlchemy Core.  The hot path keeps the text that Core compiled and runs it with
-`exec_driver_sql`: 33 µs for two small values without a sync, where building the same insert anew takes twice as much,
-in a thread that shares the interpreter with the event loop.
+Schema, statements and scans are SQLAlchemy Core.  The hot path keeps the text that Core compiled and runs it on one
+cursor of the driver: its thread shares the interpreter with the event loop, which waits while it runs Python.
 
 A batch of puts is *one* statement in autocommit mode, `INSERT OR REPLACE … VALUES (…), (…)`, not `BEGIN`, many inserts,
 `COMMIT`: the driver releases the interpreter lock once per step of a statement, and taking it back from a busy event
@@ -120,6 +119,9 @@ class SqliteStableStorage:
             self._connection = _connect(path, durability)
         except (sa.exc.SQLAlchemyError, OSError) as error:
             raise StorageError(f"agreement log {path} cannot be opened: {_reason(error)}") from error
+        driver = self._connection.connection.driver_connection
+        assert isinstance(driver, sqlite3.Connection)
+        self._cursor = driver.cursor()
         if durability == "async":
             self._syncer = _PeriodicSyncer(path.with_name(path.name + "-wal"), self.counters)
 
@@ -158,8 +160,8 @@ class SqliteStableStorage:
             deleted_count = self._execute(statements)
             if self._discarded and deleted_count < DISCARDED_ROWS:
                 del self._discarded[next(iter(self._discarded))]
-        except sa.exc.SQLAlchemyError as error:
-            raise StorageError(f"agreement log {self.path} cannot be written: {_reason(error)}") from error
+        except sqlite3.Error as error:
+            raise StorageError(f"agreement log {self.path} cannot be written: {error}") from error
         if self._syncer is not None:
             self._syncer.request()
         self._count(batch, (time.perf_counter() - started) * 1000.0)
@@ -179,7 +181,7 @@ class SqliteStableStorage:
 
         Return how many rows the last one touched.
         """
-        execute = self._connection.exec_driver_sql
+        execute = self._cursor.execute
         if len(statements) == 1:
             return execute(*statements[0]).rowcount
         execute("BEGIN IMMEDIATE")
@@ -189,10 +191,9 @@ class SqliteStableStorage:
                 row_count = execute(text, parameters).rowcount
             execute("COMMIT")
             return row_count
-        except sa.exc.SQLAlchemyError:
+        except sqlite3.Error:
             # "disk I/O error" and "database or disk is full" may have rolled back already.
-            driver = self._connection.connection.driver_connection
-            if isinstance(driver, sqlite3.Connection) and driver.in_transaction:
+            if self._cursor.connection.in_transaction:
                 execute("ROLLBACK")
             raise
 
