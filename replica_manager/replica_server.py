@@ -65,6 +65,7 @@ from replica_manager.peer_messages import (
     Votes,
 )
 from replica_manager.protocol_version import OLDEST_VERSION, ProgramTooOld
+from replica_manager.random_bytes import RandomBytes
 from replica_manager.recording.recorder import Recorder
 from replica_manager.repair_shell import BootDomain, RepairShell
 from replica_manager.standing import Standing
@@ -120,6 +121,7 @@ class ReplicaServer:
         self.events = events
         self._stop = stop
         self._clock: Clock = clock or SystemClock()
+        self._random = RandomBytes()
         self._loop = asyncio.get_running_loop()
         self.started_s = time.monotonic()
         self._rejoin, self._end_outdated = rejoin, end_outdated
@@ -204,12 +206,12 @@ class ReplicaServer:
 
     def open_client(self, sink: ReplySink, token: int) -> None:
         """Order a client id."""
-        self.core.open_client(sink, token, os.urandom(RANDOM_BYTES))
+        self.core.open_client(sink, token, self._random.take(RANDOM_BYTES))
         self._touch()
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
         """Order a request."""
-        self.core.submit(sink, submission, self._clock.wall_us(), os.urandom(RANDOM_BYTES))
+        self.core.submit(sink, submission, self._clock.wall_us(), self._random.take(RANDOM_BYTES))
         self._touch()
 
     def forget(self, sink: ReplySink) -> None:

@@ -155,14 +155,15 @@ class FramedConnection(asyncio.Protocol):
         if self._transport is None:
             return
         if not self._out:
-            asyncio.get_running_loop().call_soon(self._flush)
+            self._listener.flush_soon(self)
         self._out.append(encode(message))
 
-    def _flush(self) -> None:
+    def flush(self, now_ms: float) -> None:
+        """Write what was to be sent in this turn of the event loop."""
         if self._transport is not None:
             replies = b"".join(self._out)
             self._transport.write(replies)
-            self._backlog.look(self.unread_bytes, len(replies), self._listener.now_ms())
+            self._backlog.look(self.unread_bytes, len(replies), now_ms)
             self._listener.unread.note(self)
         self._out.clear()
 
@@ -195,6 +196,7 @@ class FramedListener:
         self.unread = UnreadReplies()
         self._connections_max = connections_max
         self.connections: set[FramedConnection] = set()
+        self._unflushed: list[FramedConnection] = []
 
     def connection(self) -> FramedConnection:
         """Return a protocol for a new connection: the factory for `loop.create_server`."""
@@ -213,6 +215,18 @@ class FramedListener:
         self.connections.discard(connection)
         self.unread.forget(connection)
         self.port.forget(connection)
+
+    def flush_soon(self, connection: FramedConnection) -> None:
+        """Have a connection write after this turn of the event loop; one callback serves all that have replies."""
+        if not self._unflushed:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._unflushed.append(connection)
+
+    def _flush(self) -> None:
+        unflushed, self._unflushed = self._unflushed, []
+        now_ms = self.now_ms()
+        for connection in unflushed:
+            connection.flush(now_ms)
 
     def sweep(self) -> None:
         """End connections that wait for their client too long; call every few seconds."""
