@@ -400,6 +400,17 @@ class ReplicaServer:
         if self._flush_handle is None and not self._is_halted:
             self._flush_handle = self._loop.call_soon(self._flush)
 
+    def flush(self) -> None:
+        """Do now what the core wants done, and send what is posted.
+
+        For the end of the agreement stage's pass: its messages and the manager's leave as one frame, and what it has
+        delivered goes to the domains a turn of the event loop earlier.
+        """
+        if self._flush_handle is not None and not self._is_halted:
+            self._flush_handle.cancel()
+            self._flush()
+        self.channel.flush()
+
     def _flush(self) -> None:
         self._flush_handle = None
         output = self.core.take_output()

@@ -372,7 +372,7 @@ class ServerAssembly:
             node,
             self.storage,
             post=self._channel.post,
-            flush=self._channel.flush,
+            flush=self.server.flush,
             handler=DriverHandler(
                 on_deliveries=self.server.on_deliveries,
                 on_events=self.server.on_agreement_events,

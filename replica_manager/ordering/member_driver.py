@@ -111,7 +111,7 @@ class MemberDriver(Generic[CoreT]):
         handler: DriverHandler,
         clock_ms: Callable[[], int] = monotonic_ms,
     ) -> None:
-        """`post` queues a message to a member, `flush` sends what is queued."""
+        """`post` queues a message to a member; `flush` sends what is queued after a pass, and may call the driver."""
         self.counters = AgreementCounters()
         self.core = core
         """For looking at; whoever changes it calls the driver instead."""

@@ -58,7 +58,7 @@ class OneServer:
             node,
             FakeStableStorage(),
             post=self.channel.post,
-            flush=self.channel.flush,
+            flush=server.flush,
             handler=DriverHandler(server.on_deliveries, server.on_agreement_events, lambda _: None),
         )
         server.attach(self.driver, self.channel, _no_domains(server), MemorySpool(), _boot_nothing, NOWHERE)
