@@ -9,16 +9,17 @@ from rubis_adapter.tiers.application_server import APPLICATION, ApplicationServe
 _OPTIONS: Final = (
     "--workers=1",
     "--worker-class=sync",
+    # nginx has parsed the request already; to parse HTTP again, in Python, costs a twentieth of a domain's time.
+    "--protocol=uwsgi",
     # No heartbeat: a suspended domain must not come back to a killed worker; the cell has time-outs of its own.
     "--timeout=0",
-    "--limit-request-line=0",
     "--no-control-socket",
     "--log-level=warning",
 )
 
 
 class Gunicorn(ApplicationServer):
-    """`gunicorn` with one synchronous worker."""
+    """`gunicorn` with one synchronous worker; it speaks the uwsgi protocol, not HTTP."""
 
     def _module_and_options(self) -> Sequence[str]:
         places = (f"--bind=unix:{self.socket}", f"--worker-tmp-dir={self._run_dir}")

@@ -41,6 +41,7 @@ http {{
   client_body_temp_path {run_dir}/body;
   proxy_temp_path {run_dir}/proxy;
   fastcgi_temp_path {run_dir}/fastcgi;
+  uwsgi_temp_path {run_dir}/uwsgi;
   upstream application {{ server unix:{application_socket} max_fails=0; }}
   server {{
     listen unix:{socket};
@@ -53,15 +54,19 @@ http {{
       add_header Cache-Control "{cache_control}";
     }}
     location {servlets} {{
-      proxy_pass http://application;
-      proxy_http_version 1.1;
-      proxy_set_header Connection "";
-      proxy_next_upstream off;
-      proxy_buffering on;
-      proxy_buffers 64 16k;
-      proxy_max_temp_file_size 0;
-      proxy_read_timeout 365d;
-      proxy_send_timeout 365d;
+      uwsgi_pass application;
+      # Not REQUEST_URI: all of these together have to fit into 64 KiB.
+      uwsgi_param REQUEST_METHOD $request_method;
+      uwsgi_param PATH_INFO $document_uri;
+      uwsgi_param QUERY_STRING $query_string;
+      uwsgi_param CONTENT_TYPE $content_type if_not_empty;
+      uwsgi_param CONTENT_LENGTH $content_length if_not_empty;
+      uwsgi_next_upstream off;
+      uwsgi_buffering on;
+      uwsgi_buffers 64 16k;
+      uwsgi_max_temp_file_size 0;
+      uwsgi_read_timeout 365d;
+      uwsgi_send_timeout 365d;
     }}
   }}
 }}
