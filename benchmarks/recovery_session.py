@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from benchmarks.chaos.load_thread import LoadFailed
 from benchmarks.fault_cell import FaultCell, Report
 from benchmarks.load_process import LoadResult
+from benchmarks.machine_speed import MachineSpeed, slowdown
 from benchmarks.mix_load import MixLoad
 from benchmarks.recovery_phases import RecoverySteps
 from benchmarks.recovery_run import remains_of, run_recovery, serving_domains, wait_until_at_rest
@@ -48,10 +49,12 @@ class _Recovered(NamedTuple):
     steps: RecoverySteps
     quiet_since_us: int
     """When the load had warmed up, or the recovery before had ended."""
+    machine_slowdown: float | None
+    """How many times as long the machine took for the same work as when it was saturated."""
 
     def row(self, load: LoadResult) -> dict[str, Any]:
-        window = Window(self.steps.began_us, self.steps.ended_us)
-        return {**self.steps.row(), **recovery_figures(load, window, self.quiet_since_us)}
+        figures = recovery_figures(load, Window(self.steps.began_us, self.steps.ended_us), self.quiet_since_us)
+        return {**self.steps.row(), **figures, "machine_slowdown": self.machine_slowdown}
 
 
 class RecoverySession:
@@ -65,6 +68,9 @@ class RecoverySession:
         self._save = save
         self._seed = 0
         self._pause_s = settings.interval_s
+        self._speed = MachineSpeed()
+        self._saturated = Window(0, 0)
+        """When the rate was measured that counts as saturation."""
         self.document: dict[str, Any] = {}
 
     def run(self) -> None:
@@ -75,6 +81,10 @@ class RecoverySession:
             LoadFailed: the users ended, or got no reply.
             ControlError: a recovery or the checkpoint cannot be ordered, or does not end in time.
         """
+        with self._speed:
+            self._run()
+
+    def _run(self) -> None:
         wait_until_at_rest(self._cell)
         veterans = serving_domains(self._cell)
         saturation_rps = self._saturation_rps()
@@ -106,9 +116,11 @@ class RecoverySession:
             for _ in range(SATURATION_WINDOWS_MAX):
                 begin_us, former = now_us(), highest
                 go_on(load, self._settings.saturation_s)
-                rate = rate_rps(load.result(), Window(begin_us, now_us()))
+                window = Window(begin_us, now_us())
+                rate = rate_rps(load.result(), window)
                 self._report(f"{rate:.1f}/s with as many requests as the cell takes")
-                highest = max(highest, rate)
+                if rate > highest:
+                    highest, self._saturated = rate, window
                 if highest <= RISE * former:
                     break
         return round(highest, 1)
@@ -123,7 +135,9 @@ class RecoverySession:
                 # As long as the longest so far, so that there is an equal time before it to compare it with.
                 self._report(f"{name} load, recovery {number} of {count}: begins in {self._pause_s:.0f} s")
                 go_on(load, self._pause_s)
-                done.append(_Recovered(run_recovery(self._cell, self._report), quiet_since_us))
+                steps = run_recovery(self._cell, self._report)
+                slower = slowdown(self._speed.probes, Window(steps.began_us, steps.ended_us), self._saturated)
+                done.append(_Recovered(steps, quiet_since_us, slower))
                 quiet_since_us = now_us()
                 self._pause_s = max(self._pause_s, done[-1].steps.duration_s)
                 self._tell(name, done, load.result())
@@ -139,7 +153,7 @@ class RecoverySession:
         self._report(
             f"{name} load: {row['duration_s']:.1f} s, {row['throughput_rps']:.1f}/s after "
             f"{row['throughput_before_rps']:.1f}/s, slowest reply {row['slowest_reply_ms']:.0f} ms, "
-            f"{len(load.failed)} failed"
+            f"{len(load.failed)} failed; the machine's slowdown since saturation: {row['machine_slowdown']}"
         )
         window = Window(done[0].quiet_since_us, done[-1].steps.ended_us)
         self.document[name] = series(load, window, [one.row(load) for one in done])

@@ -51,6 +51,7 @@ def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_p
         assert tuple(row["phases_s"]) == PHASES
         assert sum(row["phases_s"].values()) == pytest.approx(row["duration_s"], abs=0.01)
         assert row["throughput_ratio"] > 0
+        assert row["machine_slowdown"] > 0
         assert row["slowest_reply_ms"] >= row["latency_ms"]["p50"] > 0
         assert [one["server"] for one in row["servers"]] == [0, 1]
     assert found["served_at_start"] == ["s0.g1", "s0.g2", "s1.g1", "s1.g2"]
