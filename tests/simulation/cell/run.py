@@ -162,7 +162,7 @@ class Run:
         """Apply every checker."""
         self.check_safety()
         domain_checkers.check_retirement(self.live, self.history)
-        check_images(self.live)
+        check_images(self.live, self.history)
         rest.check_rest(self.servers, self.faults.budget.lost, self.options)
 
     def check_safety(self) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from agreement.node import Node
 from agreement.records import PREFIX, PREFIX_END
+from replica_manager.cell.roles import Role
 from replica_manager.identifiers import DomainId
 from replica_manager.recovery.proactive_recovery import ProactiveRecovery
 from tests.simulation.cell import checkers
@@ -82,6 +83,13 @@ def test_sleepers_that_no_update_wakes_do_not_keep_the_log_from_being_cut() -> N
         assert isinstance(server.agreement, Node)
         content = server.storage.scan(PREFIX, PREFIX_END)
         assert sum(len(value) for _, value in content) < 3 * 2_000 < server.agreement.decided_bytes
+
+
+def test_what_version_1_leaves_on_a_former_image_is_borne_also_when_its_role_has_changed_since() -> None:
+    """In this seed a repair overtakes a roll-out, and a recovery then makes the repaired domain active."""
+    cell = quiet_run(70004230).live[0].core.cell
+    assert cell.version == 1
+    assert any(one.image != cell.roll_outs.settled[one.server] for one in cell.domains_in(Role.ACTIVE))
 
 
 def quiet_run(seed: int = 0) -> Run:
