@@ -21,7 +21,7 @@ images: setup  ## Build every image of virtual machines that is not there yet (f
 demo: setup  ## Serve RUBiS from a one-machine cell of real virtual machines, under load; report in var/demo
 	$(PYTHON_BIN)/spare demo
 
-test: images  ## All tests: real virtual machines, databases, namespaces, simulation (35 to 60 minutes after set-up)
+test: images  ## All tests: real virtual machines, databases, namespaces, simulation (half an hour or more after set-up)
 	@.ci/test
 
 check: setup  ## Lint, types, import contracts and fast tests (two minutes)
