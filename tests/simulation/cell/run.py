@@ -105,7 +105,10 @@ class Run:
             raise RuleBroken(f"liveness: {len(waiting)} of {len(self.clients)} clients wait")
         domain_checkers.check_can_go_on(self.live, self.history)
         self.world.run_until(self.world.now_us + SETTLING_US, lambda: False)
+        was_rolling = self._is_rolling()
         self._come_to_rest()
+        if self._is_rolling() and not was_rolling and not self._is_at_rest():
+            self._come_to_rest()  # it began too late for the requests that prove its image
         self.check()
         sent, ordered = self.history.manager_messages, len(self.history.longest_order)
         self.world.run_until(self.world.now_us + QUIET_US, lambda: False)
@@ -116,7 +119,7 @@ class Run:
     def _come_to_rest(self) -> None:
         """Whoever is to be demoted waits until those who stay have voted, so now and then there is a request."""
         for _ in range(PROVING_US // PROVING_NUDGE_US):
-            if not any(server.core.cell.roll_outs.current is not None for server in self.live):
+            if not self._is_rolling():
                 break
             # Whoever proves a new image needs requests.
             self.clients[0].send_one_more()
@@ -126,6 +129,9 @@ class Run:
                 return
             self.clients[0].send_one_more()
         self.world.run_until(self.world.now_us + NUDGE_US, self._is_at_rest)
+
+    def _is_rolling(self) -> bool:
+        return any(server.core.cell.roll_outs.current is not None for server in self.live)
 
     def _is_quietly_finished(self) -> bool:
         return self.faults.pending_count == 0 and not self.faults.budget.is_poisoned and self._is_finished()

@@ -92,6 +92,11 @@ def test_what_version_1_leaves_on_a_former_image_is_borne_also_when_its_role_has
     assert any(one.image != cell.roll_outs.settled[one.server] for one in cell.domains_in(Role.ACTIVE))
 
 
+def test_a_roll_out_that_begins_after_the_clients_are_done_gets_the_requests_that_prove_it() -> None:
+    """In this seed it needs more of them than a cell that comes to rest is given."""
+    assert quiet_run(70016079).live[0].core.cell.roll_outs.ended[-1].outcome == "complete"
+
+
 def quiet_run(seed: int = 0) -> Run:
     run = Run(seed, draw_options(seed))
     run.go()
