@@ -173,6 +173,7 @@ class SqliteStableStorage:
             self._syncer = None
         if not self._connection.closed:
             engine = self._connection.engine
+            self._cursor.close()  # it keeps a statement that has failed, and that one the file's lock
             self._connection.close()
             engine.dispose()
 

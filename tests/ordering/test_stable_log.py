@@ -143,3 +143,13 @@ def test_async_durability_syncs_in_the_background(tmp_path: Path) -> None:
     storage.write([Put(b"a", b"1")])
     storage.close()
     assert storage.counters.sync_count >= 1
+
+
+def test_a_log_that_has_refused_a_write_is_released_when_it_is_closed(tmp_path: Path) -> None:
+    """Also while somebody still holds the object."""
+    full = SqliteStableStorage(tmp_path / "log", "none")
+    full._connection.exec_driver_sql("PRAGMA max_page_count = 5")
+    with pytest.raises(StorageError, match="full"):
+        full.write([Put(b"key", bytes(1_000_000))])
+    full.close()
+    SqliteStableStorage(tmp_path / "log", "none").close()
