@@ -9,7 +9,7 @@ from rubis_adapter.tiers.application_server import APPLICATION, ApplicationServe
 _OPTIONS: Final = (
     "--workers=1",
     "--worker-class=sync",
-    # nginx has parsed the request already; to parse HTTP again, in Python, costs a twentieth of a domain's time.
+    # nginx has parsed the request already; HTTP would be parsed a second time, in Python.
     "--protocol=uwsgi",
     # No heartbeat: a suspended domain must not come back to a killed worker; the cell has time-outs of its own.
     "--timeout=0",

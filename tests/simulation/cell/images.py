@@ -28,8 +28,8 @@ from tests.simulation.cell.rules import require
 from tests.simulation.cell.world import World
 
 if TYPE_CHECKING:
-    from tests.simulation.cell.history import History
     from tests.simulation.cell.budget import Budget
+    from tests.simulation.cell.history import History
     from tests.simulation.cell.server import SimulatedServer
 
 FIRST_IMAGE = "good-1"
