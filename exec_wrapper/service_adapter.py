@@ -10,7 +10,7 @@ them with the next call that names a later number.  It is committed with the sta
 Source: SPARE Fig. 4.2; design "Service adapter".
 """
 
-from typing import Iterator, Literal, NamedTuple, Protocol, Sequence
+from typing import Iterator, Literal, NamedTuple, Protocol, Sequence, runtime_checkable
 
 Snapshot = Literal["concurrent", "blocking"]
 
@@ -27,6 +27,8 @@ class RequestContext(NamedTuple):
     wants_update: bool = True
     """Whether somebody will apply the update.  Without, an adapter may spare itself the making of it: the wrapper sends
     none.  Reply and state must not depend on this."""
+    result_bytes_max: int = 2**32
+    """Limit on reply and update together.  An adapter that can undo a request does so when its update exceeds it."""
 
 
 class Outcome(NamedTuple):
@@ -114,4 +116,30 @@ class ServiceAdapter(Protocol):
 
     def sync(self) -> int:
         """Make state and cursor durable; return the durable cursor."""
+        ...
+
+
+@runtime_checkable
+class Rewindable(Protocol):
+    """What a `ServiceAdapter` also needs for a cell with `determinism = "best-effort"`.
+
+    In such a cell an executed request is tentative until the replicas have agreed on its update.  The replica manager
+    calls `sync_before` instead of `sync`, and calls `apply_updates` and `take_state` only when nothing is tentative.
+    After an unclean stop, state and `cursor()` are those of the last `sync_before` or `set_state`: never tentative.
+    """
+
+    def sync_before(self, cursor: int) -> int:
+        """Make the state before `cursor` durable, and nothing later; return the durable cursor.
+
+        Args:
+            cursor: at most `cursor()`.  No rewind goes below it afterwards.
+        """
+        ...
+
+    def rewind(self, cursor: int) -> None:
+        """Undo every request from `cursor` on; afterwards `cursor() == cursor`.
+
+        Args:
+            cursor: between the durable cursor and `cursor()`, both included.
+        """
         ...

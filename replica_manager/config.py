@@ -82,6 +82,9 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     command: list[str] = []
     """Wrapper command, for `hypervisor = "subprocess"`."""
     listen: Literal["http", "framed"] = "framed"
+    determinism: Literal["strict", "best-effort"] = "strict"
+    """`strict`: a replica that differs is faulty.  `best-effort`: correct replicas may differ; needs an adapter that
+    can rewind."""
     memory_mib: MemoryMib = 0
     """0: what the image asks for."""
     clock_start_us: ClockStart = 0

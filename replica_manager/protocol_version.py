@@ -8,12 +8,13 @@ Source: `docs/decisions/0026-manager-upgrade.md`.
 
 | version | since | what is new |
 | --- | --- | --- |
-| 1 | 0.1.0 | everything |
-| 2 | the next | `Hello` on links; the entry `VersionRaised`; the cell state and the log say their version |
-| 2 | the next | the entry `SkipConsent`; domains that end together at one request are one fault; a skip leaves `T` |
-| 2 | the next | after a restart no vote needs a server that may end; a halted roll-out waits for who joins |
+| 1 | before 0.1.0 | everything |
+| 2 | 0.1.0 | `Hello` on links; the entry `VersionRaised`; the cell state and the log say their version |
+| 2 | 0.1.0 | the entry `SkipConsent`; domains that end together at one request are one fault; a skip leaves `T` |
+| 2 | 0.1.0 | after a restart no vote needs a server that may end; a halted roll-out waits for who joins |
+| 3 | unreleased | the entries with tags from 29 on, and the sections that they add to the cell state |
 
-What is not released yet may still change version 2; what is released never changes, and is recorded in
+What is not released yet may still change version 3; what is released never changes, and is recorded in
 `tests/upgrade/recorded/`.
 """
 
@@ -21,7 +22,7 @@ from typing import NamedTuple
 
 OLDEST_VERSION = 1
 """The oldest that this program speaks, and reads."""
-NEWEST_VERSION = 2
+NEWEST_VERSION = 3
 """The newest that it knows."""
 
 

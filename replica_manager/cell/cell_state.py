@@ -456,7 +456,13 @@ class CellState:
         faults = [self.table.rows(), self.rounds.rows(), self.poison.rows(), point, restarting, *renewing]
         rows = [settings, self.sequence, members, faults, progress]
         # Cells of version 1 compare their states with programs that know no other one.
-        return rows if self.version == 1 else [*rows, self.version]
+        if self.version == 1:
+            return rows
+        return [*rows, self.version] if self.version == 2 else [*rows, self.version, self._sections()]
+
+    def _sections(self) -> dict[str, object]:
+        """What version 3 adds to the state, by name."""
+        return {}
 
     def digest(self) -> bytes:
         """Return 32 bytes that differ if what two servers' entries have done differs.

@@ -361,7 +361,7 @@ CellEntry = (
     | SkipConsent
 )
 
-NEWEST_TAG_OF_VERSION = {1: 26, 2: 28}
+NEWEST_TAG_OF_VERSION = {1: 26, 2: 28, 3: 59}
 """Entries with a higher tag may be ordered only when the cell speaks a newer version: who does not know an entry that
 is in the order cannot go on."""
 

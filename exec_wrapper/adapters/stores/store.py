@@ -1,0 +1,84 @@
+"""The interface of one store.
+
+A store is the live copy that the service reads and writes.  It is not durable by itself: after an unclean stop,
+`service_state` rebuilds it from a snapshot and a journal of settled updates.
+"""
+
+from pathlib import Path
+from typing import Iterator, List, NamedTuple, Optional, Protocol, Tuple
+
+from exec_wrapper.errors import WrapperError
+
+
+class StoreError(WrapperError):
+    """Raised when a store cannot do what it is asked.  Its content is unknown until `take_state` replaces it."""
+
+
+class UnsupportedChange(StoreError):
+    """Raised by `capture` for a change that no update can represent.  The message names the table or the file."""
+
+
+class StrayChange(StoreError):
+    """Raised when a store has changed between two requests.  The message names the table or the file."""
+
+
+class Change(NamedTuple):
+    """What the service has changed in one store."""
+
+    update: bytes
+    """Canonical: equal on replicas that made equal changes.  Empty if nothing changed."""
+    undo: Optional[bytes]
+    """An update that takes the store back, counters and file times included; None if only `take_state` can."""
+
+
+class Store(Protocol):
+    """One place that holds state.  Calls come one at a time, while the service is idle."""
+
+    @property
+    def name(self) -> str:
+        """Unique within a service."""
+        ...
+
+    def open(self) -> None:
+        """Start capturing changes from the present content.  A database's server is running."""
+        ...
+
+    def close(self) -> None:
+        """Release connections and watches; `open` may follow."""
+        ...
+
+    def capture(self) -> Change:
+        """Return what has changed since the last `open`, `capture`, `apply` or `take_state`.
+
+        Raises:
+            UnsupportedChange: the change cannot be represented.
+        """
+        ...
+
+    def apply(self, update: bytes) -> None:
+        """Apply the `update` or the `undo` of a `Change`.  The next `capture` does not report it."""
+        ...
+
+    def give_state(self) -> Iterator[bytes]:
+        """Read the live content and yield it in canonical form, as records of at most about 1 MiB or one row."""
+        ...
+
+    def take_state(self, records: Iterator[bytes]) -> None:
+        """Replace the whole content, whatever it is, by the records of `give_state`."""
+        ...
+
+    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+        """Return each changed row or file, as a label for people and its new value.  The store need not be open."""
+        ...
+
+    def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
+        """Yield the same for the records of `give_state`."""
+        ...
+
+    def dump(self, path: Path) -> None:
+        """Write the content in its ordinary form: an SQL dump, or a copy of the directory."""
+        ...
+
+    def load(self, path: Path) -> None:
+        """Replace the content by an ordinary SQL dump or directory.  The next `capture` does not report it."""
+        ...
