@@ -1,0 +1,212 @@
+"""The compiled description of a service, as the guest reads it from `/etc/spare/service.json`.
+
+The host compiles `service.toml` into a `Description`, with presets expanded, and writes `description.to_json()`.
+The JSON keys are the field names; a field with a default may be left out.
+
+An *address* is `unix:PATH` or `tcp:HOST:PORT`.  A *command* is a list of arguments; no shell is involved.
+"""
+
+import json
+from dataclasses import asdict, dataclass, field, fields, is_dataclass
+from pathlib import Path
+from typing import Any, Dict, List, Optional, Union, get_args, get_origin, get_type_hints
+
+from exec_wrapper.errors import UsageError
+
+DESCRIPTION_PATH = Path("/etc/spare/service.json")
+
+
+@dataclass(frozen=True)
+class Directory:
+    """A directory that is created, if it is missing, before a process starts."""
+
+    path: str
+    user: str = "root"
+    mode: int = 0o755
+
+
+@dataclass(frozen=True)
+class Process:
+    """A process of the service.  It stays in the foreground.  Databases start first, then the others in order."""
+
+    name: str
+    command: List[str]
+    user: str = "root"
+    environment: Dict[str, str] = field(default_factory=dict)
+    working_directory: str = "/"
+    directories: List[Directory] = field(default_factory=list)
+    prepare_command: List[str] = field(default_factory=list)
+    """Run before every start, as `user` and without the shim; for instance to create an empty database."""
+    ready_address: str = ""
+    """The process is ready when this address accepts a connection."""
+    ready_command: List[str] = field(default_factory=list)
+    """The process is ready when this command, run as `user`, exits with 0."""
+    ready_timeout_ms: int = 120_000
+    stop_signal: str = "SIGTERM"
+    preload: bool = True
+    """Whether the process gets the agreed time and random stream."""
+    is_database: bool = False
+    """A database runs whenever the stores are open.  The other processes are restarted after a crash or timeout."""
+    restart_on_rewind: bool = False
+    """The process caches state, so it is restarted when the state is rewound or replaced."""
+
+
+@dataclass(frozen=True)
+class Barrier:
+    """A probe that only the service's single worker answers, and only when it has finished the last request."""
+
+    address: str = ""
+    """Empty: the service's HTTP address."""
+    path: str = ""
+    """Send `GET path` and read the reply.  Empty: connect, send nothing, and wait until the worker closes."""
+
+
+@dataclass(frozen=True)
+class StoreSpec:
+    """A place that holds state; `stores.service_state` builds it."""
+
+    kind: str
+    name: str
+    options: Dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """Requests that never reach the service.  A request is refused if it matches every field that is set."""
+
+    method: str = ""
+    target: str = ""
+    """A regular expression, searched in the path and query, both as sent and percent-decoded."""
+    header: str = ""
+    """A regular expression, searched in each `name: value` line without regard to case."""
+    status: int = 403
+
+
+@dataclass(frozen=True)
+class Request:
+    """A request that the adapter makes itself."""
+
+    path: str
+    method: str = "GET"
+    headers: Dict[str, str] = field(default_factory=dict)
+    """`Host` defaults to the description's `host`."""
+    body: str = ""
+
+
+@dataclass(frozen=True)
+class Command:
+    """A management command.  The operator's arguments are appended to `command`."""
+
+    name: str
+    command: List[str]
+    user: str = "root"
+    environment: Dict[str, str] = field(default_factory=dict)
+    working_directory: str = "/"
+    timeout_ms: int = 60_000
+
+
+@dataclass(frozen=True)
+class Periodic:
+    """Work that the cell orders at intervals: a request, or a management command with its arguments."""
+
+    name: str
+    interval_s: int
+    request: Optional[Request] = None
+    command: List[str] = field(default_factory=list)
+    """The name of a `Command`, followed by arguments."""
+
+
+@dataclass(frozen=True)
+class Step:
+    """A set-up step of the image build: a script for `sh -e`."""
+
+    name: str
+    run: str
+    user: str = "root"
+    environment: Dict[str, str] = field(default_factory=dict)
+    working_directory: str = "/"
+
+
+@dataclass(frozen=True)
+class Description:
+    """Everything that the generic adapter knows about a service."""
+
+    name: str
+    http_address: str
+    version: str = "1"
+    state_format: int = 1
+    host: str = "localhost"
+    """The `Host` header of warm-up requests, periodic requests and the barrier."""
+    environment: Dict[str, str] = field(default_factory=dict)
+    """For every process, step and command."""
+    processes: List[Process] = field(default_factory=list)
+    barrier: Optional[Barrier] = None
+    """None: the service has finished a request when it closes the connection."""
+    request_timeout_ms: int = 30_000
+    stores: List[StoreSpec] = field(default_factory=list)
+    refusals: List[Refusal] = field(default_factory=list)
+    warm_up: List[Request] = field(default_factory=list)
+    periodic: List[Periodic] = field(default_factory=list)
+    commands: List[Command] = field(default_factory=list)
+    steps_before_start: List[Step] = field(default_factory=list)
+    """Run before any process has started."""
+    steps_after_start: List[Step] = field(default_factory=list)
+    """Run while all processes are running.  What the stores hold afterwards is the first state."""
+    state_directory: str = "/var/lib/spare/state"
+    """Holds the snapshot and the journal."""
+    run_directory: str = "/run/spare"
+    """Holds the page that the adapter shares with the shim."""
+    shim_path: str = "/usr/local/lib/spare-shim.so"
+
+    def to_json(self) -> str:
+        """Return the content of `service.json`."""
+        return json.dumps(asdict(self), indent=2, sort_keys=True) + "\n"
+
+
+def parse_description(text: str) -> Description:
+    """Return the description that `Description.to_json` wrote.
+
+    Raises:
+        UsageError: the text is not such a description.
+    """
+    try:
+        description: Description = _convert(json.loads(text), Description, "service")
+    except (TypeError, ValueError) as error:
+        raise UsageError("the compiled service description is invalid: %s; rebuild the image" % error) from error
+    return description
+
+
+def read_description(path: Path = DESCRIPTION_PATH) -> Description:
+    """Return the description in the file `path`.
+
+    Raises:
+        UsageError: the file is missing or invalid.
+    """
+    try:
+        return parse_description(path.read_text(encoding="utf-8"))
+    except OSError as error:
+        raise UsageError("cannot read the service description %s: %s" % (path, error.strerror)) from error
+
+
+def _convert(value: Any, wanted: Any, where: str) -> Any:
+    origin, arguments = get_origin(wanted), get_args(wanted)
+    if wanted is Any:
+        return value
+    if origin is Union:
+        return None if value is None else _convert(value, arguments[0], where)
+    expected = dict if is_dataclass(wanted) else origin or wanted
+    if not isinstance(value, expected):
+        raise TypeError("%s must be of type %s" % (where, expected.__name__))
+    if origin is list:
+        return [_convert(item, arguments[0], "%s[%d]" % (where, index)) for index, item in enumerate(value)]
+    if origin is dict:
+        return {key: _convert(item, arguments[1], "%s.%s" % (where, key)) for key, item in value.items()}
+    return _convert_record(value, wanted, where) if is_dataclass(wanted) else value
+
+
+def _convert_record(value: Dict[str, Any], record: Any, where: str) -> Any:
+    unknown = sorted(set(value) - {member.name for member in fields(record)})
+    if unknown:
+        raise TypeError("%s has the unknown key %r" % (where, unknown[0]))
+    types = get_type_hints(record)
+    return record(**{key: _convert(item, types[key], "%s.%s" % (where, key)) for key, item in value.items()})
