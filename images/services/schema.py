@@ -1,0 +1,156 @@
+"""The format of `service.toml`.  `docs/wrap-your-service.md` documents every key.
+
+Field names are the keys of the file.  Rules that span several keys are in `replica_manager.service_check`.
+"""
+
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+DESCRIPTION_FILE: Final = "service.toml"
+SERVICE_USER: Final = "www-data"
+"""Runs the service's code and owns its state directories."""
+SECRETS_DIRECTORY: Final = "/etc/spare/secrets"
+"""In the guest: one file for each secret, without a newline, readable by root and `SERVICE_USER`."""
+
+
+def _text(pattern: str, description: str) -> Meta:
+    return Meta(pattern=rf"\A(?:{pattern})\Z", description=description)
+
+
+# Paths are written into nginx and php-fpm configuration, so they hold no blanks, quotes or `$`.
+_SEGMENT: Final = r"(?!\.\.?(?:/|\Z))[A-Za-z0-9_.@+~-]+"
+ImageName = Annotated[str, _text(r"[a-z0-9][a-z0-9-]{0,39}", "at most 40 lower-case letters, digits and hyphens")]
+Identifier = Annotated[str, _text(r"[a-z][a-z0-9_]{0,31}", "at most 32 lower-case letters, digits and underscores")]
+UserName = Annotated[str, _text(r"[a-z_][a-z0-9_-]{0,31}", "the form of a user name")]
+PackageName = Annotated[str, _text(r"[a-z0-9][a-z0-9+.-]+", "the form of a Debian package name")]
+GuestPath = Annotated[str, _text(rf"(?:/{_SEGMENT})+", "the form /var/lib/site, without blanks or a final slash")]
+UrlPrefix = Annotated[str, _text(rf"(?:/{_SEGMENT})*/", "the form /static/")]
+Target = Annotated[str, _text(r"/[!-~]*", "the form /path?query, without blanks")]
+SiteUrl = Annotated[str, _text(r"https?://(?:[A-Za-z0-9.-]+|\[[0-9a-fA-F:]+\])(?::\d{1,5})?", "the form https://HOST")]
+Socket = Annotated[str, _text(rf"(?:/{_SEGMENT})+|127\.0\.0\.1:\d{{1,5}}", "the form /run/a.sock or 127.0.0.1:PORT")]
+VariableName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_]*", "the form of a variable name")]
+Mode = Annotated[str, _text(r"0[0-7]{3}", "four octal digits, such as 0644")]
+Line = Annotated[str, _text(r"[^\0\r\n]+", "one line")]
+Script = Annotated[str, _text(r"\s*[^\0\s][^\0]*", "shell commands")]
+
+
+class Php(Struct, frozen=True):
+    """Preset: nginx in front of one php-fpm worker."""
+
+    root: GuestPath
+    """The document root."""
+    front_controller: Target | None = None
+    """The script that answers paths without a file, such as `/index.php`.  None: they get 404."""
+    deny: list[Line] = []
+    """Regular expressions; nginx answers 403 to a path that matches one."""
+    static: dict[UrlPrefix, GuestPath] = {}
+    """Directories outside the root, by URL prefix.  Scripts in them are not executed."""
+    ini: dict[Line, Line] = {}
+    """Settings of `php.ini`."""
+    nginx: str = ""
+    """More directives for nginx's `server` block."""
+
+
+class Gunicorn(Struct, frozen=True):
+    """Preset: nginx in front of one synchronous gunicorn worker."""
+
+    app: Annotated[str, _text(r"[A-Za-z_][\w.]*(?::[A-Za-z_]\w*(?:\(\))?)?", "the form MODULE or MODULE:NAME")]
+    """The WSGI application."""
+    directory: GuestPath
+    """The working directory, from which `app` is imported."""
+    deny: list[Line] = []
+    static: dict[UrlPrefix, GuestPath] = {}
+    nginx: str = ""
+
+
+class Database(Struct, frozen=True):
+    """Preset: a database server on its default Unix socket.  `SERVICE_USER` logs in without a password."""
+
+    database: Identifier
+    settings: dict[VariableName, Line] = {}
+    """More settings of the server."""
+
+
+class Http(Struct, frozen=True):
+    """Where the service listens, if no preset provides the web server."""
+
+    socket: Socket
+    barrier: Target | None = None
+    """A path that only the one worker answers.  None: an empty connection serves as the barrier probe."""
+
+
+class Process(Struct, frozen=True):
+    """A process that the adapter starts and supervises, after the databases and before the presets' web server."""
+
+    name: Identifier
+    command: list[Line]
+    ready: Socket
+    """The process is ready when this socket accepts connections."""
+    user: UserName = SERVICE_USER
+    directory: GuestPath | None = None
+
+
+class File(Struct, frozen=True):
+    """A file or a directory tree that is put into the image before the steps run."""
+
+    path: GuestPath
+    content: str | None = None
+    source: Line | None = None
+    """Instead of `content`: a file or a directory, relative to the description."""
+    mode: Mode | None = None
+    """None: 0644, or 0755 for a source that is executable."""
+
+
+class Step(Struct, frozen=True):
+    """A shell script that runs once when the image is built, while the databases run."""
+
+    name: Line
+    run: Script
+    user: UserName = "root"
+
+
+class Periodic(Struct, frozen=True):
+    """A GET request that replaces a cron job."""
+
+    path: Target
+    every_s: Annotated[int, Meta(ge=1, le=31 * 86400)]
+
+
+class ServiceDescription(Struct, frozen=True):
+    """One `service.toml`."""
+
+    name: ImageName
+    """Of the image."""
+    summary: Line = "a wrapped service"
+    url: SiteUrl = "http://127.0.0.1:8080"
+    """The address under which clients reach the site: `$SITE_URL` for steps and processes."""
+    release: Literal["bookworm", "trixie"] = "bookworm"
+    packages: list[PackageName] = []
+    """Debian packages, besides those of the presets."""
+    requirements: Line | None = None
+    """A pip requirements file beside the description, with a hash for every wheel."""
+    memory_mib: Annotated[int, Meta(ge=128, le=65536)] = 512
+    disk_mib: Annotated[int, Meta(ge=512, le=1048576)] = 2048
+    state: list[GuestPath] = []
+    """Directories that the service writes to, SQLite files and caches included.  Each is a store."""
+    secrets: list[Identifier] = []
+    """Generated once for each site.  Steps see `admin_password` as `$ADMIN_PASSWORD`; see `SECRETS_DIRECTORY`."""
+    refuse: list[Line] = []
+    """Regular expressions; a request whose `METHOD TARGET` contains a match gets 403 and is not executed."""
+    warm_up: list[Target] = []
+    """GET requests that fill the caches of a new domain's processes.  Their changes are discarded."""
+    request_timeout_s: Annotated[int, Meta(ge=1, le=3600)] = 30
+    body_mib_max: Annotated[int, Meta(ge=1, le=64)] = 64
+    """The largest request body that the presets' web server and PHP accept."""
+    environment: dict[VariableName, str] = {}
+    """Of steps, processes and management commands."""
+    php: Php | None = None
+    gunicorn: Gunicorn | None = None
+    mariadb: Database | None = None
+    postgresql: Database | None = None
+    http: Http | None = None
+    process: list[Process] = []
+    file: list[File] = []
+    step: list[Step] = []
+    periodic: list[Periodic] = []
