@@ -103,18 +103,33 @@ class File(Struct, frozen=True):
 
 
 class Step(Struct, frozen=True):
-    """A shell script that runs once when the image is built, while the databases run."""
+    """A shell script that runs once, when the image is built."""
 
     name: Line
     run: Script
     user: UserName = "root"
+    before_start: bool = False
+    """Run before any process has started.  Other steps run while the databases and the web server are up."""
+
+
+class Command(Struct, frozen=True):
+    """A management command; the operator's arguments are appended."""
+
+    name: ImageName
+    command: list[Line]
+    user: UserName = SERVICE_USER
+    directory: GuestPath | None = None
+    timeout_s: Annotated[int, Meta(ge=1, le=86400)] = 60
 
 
 class Periodic(Struct, frozen=True):
-    """A GET request that replaces a cron job."""
+    """Replaces a cron job."""
 
-    path: Target
     every_s: Annotated[int, Meta(ge=1, le=31 * 86400)]
+    path: Target | None = None
+    """A GET request."""
+    command: list[Line] = []
+    """Instead of `path`: the name of a management command, and its arguments."""
 
 
 class ServiceDescription(Struct, frozen=True):
@@ -154,3 +169,4 @@ class ServiceDescription(Struct, frozen=True):
     file: list[File] = []
     step: list[Step] = []
     periodic: list[Periodic] = []
+    command: list[Command] = []
