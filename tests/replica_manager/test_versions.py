@@ -206,7 +206,10 @@ def tag_of(kind: type) -> int:
 def test_every_entry_belongs_to_a_version() -> None:
     """The tag of a new entry goes into the table with the version that brings it."""
     tags = sorted(tag_of(kind) for kind in get_args(CellEntry))
-    assert tags == list(range(1, NEWEST_TAG_OF_VERSION[NEWEST_VERSION] + 1))
+    released = NEWEST_TAG_OF_VERSION[2]
+    assert tags[:released] == list(range(1, released + 1))
+    assert len(set(tags)) == len(tags)
+    assert tags[-1] <= NEWEST_TAG_OF_VERSION[NEWEST_VERSION]
     assert sorted(NEWEST_TAG_OF_VERSION) == list(range(OLDEST_VERSION, NEWEST_VERSION + 1))
 
 
@@ -216,8 +219,9 @@ def test_the_version_of_an_entry_is_seen_in_its_bytes(kind: type) -> None:
     fields = len(msgspec.structs.fields(kind))
     payload = bytes([0x90 | fields + 1, tag_of(kind)])
     assert msgspec.msgpack.encode([tag_of(kind)] + [0] * fields).startswith(payload)
-    assert is_known_to(1, payload) == (kind not in (VersionRaised, SkipConsent))
-    assert is_known_to(2, payload)
+    assert is_known_to(1, payload) == (tag_of(kind) < tag_of(VersionRaised))
+    assert is_known_to(2, payload) == (tag_of(kind) <= tag_of(SkipConsent))
+    assert is_known_to(3, payload)
 
 
 def test_a_server_that_would_order_what_another_one_cannot_read_ends_before() -> None:

@@ -16,11 +16,13 @@ from replica_manager.cell_paths import MemberKind
 from replica_manager.control.cell_network import network_of
 from replica_manager.control.cli.exit_codes import ExitCode
 from replica_manager.control.member_process import member_command, start_member
+from replica_manager.protocol_version import NEWEST_VERSION
 from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 CELL = 'restart = "never"'
+ALL_NEWEST = [NEWEST_VERSION, NEWEST_VERSION]
 MEMBERS: tuple[tuple[MemberKind, int], ...] = (("witness", 0), ("server", 1), ("server", 0))
 """In the order in which they are replaced."""
 
@@ -97,13 +99,13 @@ def test_a_cell_is_upgraded_member_by_member_under_load(make_cell: Callable[...,
             if kind == "server" and number == 1:
                 assert versions(cell) == [None, 1]
                 trouble = "\n".join(cell.status()["trouble"])
-                assert "the cell speaks version 1, not 2: s0 an older program, or held back" in trouble
-        await asyncio.to_thread(cell.wait, "version 2", lambda: versions(cell) == [2, 2])
+                assert f"the cell speaks version 1, not {NEWEST_VERSION}: s0 an older program, or held back" in trouble
+        await asyncio.to_thread(cell.wait, "the newest version", lambda: versions(cell) == ALL_NEWEST)
         await writes_go_on(writers)
 
     write_during(cell, upgrade)
     status = cell.status()
-    assert (status["state"], status["version"]) == ("serving", 2)
+    assert (status["state"], status["version"]) == ("serving", NEWEST_VERSION)
     assert not [line for line in status["trouble"] if "version" in line]
     raised = cell.events("version_raised")
     assert {event["server"] for event in raised} == {0, 1}
@@ -120,7 +122,7 @@ def test_a_cell_is_upgraded_member_by_member_under_load(make_cell: Callable[...,
     for path in cell.paths.state("server", 1).glob("agreement.db*"):
         path.unlink()
     start(cell, "server", 1, old_program)
-    refused = "it speaks version 1, this member version 2"
+    refused = f"it speaks version 1, this member version {NEWEST_VERSION}"
     cell.wait("the refusal", lambda: refused in str(cell.events("peer_refused")))
     assert cell.put_and_get().endswith(b"1"), "the other one serves"
 
@@ -147,10 +149,10 @@ def test_a_cell_comes_back_from_the_disks_that_the_older_program_left(
     cell.program = REPOSITORY
     assert "restarting the cell from its disks" in cell.ok("cell", "up")
     assert asyncio.run(writers_done[0].missing()) == []
-    cell.wait("version 2", lambda: versions(cell) == [2, 2])
+    cell.wait("the newest version", lambda: versions(cell) == ALL_NEWEST)
     cell.ok("cell", "down")
     assert cell.ok("cell", "up"), "and from its own"
-    assert versions(cell) == [2, 2]
+    assert versions(cell) == ALL_NEWEST
     assert asyncio.run(writers_done[0].missing()) == []
 
 
@@ -168,11 +170,12 @@ def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
     assert cell.put_and_get().endswith(b"1")
     for kind, number in MEMBERS:
         replace(cell, kind, number, REPOSITORY)
-    cell.wait("version 2", lambda: versions(cell) == [2, 2])
-    cell.wait("the mark in the log", lambda: (cell.ask(1).get("version") or {}).get("on_disk") == 2)
+    cell.wait("the newest version", lambda: versions(cell) == ALL_NEWEST)
+    cell.wait("the mark in the log", lambda: (cell.ask(1).get("version") or {}).get("on_disk") == NEWEST_VERSION)
     stop(cell, "server", 1)
     cell.file.write_text(held_back)
     code, _, err = cell.spare("server", "run", "--id", "1")
-    assert (code, "is of version 2, and this program goes up to version 1" in err) == (ExitCode.OUTDATED, True), err
+    assert code == ExitCode.OUTDATED, err
+    assert f"is of version {NEWEST_VERSION}, and this program goes up to version 1" in err
     assert "Traceback" not in err
     assert cell.events("program_too_old")

@@ -27,7 +27,7 @@ from replica_manager.cell.entries import (
 )
 from replica_manager.cell_checkpoints import require_readable
 from replica_manager.memory import recall
-from replica_manager.peer_messages import PeerMessage, Returned
+from replica_manager.peer_messages import PeerMessage
 from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION
 from replica_manager.standing import Standing
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX
@@ -35,8 +35,8 @@ from tests.simulation.fake_storage import FakeStableStorage, Put
 from tests.upgrade.recordings import VERSIONS, content
 
 DIGEST_EVERY = 8
-SENT_FROM_NEWEST_VERSION_ON = {Returned}
-"""Only in a cell that speaks it (`test_restarts`): older programs would end the link."""
+NEWEST_MESSAGE_TAG_RECORDED = 50
+"""Messages with a higher tag are sent only in a cell that speaks the newest version: older programs end the link."""
 
 versions = pytest.mark.parametrize("version", VERSIONS)
 
@@ -54,8 +54,8 @@ def test_messages_are_read_and_have_the_same_bytes(version: int) -> None:
     decoded = [decoder.decode(one) for one in raw]
     assert [msgspec.msgpack.encode(one) for one in decoded] == raw
     if version == NEWEST_VERSION - 1:
-        known = {type(one) for one in decoded} | SENT_FROM_NEWEST_VERSION_ON
-        assert known == set(get_args(PeerMessage)), "a message that no recorded version knows"
+        released = {one for one in get_args(PeerMessage) if one.__struct_config__.tag <= NEWEST_MESSAGE_TAG_RECORDED}
+        assert {type(one) for one in decoded} == released, "a message that no recorded version knows"
 
 
 @versions

@@ -12,6 +12,7 @@ from replica_manager.execution.feed import FeedSettings
 from replica_manager.faults.fault_handling import FaultSettings
 from replica_manager.faults.laggards import LagSettings
 from replica_manager.faults.watch import WatchSettings
+from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION
 from replica_manager.recovery.proactive_recovery import RecoverySettings
 from replica_manager.recovery.repair_settings import RepairSettings
 from tests.simulation.cell.misbehaviour import KINDS
@@ -102,7 +103,11 @@ class Options:
     common_defects: int = 0
     """Times that an active and a passive domain of one server, which share an image, begin to misbehave alike."""
     old_servers: tuple[int, ...] = ()
-    """Servers that begin as the oldest program."""
+    """Servers that begin as the older program."""
+    old_version: int = OLDEST_VERSION
+    """The protocol version of the older program."""
+    new_version: int = NEWEST_VERSION
+    """The protocol version of the newer program."""
     has_images: bool = False
     """Domains are booted from images, which can be rolled out."""
     roll_outs: int = 0
@@ -208,7 +213,25 @@ def _draw_returns(draw: random.Random, crashes: int, *, is_faulty: bool) -> dict
 
 
 def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
-    """Draw what happens in a run; in a baseline the same, but for what it does not have or does not tolerate."""
+    """Draw what happens in a run.
+
+    One seed in ten starts at protocol version 1 and one in ten at version 2; some of these are upgraded while they run.
+    In all other seeds every server runs the newest version from the start.
+    """
+    drawn = replace(draw_pinned_options(seed, mode_name), new_version=NEWEST_VERSION)
+    draw = random.Random(f"versions {seed}")
+    old_version = draw.choice((1, 2, *[NEWEST_VERSION] * 8))
+    if old_version == NEWEST_VERSION:
+        return replace(drawn, is_upgraded=True, old_servers=())
+    return replace(drawn, old_version=old_version, old_servers=drawn.old_servers or (draw.randrange(drawn.f + 1),))
+
+
+def draw_pinned_options(seed: int, mode_name: ModeName = "spare") -> Options:
+    """Draw a run at the released versions 1 and 2; a baseline gets only what it has and tolerates.
+
+    Released versions do not change, so a seed that a test names keeps its course.  Draw options that need a newer
+    version in `draw_options`.
+    """
     draw = random.Random(f"options {seed}")
     f = draw.choice((1, 2))
     is_faulty = draw.random() < 0.9
@@ -254,7 +277,7 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
         proving_votes=draw.choice((1, 3, 8)),
         mode_name=mode_name,
     )
-    drawn = replace(drawn, is_upgraded=draw.random() < 0.6)
+    drawn = replace(drawn, is_upgraded=draw.random() < 0.6, new_version=2)
     drawn = replace(drawn, old_servers=tuple(server for server in range(f + 1) if draw.random() < 0.3))
     drawn = replace(drawn, still_servers=1 if is_faulty and draw.random() < 0.2 else 0)
     drawn = replace(drawn, is_blocking=draw.random() < 0.25)
@@ -281,8 +304,8 @@ _CRASHES_ALONE: Mapping[str, Any] = {
 
 
 def quiet(f: int) -> Options:
-    """Nothing goes wrong but what a test does."""
-    drawn = draw_options(0)
+    """Nothing goes wrong but what a test does.  The cell is at version 1; with `is_upgraded`, at the newest."""
+    drawn = replace(draw_pinned_options(0), new_version=NEWEST_VERSION)
     off = {
         name: type(getattr(drawn, name))()
         for name in (

@@ -25,7 +25,7 @@ from replica_manager.log_keeping import LogKeeping, LogStep
 from replica_manager.manager_core import ManagerCore
 from replica_manager.memory import Memory, recall
 from replica_manager.peer_messages import ManagerMessage, Part, Position, Presence
-from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION, ProgramTooOld
+from replica_manager.protocol_version import ProgramTooOld
 from replica_manager.server_settings import lower_timestamp
 from replica_manager.standing import Standing
 from tests.simulation.cell.checkers import SKEW_US
@@ -76,7 +76,7 @@ class SimulatedServer(SimulatedMember):
         self._members = members
         self._plant = plant
         is_old = not options.is_upgraded or number in options.old_servers
-        self.newest_version = OLDEST_VERSION if is_old else NEWEST_VERSION
+        self.newest_version = options.old_version if is_old else options.new_version
         """That its program speaks."""
         self.clock_offset_us = world.random.randrange(0, 500_000)
         self.hosted = HostedDomains(self, options.power_us_max)
@@ -94,7 +94,7 @@ class SimulatedServer(SimulatedMember):
         if memory.objection:
             self.history.event(self.number, "memory lost")
         if self.options.is_upgraded and self.life:
-            self.newest_version = NEWEST_VERSION
+            self.newest_version = self.options.new_version
         settings = replace(self.options.core_settings(self.number), newest_version=self.newest_version)
         self.core = ManagerCore(settings, self.world.now_ms, memory.standing, memory.cell, life=self.life + 1)
         self.core.voter.on_prefix = self._on_stable

@@ -5,9 +5,9 @@ from itertools import chain
 
 import pytest
 
-from tests.simulation.cell.options import draw_options
+from tests.simulation.cell.options import draw_options, draw_pinned_options
 from tests.simulation.cell.planted import CANARIES
-from tests.simulation.cell.run import run_seed
+from tests.simulation.cell.run import Run
 
 pytestmark = pytest.mark.slow
 
@@ -50,8 +50,9 @@ SEEN_IN = {
     "stays-without-domains": 307,
     "watches-nobody": 774,
 }
-"""Seeds that showed them when this was written, of those that few seeds show.  They are looked at first, which saves
-the search; a change of the cores may hide a mistake there, and then it is searched for as all others are."""
+"""Seeds that showed them when this was written, of those that few seeds show.  They run first, at the released
+versions and then as drawn today, which saves the search.  If a change of the cores hides a mistake there, all seeds are
+searched."""
 
 
 @pytest.mark.parametrize("name", CANARIES)
@@ -59,11 +60,14 @@ def test_a_planted_mistake_is_found(name: str) -> None:
     canary = CANARIES[name]
     first, seeds = SEEN_IN.get(name, 0), range(RARE.get(name, SEEDS_MAX))
     assert first in seeds
-    shown = (seed for seed in chain([first], seeds) if canary.shows(draw_options(seed)))
+    pinned = [(first, draw_pinned_options(first)), (first, draw_options(first))] if name in SEEN_IN else []
+    drawn = chain(pinned, ((seed, draw_options(seed)) for seed in seeds))
     found = []
-    for seed in shown:
+    for seed, options in drawn:
+        if not canary.shows(options):
+            continue
         try:
-            run_seed(seed, canary.plant)
+            Run(seed, options, canary.plant).go()
         except AssertionError as broken:
             found.append(str(broken))
             if re.search(canary.rule, str(broken)):

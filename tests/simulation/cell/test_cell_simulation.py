@@ -3,6 +3,7 @@
 Source: design "Simulation and checkers".
 """
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -12,12 +13,13 @@ from agreement.node import Node
 from agreement.records import PREFIX, PREFIX_END
 from replica_manager.cell.roles import Role
 from replica_manager.identifiers import DomainId
+from replica_manager.protocol_version import NEWEST_VERSION
 from replica_manager.recovery.proactive_recovery import ProactiveRecovery
 from tests.simulation.cell import checkers
 from tests.simulation.cell.domain_checkers import check_kept_without_proof
 from tests.simulation.cell.history import Operation
 from tests.simulation.cell.images import check_alone
-from tests.simulation.cell.options import quiet
+from tests.simulation.cell.options import draw_pinned_options, quiet
 from tests.simulation.cell.rest import unrest
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.run import Run, draw_options, run_seed
@@ -56,6 +58,15 @@ def test_the_drawn_options_are_as_promised() -> None:
     assert 0.45 < sum(options.f == 2 for options in drawn) / 1000 < 0.55
 
 
+def test_each_released_version_gets_one_seed_in_ten() -> None:
+    drawn = [draw_options(seed) for seed in range(1000)]
+    first = Counter(options.old_version if options.old_servers else options.new_version for options in drawn)
+    assert set(first) == {1, 2, NEWEST_VERSION}
+    assert 70 < first[1] < 130
+    assert 70 < first[2] < 130
+    assert all(options.is_upgraded for options in drawn if not options.old_servers)
+
+
 def test_a_seed_gives_the_same_run_again() -> None:
     assert run_seed(7) == run_seed(7)
 
@@ -67,7 +78,7 @@ LOSE_POWER = (14, 23, 33)
 @pytest.mark.parametrize("seed", LOSE_POWER)
 def test_a_log_that_is_cut_for_its_bytes_brings_everybody_back(seed: int) -> None:
     """Servers cut theirs at different entries, wherever two thousand bytes are full."""
-    options = replace(draw_options(seed), log_bytes_max=2_000, checkpoint_entries=1_000_000)
+    options = replace(draw_pinned_options(seed), log_bytes_max=2_000, checkpoint_entries=1_000_000)
     assert options.power_losses > 0
     run = Run(seed, options)
     run.go()
@@ -98,7 +109,7 @@ def test_a_roll_out_that_begins_after_the_clients_are_done_gets_the_requests_tha
 
 
 def quiet_run(seed: int = 0) -> Run:
-    run = Run(seed, draw_options(seed))
+    run = Run(seed, draw_pinned_options(seed))
     run.go()
     return run
 
