@@ -18,6 +18,10 @@ class UnsupportedChange(StoreError):
     """Raised by `capture` for a change that no update can represent.  The message names the table or the file."""
 
 
+class UndoneChange(UnsupportedChange):
+    """An `UnsupportedChange` after which the store has already returned to its content before the request."""
+
+
 class StrayChange(StoreError):
     """Raised when a store has changed between two requests.  The message names the table or the file."""
 

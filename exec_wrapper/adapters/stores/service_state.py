@@ -1,0 +1,438 @@
+"""Moves all stores of a service together, and makes them durable.
+
+The live stores are scratch.  The durable state is the journal file: a snapshot and the settled updates since.  Changes
+between the journal's cursor and `cursor()` are pending: they are kept with their undo data, and a crash loses them.
+
+Invariant: every store that is not in `_unknown` holds the snapshot, the journal's updates and the pending updates.  A
+store is in `_unknown` while it is being changed, and stays there if the change fails.  Until it is rebuilt, nothing is
+captured from it and no state is read from it.
+
+Source: docs/decisions/0033-snapshot-and-journal.md.
+"""
+
+import ctypes
+import importlib
+import os
+from itertools import chain
+from pathlib import Path
+from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Sequence, Set, Tuple
+
+from exec_wrapper.adapters.stores.fields import pack_fields, read_fields
+from exec_wrapper.adapters.stores.journal import Journal, JournalError, sync_directory
+from exec_wrapper.adapters.stores.pending import PendingChanges
+from exec_wrapper.adapters.stores.service_encoding import (
+    STATE_FORMAT,
+    checked_fields,
+    join_updates,
+    split_state,
+    split_update,
+    state_fields,
+)
+from exec_wrapper.adapters.stores.store import Change, Store, StoreError, StrayChange, UndoneChange, UnsupportedChange
+from exec_wrapper.service_adapter import SequencedUpdate
+from exec_wrapper.state_parts import cut_into_parts
+
+__all__ = ["STATE_FORMAT", "STORE_KINDS", "ServiceState", "make_store"]
+
+STORE_KINDS = ("files", "mariadb", "postgresql")
+COMPACTION_BYTES_MIN = 8 << 20
+"""A journal with fewer bytes of updates is not compacted, however small its snapshot is."""
+_JOURNAL, _NEXT_JOURNAL, _CLEAN_MARK = "journal", "journal.next", "clean"
+
+
+def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) -> Store:
+    """Return a store that is not yet open.  A database's driver is imported only if it is used.
+
+    Args:
+        kind: one of `STORE_KINDS`.
+        name: unique within the service.
+        options: for "files", `path` and optionally `exclude`; for a database, see `make_store` in its module.
+        scratch: a directory outside all stores for shadow copies; it may be that of the `ServiceState`.
+    """
+    if kind not in STORE_KINDS:
+        raise StoreError("store %r has the unknown kind %r; use one of %s" % (name, kind, ", ".join(STORE_KINDS)))
+    module = importlib.import_module("exec_wrapper.adapters.stores." + kind)
+    store: Store = module.make_store(name, options, scratch) if kind == "files" else module.make_store(name, options)
+    return store
+
+
+class ServiceState:
+    """The stores of one service, and their cursor.  Calls come one at a time, while the service is idle.
+
+    Start: `prepare`, start the database servers, `open`, start the application.
+    Stop: stop the application, `close`, stop the database servers, `mark_clean`.
+    """
+
+    def __init__(
+        self, directory: Path, stores: Sequence[Store], compaction_bytes_min: int = COMPACTION_BYTES_MIN
+    ) -> None:
+        """`directory` holds the journal; it is on the durable disk and outside all stores."""
+        self.stores: Dict[str, Store] = {store.name: store for store in sorted(stores, key=lambda store: store.name)}
+        if len(self.stores) != len(stores):
+            raise StoreError("two stores have the same name: %s" % sorted(store.name for store in stores))
+        self._names = list(self.stores)
+        self._directory = directory
+        self._compaction_bytes_min = compaction_bytes_min
+        self._journal: Optional[Journal] = None
+        self._next_journal: Optional[Journal] = None
+        """A snapshot that includes pending changes.  It replaces the journal once they are settled."""
+        self._pending: Optional[PendingChanges] = None
+        self._unknown: Set[str] = set(self._names)
+        self._rejected: Dict[str, Change] = {}
+        """Changes that were read from their stores but belong to no request; `discard` undoes them."""
+        self._cursor = 0
+        self._closed_cleanly = False
+
+    # ── start and stop ──
+
+    def prepare(self) -> bool:
+        """Read the journal and durably remove the clean mark.  Call it before anything writes to a store.
+
+        Returns:
+            Whether the live stores are intact.  If not, the caller resets their files, those of databases included, to
+            the content of the image: a power cut may have damaged them.
+        """
+        self._directory.mkdir(parents=True, exist_ok=True)
+        sync_directory(self._directory.parent)
+        (self._directory / _NEXT_JOURNAL).unlink(missing_ok=True)
+        if (self._directory / _JOURNAL).exists():
+            self._journal = Journal.recover(self._directory / _JOURNAL)
+            self._cursor = self._journal.cursor
+        mark = self._directory / _CLEAN_MARK
+        is_intact = self._journal is not None and mark.exists() and mark.read_bytes() == b"%d\n" % self._cursor
+        mark.unlink(missing_ok=True)
+        sync_directory(self._directory)
+        self._unknown = set() if is_intact else set(self._names)
+        self._pending = PendingChanges(self._directory)
+        self._closed_cleanly = False
+        return is_intact
+
+    def open(self, rebuild: bool = False) -> None:
+        """Open the stores and bring them to the durable state.  At the first start, their content is that of cursor 1.
+
+        Args:
+            rebuild: rebuild the stores even if `prepare` found them intact.
+        """
+        if self._pending is None:
+            self.prepare()
+        for store in self.stores.values():
+            store.open()
+        if rebuild:
+            self._unknown.update(self._names)
+        if self._journal is None:
+            self.adopt(1)
+        self._rebuild()
+
+    def close(self) -> None:
+        """Undo the pending changes if that needs no rebuild, and release stores and files."""
+        if self._pending is None:
+            return
+        try:
+            if self._journal is not None and not self._unknown:
+                self._undo_uncaptured()
+                self._undo_pending(self._journal.cursor)
+                self._closed_cleanly = not self._unknown
+        except StoreError:
+            pass  # The next start rebuilds the stores.
+        finally:
+            self._drop_next_journal()
+            for resource in (self._journal, self._pending, *self.stores.values()):
+                if resource is not None:
+                    resource.close()
+            self._journal = self._pending = None
+
+    def mark_clean(self, live_directories: Iterable[Path]) -> None:
+        """Sync the live stores and save the next start their rebuild.  Does nothing unless `close` left them intact."""
+        if self._closed_cleanly:
+            for directory in live_directories:
+                _sync_file_system(directory)
+            (self._directory / _CLEAN_MARK).write_bytes(b"%d\n" % self._cursor)
+            _sync_file_system(self._directory)
+
+    # ── requests ──
+
+    def cursor(self) -> int:
+        """Return the first sequence number that the stores do not include."""
+        return self._cursor
+
+    def check_unchanged(self) -> None:
+        """Raise `StrayChange` if a store has changed since the last request.  `discard` undoes that change."""
+        try:
+            self._read_changes()
+        except UnsupportedChange as error:
+            raise StrayChange("a store changed between requests: %s" % error) from error
+        if self._rejected:
+            update = join_updates({name: change.update for name, change in self._rejected.items()})
+            labels = [label for label, _ in self.describe_update(update)]
+            more = " and %d more" % (len(labels) - 3) if len(labels) > 3 else ""
+            raise StrayChange("a store changed between requests: %s%s" % (", ".join(labels[:3]), more))
+
+    def capture(self, sequence: int) -> bytes:
+        """Return the update of the request that has just ended, and move the cursor past it.
+
+        Raises:
+            UnsupportedChange: the cursor is unchanged; call `discard`.
+        """
+        self._require_ahead(sequence)
+        self._read_changes()
+        changes = self._rejected
+        update = join_updates({name: change.update for name, change in changes.items()})
+        if update:
+            undo = join_updates({name: change.undo or b"" for name, change in changes.items()})
+            without_undo = frozenset(name for name, change in changes.items() if change.undo is None)
+            self._open_pending.add(sequence, update, undo, without_undo)
+        self._rejected = {}
+        self._cursor = sequence + 1
+        return update
+
+    def skip(self, sequence: int) -> None:
+        """Move the cursor past a request that changed nothing, or whose changes were discarded."""
+        self._require_ahead(sequence)
+        self._cursor = sequence + 1
+
+    def discard(self) -> bool:
+        """Undo whatever has changed since the last captured request; return whether there was anything."""
+        has_changed = self._undo_uncaptured()
+        self._rebuild()
+        return has_changed
+
+    def rewind(self, cursor: int) -> None:
+        """Undo every request from `cursor` on, and every change that was not captured."""
+        durable_cursor = self._open_journal.cursor
+        if not durable_cursor <= cursor <= self._cursor:
+            raise StoreError("cannot rewind to %d: outside %d to %d" % (cursor, durable_cursor, self._cursor))
+        self._undo_uncaptured()
+        self._undo_pending(cursor)
+        self._rebuild()
+
+    def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
+        """Apply settled updates; afterwards `cursor() == up_to + 1`."""
+        self._require_ahead(up_to + 1)
+        if updates:
+            self.check_unchanged()
+        for sequence, update in updates:
+            self._require_ahead(sequence)
+            by_store = split_update(update, self._names)
+            self._unknown.update(by_store)
+            for name, store_update in by_store.items():
+                self.stores[name].apply(store_update)
+            self._open_pending.add(sequence, update, b"", frozenset(by_store))
+            self._unknown.clear()
+            self._cursor = sequence + 1
+        self._cursor = max(self._cursor, up_to + 1)
+
+    # ── durability ──
+
+    def sync(self) -> int:
+        """Make everything durable; return the durable cursor."""
+        return self.sync_before(self._cursor)
+
+    def sync_before(self, cursor: int) -> int:
+        """Make the state before `cursor` durable, and nothing later; return the durable cursor.
+
+        Raises:
+            JournalError: for example on a full disk.  The durable state is unchanged, and the call may be repeated.
+        """
+        journal = self._open_journal
+        if cursor > self._cursor:
+            raise StoreError("cannot sync before %d: the cursor is %d" % (cursor, self._cursor))
+        if cursor <= journal.cursor:
+            return journal.cursor
+        try:
+            journal.append(self._open_pending.updates(journal.cursor, cursor), cursor)
+        except JournalError:
+            self._drop_next_journal()  # Frees space for the next attempt.
+            raise
+        self._maybe_compact(cursor)
+        self._open_pending.release_before(cursor)
+        return cursor
+
+    def _maybe_compact(self, cursor: int) -> None:
+        """Replace a journal that has outgrown its snapshot.
+
+        Under steady load some change is always tentative, and the live stores are ahead of `cursor`.  The snapshot is
+        therefore taken at `cursor()` and installed by the first sync that reaches it; a rewind below it drops it.
+        """
+        journal = self._open_journal
+        is_due = journal.update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
+        try:
+            if is_due and self._next_journal is None and not self._unknown and not self._rejected:
+                self._next_journal = self._write_snapshot(self._cursor, state_fields(self.stores))
+                self.check_unchanged()  # A stray change must not become durable.
+            if self._next_journal is None or self._next_journal.cursor > cursor:
+                return
+            self._next_journal.append(self._open_pending.updates(self._next_journal.cursor, cursor), cursor)
+        except (JournalError, StrayChange) as error:
+            self._drop_next_journal()
+            if isinstance(error, StrayChange):
+                raise
+            return  # No space for a second snapshot.  The journal is complete without it.
+        self._install_next_journal()
+
+    # ── whole states ──
+
+    def take_state(self, part_bytes_max: int) -> Iterator[bytes]:
+        """Yield the canonical state, read from the live stores.  Nothing may change them until the iterator ends."""
+        self._require_known()
+        return cut_into_parts((pack_fields([field]) for field in state_fields(self.stores)), part_bytes_max)
+
+    def set_state(self, point: int, parts: Iterator[bytes]) -> None:
+        """Replace the whole state, atomically and durably.  After a failure the durable state is the previous one."""
+        self._next_journal = self._write_snapshot(point, checked_fields(read_fields(parts), self._names))
+        try:
+            self._unknown.update(self._names)
+            for name, records in split_state(self._next_journal.snapshot(), self._names):
+                self.stores[name].take_state(records)
+        except BaseException:
+            self._drop_next_journal()
+            raise
+        self._restart_from_next_journal()
+
+    def adopt(self, point: int) -> None:
+        """Make the live content the durable state at `point`, for example after `Store.load`."""
+        self._next_journal = self._write_snapshot(point, state_fields(self.stores))
+        self._restart_from_next_journal()
+
+    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+        """Return each changed row or file, as a label for people and its new value.  The stores need not be open."""
+        return [
+            ("%s: %s" % (name, label), value)
+            for name, store_update in split_update(update, self._names).items()
+            for label, value in self.stores[name].describe_update(store_update)
+        ]
+
+    def describe_state(self, parts: Iterable[bytes]) -> Iterator[Tuple[str, bytes]]:
+        """Yield the same for the parts of `take_state`."""
+        for name, records in split_state(read_fields(parts), self._names):
+            for label, value in self.stores[name].describe_state(records):
+                yield "%s: %s" % (name, label), value
+
+    # ── internals ──
+
+    @property
+    def _open_journal(self) -> Journal:
+        assert self._journal is not None, "the state is not open"
+        return self._journal
+
+    @property
+    def _open_pending(self) -> PendingChanges:
+        assert self._pending is not None, "the state is not open"
+        return self._pending
+
+    def _require_ahead(self, sequence: int) -> None:
+        if sequence < self._cursor:
+            raise StoreError("sequence number %d is below the cursor %d" % (sequence, self._cursor))
+
+    def _require_known(self) -> None:
+        if self._unknown or self._rejected:
+            names = ", ".join(sorted(self._unknown.union(self._rejected)))
+            raise StoreError("a failed change to these stores has not been undone: %s" % names)
+
+    def _read_changes(self) -> None:
+        """Capture every store into `_rejected`, where the changes stay unless the caller accepts them."""
+        self._require_known()
+        for name in self._names:
+            self._read_change(name)
+
+    def _read_change(self, name: str) -> None:
+        self._unknown.add(name)
+        try:
+            change = self.stores[name].capture()
+        except UndoneChange:
+            self._unknown.remove(name)
+            raise
+        self._unknown.remove(name)
+        if change.update:
+            self._rejected[name] = change
+
+    def _undo_uncaptured(self) -> bool:
+        has_changed = bool(self._unknown or self._rejected)
+        for name in self._names:
+            earlier = self._rejected.pop(name, None)
+            if name in self._unknown:
+                continue
+            try:
+                self._read_change(name)
+            except StoreError:
+                has_changed = True
+            for change in (self._rejected.pop(name, None), earlier):
+                if change is not None:
+                    has_changed = True
+                    self._undo(name, change.undo)
+        return has_changed
+
+    def _undo_pending(self, cursor: int) -> None:
+        changes = self._open_pending.since(cursor)
+        self._unknown.update(*(change.without_undo for change in changes))
+        for change in reversed(changes):
+            for name, undo in split_update(self._open_pending.undo(change), self._names).items():
+                self._undo(name, undo)
+        self._open_pending.drop_from(cursor)
+        self._cursor = cursor
+        if self._next_journal is not None and self._next_journal.cursor > cursor:
+            self._drop_next_journal()
+
+    def _undo(self, name: str, undo: Optional[bytes]) -> None:
+        """Apply undo data, or leave the store to `_rebuild`."""
+        is_known = name not in self._unknown
+        self._unknown.add(name)
+        if is_known and undo is not None:
+            try:
+                self.stores[name].apply(undo)
+            except StoreError:
+                return
+            self._unknown.remove(name)
+
+    def _rebuild(self) -> None:
+        """Bring the stores with unknown content to `cursor()`."""
+        if not self._unknown:
+            return
+        journal = self._open_journal
+        for name, records in split_state(journal.snapshot(), self._names):
+            if name in self._unknown:
+                self.stores[name].take_state(records)
+        for _, update in chain(journal.updates(), self._open_pending.updates(journal.cursor, self._cursor)):
+            for name, store_update in split_update(update, self._names).items():
+                if name in self._unknown:
+                    self.stores[name].apply(store_update)
+        self._unknown.clear()
+
+    def _write_snapshot(self, cursor: int, fields: Iterator[bytes]) -> Journal:
+        self._drop_next_journal()
+        return Journal.create(self._directory / _NEXT_JOURNAL, cursor, fields)
+
+    def _restart_from_next_journal(self) -> None:
+        self._unknown.update(self._names)
+        self._install_next_journal()
+        self._open_pending.drop_from(0)
+        self._cursor = self._open_journal.cursor
+        self._rejected = {}
+        self._unknown.clear()
+
+    def _install_next_journal(self) -> None:
+        """After a failure either file may be the durable one, so neither is written to again."""
+        assert self._next_journal is not None
+        previous, installed = self._journal, self._next_journal
+        self._journal = self._next_journal = None
+        if previous is not None:
+            previous.close()
+        try:
+            installed.install(self._directory / _JOURNAL)
+        except JournalError:
+            installed.close()
+            raise
+        self._journal = installed
+
+    def _drop_next_journal(self) -> None:
+        if self._next_journal is not None:
+            self._next_journal.delete()
+            self._next_journal = None
+
+
+def _sync_file_system(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
+            raise StoreError("cannot sync %s: %s" % (directory, os.strerror(ctypes.get_errno())))
+    finally:
+        os.close(descriptor)
