@@ -29,11 +29,14 @@ from exec_wrapper.layout import (
     KIND_OMIT_UPDATES,
     KIND_PING,
     KIND_PONG,
+    KIND_REWIND,
+    KIND_REWOUND,
     KIND_SET_PART,
     KIND_SET_STATE,
     KIND_STATE_PART,
     KIND_STATE_SET,
     KIND_SYNC,
+    KIND_SYNC_BEFORE,
     KIND_SYNCED,
     KIND_TAKE_STATE,
     KIND_WRAPPER_HELLO,
@@ -62,11 +65,14 @@ from exec_wrapper.wire import (
     OmitUpdates,
     Ping,
     Pong,
+    Rewind,
+    Rewound,
     SetPart,
     SetState,
     StatePart,
     StateSet,
     Sync,
+    SyncBefore,
     Synced,
     TakeState,
     ToWrapper,
@@ -225,6 +231,8 @@ _TO_WRAPPER: Dict[int, BodyDecoder] = {
     KIND_SET_PART: _decode_set_part,
     KIND_SYNC: _fixed(HEADER_LAYOUT, Sync, "Sync"),
     KIND_OMIT_UPDATES: _fixed(HEADER_LAYOUT, OmitUpdates, "OmitUpdates"),
+    KIND_SYNC_BEFORE: _fixed(NUMBER_LAYOUT, SyncBefore, "SyncBefore"),
+    KIND_REWIND: _fixed(NUMBER_LAYOUT, Rewind, "Rewind"),
 }
 
 _FROM_WRAPPER: Dict[int, BodyDecoder] = {
@@ -236,6 +244,7 @@ _FROM_WRAPPER: Dict[int, BodyDecoder] = {
     KIND_STATE_PART: _decode_state_part,
     KIND_STATE_SET: _fixed(NUMBER_LAYOUT, StateSet, "StateSet"),
     KIND_FAILED: _decode_failed,
+    KIND_REWOUND: _fixed(NUMBER_LAYOUT, Rewound, "Rewound"),
 }
 
 Message = TypeVar("Message")

@@ -27,8 +27,6 @@ class RequestContext(NamedTuple):
     wants_update: bool = True
     """Whether somebody will apply the update.  Without, an adapter may spare itself the making of it: the wrapper sends
     none.  Reply and state must not depend on this."""
-    result_bytes_max: int = 2**32
-    """Limit on reply and update together.  An adapter that can undo a request does so when its update exceeds it."""
 
 
 class Outcome(NamedTuple):
@@ -125,8 +123,15 @@ class Rewindable(Protocol):
 
     In such a cell an executed request is tentative until the replicas have agreed on its update.  The replica manager
     calls `sync_before` instead of `sync`, and calls `apply_updates` and `take_state` only when nothing is tentative.
-    After an unclean stop, state and `cursor()` are those of the last `sync_before` or `set_state`: never tentative.
+    After any stop, state and `cursor()` are those of the last `sync_before` or `set_state`: never tentative.
     """
+
+    def limit_results(self, bytes_max: int) -> None:
+        """Note the limit on a request's reply and update together; called in every cell, before the first request.
+
+        A request whose update exceeds the limit is to be undone and answered with an error.
+        """
+        ...
 
     def sync_before(self, cursor: int) -> int:
         """Make the state before `cursor` durable, and nothing later; return the durable cursor.

@@ -12,7 +12,7 @@ from exec_wrapper.encoding import encode_executed, encode_frame
 from exec_wrapper.errors import AdapterError, ProtocolError, StateInterrupted
 from exec_wrapper.framing import FrameDecoder, decode_to_wrapper
 from exec_wrapper.layout import EXECUTED_OVERHEAD_BYTES, HELLO_BYTES, HELLO_PREFIX
-from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, ServiceAdapter
+from exec_wrapper.service_adapter import RequestContext, Rewindable, SequencedUpdate, ServiceAdapter
 from exec_wrapper.state_stream import InlineStream, PartReader, StateStream
 from exec_wrapper.wire import (
     PROTOCOL_VERSION,
@@ -26,10 +26,13 @@ from exec_wrapper.wire import (
     OmitUpdates,
     Ping,
     Pong,
+    Rewind,
+    Rewound,
     SetPart,
     SetState,
     StateSet,
     Sync,
+    SyncBefore,
     Synced,
     TakeState,
     ToWrapper,
@@ -39,6 +42,13 @@ from exec_wrapper.wire import (
 
 HELD_FRAMES_MAX = 65536
 """Feed frames held back while a blocking service streams its state; a manager's window is far smaller."""
+
+_TOO_LARGE_TEXT = b"The request was executed, but its reply exceeds [limits] frame_bytes_max.\n"
+REPLY_TOO_LARGE = b"HTTP/1.1 502 Bad Gateway\r\nContent-Type: text/plain\r\nContent-Length: %d\r\n\r\n%s" % (
+    len(_TOO_LARGE_TEXT),
+    _TOO_LARGE_TEXT,
+)
+"""Stands in for a reply that does not fit into a frame, whatever protocol the service speaks."""
 
 StartStream = Callable[[PartReader], StateStream]
 WaitForInput = Callable[[], None]
@@ -89,6 +99,8 @@ class Session:
             SetState: self._set_state,
             SetPart: self._unexpected_part,
             Sync: self._sync,
+            SyncBefore: self._sync_before,
+            Rewind: self._rewind,
             OmitUpdates: self._omit_updates,
             Ping: self._ping,
             Hello: self._hello,
@@ -195,6 +207,8 @@ class Session:
         self._part_bytes_max = message.state_part_bytes_max
         self._wants_updates = True
         adapter = self._adapter
+        if isinstance(adapter, Rewindable):
+            adapter.limit_results(message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES)
         is_concurrent = self._start_stream is not None
         names = (adapter.service, adapter.version, self._image)
         hello = WrapperHello(message.epoch, self._covered + 1, adapter.state_format, is_concurrent, *names)
@@ -214,14 +228,18 @@ class Session:
         previous, sequence, timestamp_us, seed, payload = message
         if previous != self._covered or sequence <= previous:
             raise self._gap("Execute", previous, sequence)
+        bytes_max = self._frame_bytes_max - EXECUTED_OVERHEAD_BYTES
         context = RequestContext(sequence, timestamp_us, seed, self._wants_updates)
         reply, update = self._adapter.execute(payload, context)
         self._covered = sequence
         if not self._wants_updates:
             update = b""  # an adapter may make it all the same
-        if len(reply) + len(update) + EXECUTED_OVERHEAD_BYTES > self._frame_bytes_max:
-            sizes = (sequence, len(reply), len(update), self._frame_bytes_max)
-            raise AdapterError("request %d: reply of %d and update of %d bytes, a frame has at most %d" % sizes)
+        if len(reply) + len(update) > bytes_max:
+            # Any client can ask for a large reply, and every correct domain has the same one: none of them may fail.
+            if len(REPLY_TOO_LARGE) + len(update) > bytes_max:
+                sizes = (sequence, len(reply), len(update), self._frame_bytes_max)
+                raise AdapterError("request %d: reply of %d and update of %d bytes, a frame has at most %d" % sizes)
+            reply = REPLY_TOO_LARGE
         self._output.append(encode_executed(sequence, reply, update))
 
     def _apply_updates(self, message: ApplyUpdates) -> None:
@@ -257,6 +275,29 @@ class Session:
 
     def _sync(self, message: Sync) -> None:
         self.emit(encode_frame(Synced(self._adapter.sync())))
+
+    # ── best-effort determinism ──
+
+    def _sync_before(self, message: SyncBefore) -> None:
+        if self._is_held(message):
+            return
+        durable = self._rewindable("SyncBefore", message.cursor).sync_before(message.cursor)
+        self.emit(encode_frame(Synced(durable)))
+
+    def _rewind(self, message: Rewind) -> None:
+        if self._is_held(message):
+            return
+        self._rewindable("Rewind", message.cursor).rewind(message.cursor)
+        self._covered = message.cursor - 1
+        self._check_cursor("rewind")
+        self.emit(encode_frame(Rewound(message.cursor)))
+
+    def _rewindable(self, kind: str, cursor: int) -> Rewindable:
+        if not 1 <= cursor <= self._covered + 1:
+            raise ProtocolError("%s(%d) while the cursor is %d" % (kind, cursor, self._covered + 1))
+        if not isinstance(self._adapter, Rewindable):
+            raise AdapterError('this adapter cannot rewind; set [service] determinism = "strict"')
+        return self._adapter
 
     # ── the state, outwards ──
 

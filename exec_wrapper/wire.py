@@ -117,6 +117,21 @@ class OmitUpdates(NamedTuple):
     """
 
 
+class SyncBefore(NamedTuple):
+    """Make the state before `cursor` durable, and nothing later; answered by `Synced`.
+
+    Replaces `Sync` in cells with best-effort determinism, where later requests may still be undone.
+    """
+
+    cursor: int
+
+
+class Rewind(NamedTuple):
+    """Undo every request from `cursor` on; answered by `Rewound`.  Only in cells with best-effort determinism."""
+
+    cursor: int
+
+
 class WrapperHello(NamedTuple):
     """The wrapper's answer to `Hello`."""
 
@@ -174,6 +189,12 @@ class StateSet(NamedTuple):
     point: int
 
 
+class Rewound(NamedTuple):
+    """The state is the one before `cursor` again."""
+
+    cursor: int
+
+
 class Failed(NamedTuple):
     """The wrapper cannot go on: the service broke, or a feed frame left a gap.  It ends the connection."""
 
@@ -181,6 +202,18 @@ class Failed(NamedTuple):
 
 
 ToWrapper = Union[
-    Hello, Ping, Execute, ApplyUpdates, TakeState, NextPart, CancelState, SetState, SetPart, Sync, OmitUpdates
+    Hello,
+    Ping,
+    Execute,
+    ApplyUpdates,
+    TakeState,
+    NextPart,
+    CancelState,
+    SetState,
+    SetPart,
+    Sync,
+    OmitUpdates,
+    SyncBefore,
+    Rewind,
 ]
-FromWrapper = Union[WrapperHello, Pong, Executed, Applied, Synced, StatePart, StateSet, Failed]
+FromWrapper = Union[WrapperHello, Pong, Executed, Applied, Synced, StatePart, StateSet, Rewound, Failed]

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from exec_wrapper.errors import AdapterError, ProtocolError
 from exec_wrapper.framing import encode_frame
+from exec_wrapper.session import REPLY_TOO_LARGE
 from exec_wrapper.wire import (
     Applied,
     ApplyUpdates,
@@ -19,7 +20,10 @@ from exec_wrapper.wire import (
     OmitUpdates,
     Ping,
     Pong,
+    Rewind,
+    Rewound,
     Sync,
+    SyncBefore,
     Synced,
     TakeState,
     ToWrapper,
@@ -247,13 +251,58 @@ def test_a_frame_over_the_announced_limit_ends_the_connection() -> None:
         conversation.say(execute(1, bytes(200)))
 
 
-def test_an_oversized_outcome_is_the_adapters_fault() -> None:
-    """It cannot be sent, and cutting it would be a wrong answer."""
+def test_an_oversized_reply_becomes_an_error_reply_and_its_update_is_kept() -> None:
+    """Any client can ask for a large reply; the domain goes on with the next request."""
     conversation = Conversation(RecordingAdapter())
     conversation.say(HELLO._replace(frame_bytes_max=200))
     conversation.adapter.reply_bytes = 200
-    with pytest.raises(AdapterError, match="request 1: reply of 210 and update of 1 bytes, a frame has at most 200"):
-        conversation.say(execute(1))
+    assert conversation.say(execute(1)) == [Executed(1, REPLY_TOO_LARGE, b"w")]
+    assert REPLY_TOO_LARGE.startswith(b"HTTP/1.1 502 ")
+    conversation.adapter.reply_bytes = 0
+    assert conversation.say(execute(2, b"r")) == [Executed(2, b"reply to r", b"")]
+
+
+def test_an_oversized_update_is_the_adapters_fault() -> None:
+    """It cannot be sent, and passive replicas would miss it."""
+    conversation = Conversation(RecordingAdapter())
+    conversation.say(HELLO._replace(frame_bytes_max=200))
+    with pytest.raises(AdapterError, match="request 1: reply of 109 and update of 100 bytes, a frame has at most 200"):
+        conversation.say(execute(1, b"w" * 100))
+
+
+class RewindingAdapter(RecordingAdapter):
+    """Expects every request to be a write."""
+
+    def limit_results(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+
+    def sync_before(self, cursor: int) -> int:
+        self.durable = self.effects[: cursor - 1]
+        return cursor
+
+    def rewind(self, cursor: int) -> None:
+        del self.effects[cursor - 1 :]
+        self._cursor = cursor
+
+
+def test_the_feed_goes_on_from_where_a_rewind_ends() -> None:
+    adapter = RewindingAdapter()
+    conversation = greeted(adapter)
+    conversation.say(execute(1, b"a"), execute(2, b"b"), execute(3, b"c"))
+    assert conversation.say(SyncBefore(2), Rewind(2)) == [Synced(2), Rewound(2)]
+    assert conversation.say(execute(2, b"d")) == [Executed(2, b"reply to d", b"d")]
+    assert (adapter.durable, adapter.effects, adapter.bytes_max) == ([b"a"], [b"a", b"d"], HELLO.frame_bytes_max - 13)
+
+
+@pytest.mark.parametrize("frame", [SyncBefore(0), SyncBefore(2), Rewind(0), Rewind(2)])
+def test_a_cursor_that_the_service_never_had_is_refused(frame: ToWrapper) -> None:
+    with pytest.raises(ProtocolError, match="while the cursor is 1"):
+        greeted(RewindingAdapter()).say(frame)
+
+
+def test_an_adapter_that_cannot_rewind_says_which_setting_to_change() -> None:
+    with pytest.raises(AdapterError, match='determinism = "strict"'):
+        greeted().say(SyncBefore(1))
 
 
 def test_an_exception_of_the_service_is_passed_on() -> None:
