@@ -22,7 +22,7 @@ class Votes(_PeerMessage, frozen=True, tag=40):
     sequences: list[int]
     """Ascending."""
     digests: bytes
-    """32 bytes for each sequence number."""
+    """32 bytes for each sequence number; 64 with best-effort determinism."""
 
     def __post_init__(self) -> None:
         """Refuse what does not fit together; a decoder reports it like any malformed message."""
@@ -34,7 +34,7 @@ class StableNotice(_PeerMessage, frozen=True, tag=41):
 
     sequences: list[int]
     digests: bytes
-    """32 bytes for each sequence number."""
+    """32 bytes for each sequence number; 64 with best-effort determinism."""
 
     def __post_init__(self) -> None:
         """As in `Votes`."""
@@ -123,7 +123,7 @@ class Returned(_PeerMessage, frozen=True, tag=50):
 
 
 def _require_digests(sequences: list[int], digests: bytes) -> None:
-    if len(digests) != DIGEST_BYTES * len(sequences):
+    if len(digests) not in (DIGEST_BYTES * len(sequences), 2 * DIGEST_BYTES * len(sequences)):
         raise ValueError(f"{len(digests)} bytes of digests for {len(sequences)} sequence numbers")
 
 

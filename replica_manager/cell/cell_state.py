@@ -7,7 +7,7 @@ Source: SPARE §4.2.4; design "The replicated cell state".
 """
 
 import struct
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from hashlib import sha256
 
 import msgspec
@@ -23,6 +23,7 @@ from replica_manager.cell.effects import (
     RequestAccepted,
     RequestRefused,
     RequestRepeated,
+    RequestResolved,
     RoleChanged,
 )
 from replica_manager.cell.entries import (
@@ -31,6 +32,7 @@ from replica_manager.cell.entries import (
     Consent,
     Convicted,
     Demote,
+    Dissented,
     DomainReady,
     HaltRollOut,
     NextBooted,
@@ -49,6 +51,7 @@ from replica_manager.cell.entries import (
     RestartBegun,
     Restarted,
     RollOutBegun,
+    Settle,
     SettleImage,
     SkipConsent,
     Stalled,
@@ -56,6 +59,7 @@ from replica_manager.cell.entries import (
     Suspected,
     Switch,
     VersionRaised,
+    Void,
     decode_entry,
 )
 from replica_manager.cell.fault_entries import (
@@ -69,7 +73,7 @@ from replica_manager.cell.fault_entries import (
     give_up_skips,
     maybe_open_round,
 )
-from replica_manager.cell.modes import ModeName, mode_of
+from replica_manager.cell.modes import Determinism, ModeName, mode_of
 from replica_manager.cell.point_entries import (
     apply_closed,
     apply_point,
@@ -93,6 +97,7 @@ from replica_manager.cell.roles import DomainRecord, Role
 from replica_manager.cell.roll_out_entries import apply_halt, apply_proof, apply_roll_out, apply_settled, note_left
 from replica_manager.cell.roll_outs import RollOuts
 from replica_manager.cell.rounds import Round, Rounds
+from replica_manager.cell.settlement import FIRST_VERSION_OF_SETTLEMENT, VOIDED_AUTOMATICALLY, Settlement
 from replica_manager.cell.state_points import StatePoint
 from replica_manager.cell.version_entries import apply_raised
 from replica_manager.identifiers import ClientId, DomainId
@@ -121,7 +126,12 @@ class CellState:
     """
 
     def __init__(
-        self, f: int, client_table_entries_max: int, clock_start_us: int = 0, mode: ModeName = "spare"
+        self,
+        f: int,
+        client_table_entries_max: int,
+        clock_start_us: int = 0,
+        mode: ModeName = "spare",
+        determinism: Determinism = "strict",
     ) -> None:
         """Make the state of a new cell: on each server the domains that its mode wants.
 
@@ -131,9 +141,11 @@ class CellState:
             clock_start_us: what the service's clock shows at the first request; 0: the time of the intake servers.
                 For data sets that were made at some time and age.
             mode: how the cell replicates.
+            determinism: whether correct domains may differ; such a cell needs version 3 from its first entry on.
         """
-        self.mode = mode_of(mode, f)
-        self.version = OLDEST_VERSION
+        self.mode = mode_of(mode, f, determinism)
+        self.settlement = Settlement()
+        self.version = FIRST_VERSION_OF_SETTLEMENT if self.mode.is_best_effort else OLDEST_VERSION
         """What the cell speaks: decides what entries mean, which there may be, and how this state is encoded."""
         self._clock_start_us = clock_start_us
         self.clock_offset_us = 0
@@ -253,6 +265,9 @@ class CellState:
             effects = self._apply_entry(sequence, agreed)
         else:
             effects = self._apply_change(sequence, agreed)
+        if self.restarted_at == sequence and self.mode.is_best_effort:
+            # Votes are lost in a restart.  A request that was answered as a read must not be executed again as a write.
+            self.settlement.closed_through = sequence
         if sequence % DIGEST_INTERVAL == 0:
             self.chain = self.digest()
         return effects
@@ -274,6 +289,12 @@ class CellState:
                 return apply_closed(self, agreed.server, point, digests)
             case VersionRaised():
                 return apply_raised(self, entry)
+            case Settle() | Void():
+                return self.settlement.apply_decision(sequence, entry)
+            case Dissented():
+                return self._follow_up(sequence, self.settlement.apply_dissent(sequence, entry, self.table))
+            case Resolve(action="skip") if self.mode.is_best_effort:
+                return (RequestResolved(entry.sequence, entry.action, entry.token, VOIDED_AUTOMATICALLY),)
             case Resolve() | Consent() | SkipConsent():
                 effects = apply_resolve(self, sequence, agreed.server, entry)
                 has_changed_roles = any(isinstance(effect, RoleChanged) for effect in effects)
@@ -462,7 +483,10 @@ class CellState:
 
     def _sections(self) -> dict[str, object]:
         """What version 3 adds to the state, by name."""
-        return {}
+        sections: dict[str, object] = {}
+        if self.mode.is_best_effort:
+            sections["settlement"] = astuple(self.settlement)
+        return sections
 
     def digest(self) -> bytes:
         """Return 32 bytes that differ if what two servers' entries have done differs.
@@ -494,7 +518,10 @@ class CellState:
         version = control[5] if len(control) > 5 else 1
         require_known("a cell state", version, NEWEST_VERSION)
         settings, sequence, members, faults, progress = control[:5]
-        state = cls(*settings)
+        sections = control[6] if len(control) > 6 else {}
+        f, entries_max, clock_start_us, mode = settings
+        state = cls(f, entries_max, clock_start_us, mode, "best-effort" if "settlement" in sections else "strict")
+        state.settlement = Settlement(*sections.get("settlement", ()))
         state.version = version
         state.sequence = sequence
         state.members = {server: MemberRecord(*rest) for server, *rest in members}

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from replica_manager.cell.entries import Settle, Void
 from replica_manager.cell.roles import Role
 from replica_manager.cell.state_points import StatePoint
 from replica_manager.identifiers import ClientId, DomainId
@@ -281,8 +282,15 @@ class StateCompared(NamedTuple):
     digests: tuple[tuple[str, bytes], ...]
 
 
+class RequestDecided(NamedTuple):
+    """The order has settled or voided a request; earlier requests without a decision have no update."""
+
+    decision: Settle | Void
+
+
 Effect = (
-    ClientIssued
+    RequestDecided
+    | ClientIssued
     | RequestAccepted
     | RequestRepeated
     | RequestRefused

@@ -330,6 +330,31 @@ class SkipConsent(_Entry, frozen=True, tag=28):
     """Whether another domain there has nothing of it in its state."""
 
 
+class Settle(_Entry, frozen=True, tag=29):
+    """`T` domains agree on the update of a request, in a cell with best-effort determinism."""
+
+    sequence: int
+    is_disputed: bool
+    """Whether fewer than `T` of them agree on the reply; `reply` is empty then."""
+    reply: bytes
+    update: bytes
+
+
+class Void(_Entry, frozen=True, tag=30):
+    """A request has no effect, in a cell with best-effort determinism; domains that executed it rewind."""
+
+    sequence: int
+    cause: str
+    """`disagreement`, `timeout` or `crashes`."""
+
+
+class Dissented(_Entry, frozen=True, tag=31):
+    """A domain has differed from agreed results more often than any other, and is to be replaced."""
+
+    domain: str
+    seen: int
+
+
 CellEntry = (
     OpenClient
     | Request
@@ -359,6 +384,9 @@ CellEntry = (
     | HaltRollOut
     | VersionRaised
     | SkipConsent
+    | Settle
+    | Void
+    | Dissented
 )
 
 NEWEST_TAG_OF_VERSION = {1: 26, 2: 28, 3: 59}

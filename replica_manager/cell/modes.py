@@ -20,6 +20,7 @@ from typing import Literal, assert_never
 from replica_manager.cell.roles import Role, stability_threshold
 
 ModeName = Literal["spare", "crash", "appbft"]
+Determinism = Literal["strict", "best-effort"]
 BASELINES: tuple[ModeName, ...] = ("crash", "appbft")
 
 
@@ -37,6 +38,8 @@ class Mode:
     """Whether servers compare what their domains say.  Else each believes its own one."""
     fixed_threshold: int | None = None
     """Equal votes wanted, whoever has left; None: `T` follows from who has left."""
+    is_best_effort: bool = False
+    """Whether correct domains may differ on a request (`docs/best-effort.md`).  Only in the mode `spare`."""
 
     @property
     def has_sleepers(self) -> bool:
@@ -45,6 +48,11 @@ class Mode:
         Without them there is nobody to step in, and so no rounds, no repair in place and no proactive recovery.
         """
         return Role.PASSIVE in self.first_roles
+
+    @property
+    def determinism(self) -> Determinism:
+        """As the configuration names it."""
+        return "best-effort" if self.is_best_effort else "strict"
 
     @property
     def is_baseline(self) -> bool:
@@ -65,11 +73,12 @@ class Mode:
         return configured if self.fixed_threshold is None else self.server_count - self.fixed_threshold
 
 
-def mode_of(name: ModeName, f: int) -> Mode:
+def mode_of(name: ModeName, f: int, determinism: Determinism = "strict") -> Mode:
     """Return the mode `name` for `f` faults."""
     match name:
         case "spare":
-            return Mode(name, f, f + 1, (Role.ACTIVE, Role.PASSIVE), is_voting=True)
+            is_best_effort = determinism == "best-effort"
+            return Mode(name, f, f + 1, (Role.ACTIVE, Role.PASSIVE), is_voting=True, is_best_effort=is_best_effort)
         case "crash":
             return Mode(name, f, f + 1, (Role.ACTIVE,), is_voting=False, fixed_threshold=1)
         case "appbft":

@@ -56,6 +56,7 @@ from replica_manager.cell.restarting import Restarting
 from replica_manager.cell.roles import Role
 from replica_manager.cell.roll_outs import RollOut, RollOuts
 from replica_manager.cell.rounds import Round, Rounds
+from replica_manager.cell.settlement import Settlement
 from replica_manager.cell.state_points import StatePoint
 from replica_manager.identifiers import ClientId, DomainId
 from replica_manager.protocol_version import NEWEST_VERSION
@@ -153,6 +154,8 @@ def test_a_server_that_goes_on_from_a_snapshot_does_what_the_others_do(
 
 DERIVED = {"f_prime", "threshold", "chain", "clients"}
 """Recomputed from others, or covered by tests of their own."""
+SINCE_VERSION_3 = {"settlement"}
+"""Tested in a best-effort cell, which begins at that version."""
 
 
 def attributes(owner: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
@@ -170,7 +173,8 @@ def attributes(owner: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ..
 def test_every_attribute_of_the_state_is_in_a_snapshot(path: tuple[str, ...]) -> None:
     """S6: an attribute added later and forgotten in `encode` is found here: it is set to something else, and must
     change the bytes (what follows from others is recomputed), and come out of `decode`."""
-    state, plain = CellState(1, 10), CellState(1, 10)
+    determinism = "best-effort" if path[0] in SINCE_VERSION_3 else "strict"
+    state, plain = CellState(1, 10, determinism=determinism), CellState(1, 10, determinism=determinism)
     *parents, name = path
     owner = functools.reduce(getattr, parents, cast(Any, state))
     setattr(owner, name, _another(owner, name))
@@ -181,6 +185,8 @@ def test_every_attribute_of_the_state_is_in_a_snapshot(path: tuple[str, ...]) ->
 
 def _another(owner: Any, name: str) -> Any:
     value = getattr(owner, name)
+    if isinstance(value, Settlement):
+        return Settlement(5, 7)
     recovery = Recovery(2, "resilient", 7, 5, 9, [Renewal(0, "s0.g3", 1, True, "s0.g1", "s0.g2", 8)], [1], [(2, "x")])
     recovery.place, recovery.image = Role.PASSIVE, "shop-2"
     roll_out = RollOut(2, 7, 5, {0: "b"}, {0: "a", 1: "a"}, [1], "s0.g3", "doubts", {1: "gone"}, {0: 2}, 9)

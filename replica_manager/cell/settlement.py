@@ -1,0 +1,44 @@
+"""The agreed part of best-effort determinism: which requests are settled, and when a dissenter was last replaced.
+
+A request changes the state only through a `Settle` entry.  A decision on a request also closes every earlier number:
+an earlier request without a `Settle` of its own has changed nothing, and never will.  One number is therefore enough
+to make the first decision win.
+
+Source: `docs/best-effort.md`, rules 1 and 3.
+"""
+
+from dataclasses import dataclass
+
+from replica_manager.cell.domain_table import DomainTable
+from replica_manager.cell.effects import Effect, RequestDecided
+from replica_manager.cell.entries import Dissented, Settle, Void
+
+FIRST_VERSION_OF_SETTLEMENT = 3
+DISSENT = "its results differ from the agreed ones"
+"""The suspicion of a dissenter.  Part of the cell state, and so of the wire format."""
+VOIDED_AUTOMATICALLY = "this cell voids such a request by itself"
+
+
+@dataclass(slots=True)
+class Settlement:
+    """What the order has decided so far."""
+
+    closed_through: int = 0
+    """No entry can give an update to this number or an earlier one any more."""
+    replaced_at: int = 0
+    """Position at which the last dissenter was suspected."""
+
+    def apply_decision(self, position: int, entry: Settle | Void) -> tuple[Effect, ...]:
+        """Decide a request, unless its number is closed."""
+        if not self.closed_through < entry.sequence < position:
+            return ()
+        self.closed_through = entry.sequence
+        return (RequestDecided(entry),)
+
+    def apply_dissent(self, position: int, entry: Dissented, table: DomainTable) -> tuple[Effect, ...]:
+        """Suspect a dissenter, unless another one was suspected after what the proposer had seen."""
+        record = table.present(entry.domain)
+        if record is None or record.suspicion or self.replaced_at > entry.seen:
+            return ()
+        self.replaced_at = position
+        return (table.suspect(record, DISSENT),)
