@@ -4,10 +4,11 @@ PYTHON_BIN := .venv/bin
 # Cells and tests start many processes; without bytecode each would compile the whole product again.
 unexport PYTHONDONTWRITEBYTECODE
 
-IMAGES := key-value key-value+next key-value+treacherous rubis-mariadb rubis-mariadb+treacherous \
-  rubis-mariadb+rounded-bids rubis-postgres
+TEST_IMAGES := key-value key-value+treacherous rubis-mariadb
+IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+rounded-bids rubis-postgres
+build_images = for image in $(1); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
 
-.PHONY: help setup images demo test check lint fast-tests format sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
+.PHONY: help setup images demo test test-long check lint fast-tests format sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
 
 help:  ## Say what the commands do
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -16,13 +17,17 @@ setup:  ## Install Debian packages and the virtual environment .venv
 	@.ci/setup
 
 images: setup  ## Build every image of virtual machines that is not there yet (four minutes)
-	@for image in $(IMAGES); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
+	@$(call build_images,$(IMAGES))
 
 demo: setup  ## Serve RUBiS from a one-machine cell of real virtual machines, under load; report in var/demo
 	$(PYTHON_BIN)/spare demo
 
-test: images  ## All tests: real virtual machines, databases, namespaces, simulation (half an hour or more after set-up)
+test: setup  ## Lint and tests of every feature: real virtual machines, databases, namespaces, simulation
+	@$(call build_images,$(TEST_IMAGES))
 	@.ci/test
+
+test-long: images  ## The tests that make test leaves out: more seeds, more faults, more cells of virtual machines
+	@.ci/test long
 
 check: setup  ## Lint, types, import contracts and fast tests (two minutes)
 	@$(MAKE) --no-print-directory --jobs=2 lint fast-tests
@@ -34,7 +39,7 @@ lint: setup  ## Of check: lint, format, types, import contracts
 	$(PYTHON_BIN)/lint-imports
 
 fast-tests: setup  ## Of check: the tests that need no machine, no database and no seconds
-	$(PYTHON_BIN)/python -m pytest -q -n 3 --dist worksteal -m "not vm and not netns and not disk and not db and not browser and not slow"
+	$(PYTHON_BIN)/python -m pytest -q -n 3 --dist worksteal -m "not vm and not netns and not disk and not db and not browser and not slow and not long"
 
 format: setup  ## Format and sort imports
 	$(PYTHON_BIN)/ruff check --fix .

@@ -9,6 +9,8 @@ from typing import TextIO
 import pytest
 from hypothesis import settings
 
+from tests.long_tests import mark_long
+
 settings.register_profile("default", deadline=None, print_blob=True)
 settings.register_profile("ci", deadline=None, print_blob=True, derandomize=True)
 settings.load_profile("ci" if os.environ.get("CI") else "default")
@@ -19,15 +21,18 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda _number, _frame: None)
 
-LONG_MARKERS = ("slow", "vm", "netns", "disk", "db", "browser")
+LONG_MARKERS = ("slow", "vm", "netns", "disk", "db", "browser", "long")
 """What `make check` leaves out."""
 LONGEST = "test_cell_simulation.py"
 """Minutes of one processor without any waiting: best beside the tests that wait most, and never last."""
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Files with long tests come first: whole files are dealt out to processors, and none is to be idle at the end."""
-    long_files = {item.path for item in items if any(item.get_closest_marker(marker) for marker in LONG_MARKERS)}
+@pytest.hookimpl(tryfirst=True)  # before `-m` deselects
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Mark the listed long tests.  Put files with slow tests first, so that no worker is idle at the end."""
+    slow_items = [item for item in items if any(item.get_closest_marker(marker) for marker in LONG_MARKERS)]
+    mark_long(config, slow_items)
+    long_files = {item.path for item in slow_items}
     items.sort(key=lambda item: (item.path.name != LONGEST, item.path not in long_files))
 
 

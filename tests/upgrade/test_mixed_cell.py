@@ -16,8 +16,9 @@ from replica_manager.cell_paths import MemberKind
 from replica_manager.control.cell_network import network_of
 from replica_manager.control.cli.exit_codes import ExitCode
 from replica_manager.control.member_process import member_command, start_member
-from replica_manager.protocol_version import NEWEST_VERSION
+from replica_manager.protocol_version import NEWEST_VERSION, VersionRange
 from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
+from tests.upgrade.recordings import VERSIONS, unpack_program
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -83,13 +84,18 @@ async def writes_go_on(writers: Writers, count: int = 20) -> None:
             await asyncio.sleep(0.05)
 
 
-def test_a_cell_is_upgraded_member_by_member_under_load(make_cell: Callable[..., LiveCell], old_program: Path) -> None:
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_cell_is_upgraded_member_by_member_under_load(
+    make_cell: Callable[..., LiveCell], tmp_path: Path, version: int
+) -> None:
     """It serves with both programs, says who is old, and goes over by itself with the last member."""
+    old_program = unpack_program(version, tmp_path)
+    reported = None if version == 1 else version  # version 1 reports no version
     cell = make_cell(cell=CELL)
     cell.program = old_program
     cell.ok("cell", "up")
     cell.program = REPOSITORY
-    assert versions(cell) == [None, None], "the older program must be the older one"
+    cell.wait("the older program's version", lambda: versions(cell) == [reported, reported])
 
     async def upgrade(writers: Writers) -> None:
         await writes_go_on(writers)
@@ -97,9 +103,9 @@ def test_a_cell_is_upgraded_member_by_member_under_load(make_cell: Callable[...,
             await asyncio.to_thread(replace, cell, kind, number, REPOSITORY)
             await writes_go_on(writers)
             if kind == "server" and number == 1:
-                assert versions(cell) == [None, 1]
+                assert versions(cell) == [reported, version]
                 trouble = "\n".join(cell.status()["trouble"])
-                assert f"the cell speaks version 1, not {NEWEST_VERSION}: s0 an older program, or held back" in trouble
+                assert f"speaks version {version}, not {NEWEST_VERSION}: s0 an older program, or held back" in trouble
         await asyncio.to_thread(cell.wait, "the newest version", lambda: versions(cell) == ALL_NEWEST)
         await writes_go_on(writers)
 
@@ -107,7 +113,7 @@ def test_a_cell_is_upgraded_member_by_member_under_load(make_cell: Callable[...,
     status = cell.status()
     assert (status["state"], status["version"]) == ("serving", NEWEST_VERSION)
     assert not [line for line in status["trouble"] if "version" in line]
-    raised = cell.events("version_raised")
+    raised = [event for event in cell.events("version_raised") if event["data"]["version"] == NEWEST_VERSION]
     assert {event["server"] for event in raised} == {0, 1}
     assert len({event["data"]["sequence"] for event in raised}) == 1
     assert not cell.events("internal_error", "program_too_old")
@@ -115,14 +121,18 @@ def test_a_cell_is_upgraded_member_by_member_under_load(make_cell: Callable[...,
     assert checkpoint, "all domains of both lives have one state"
 
     # There is no way back: the older program ends at the entry in its log; and without a log it is given no link.
+    cell.wait("the mark in the log", lambda: (cell.ask(1).get("version") or {}).get("on_disk") == NEWEST_VERSION)
     stop(cell, "server", 1)
     start(cell, "server", 1, old_program)
     cell.wait("the older program's end", lambda: not cell.record("server 1").is_alive)
-    assert "agreed bytes are no entry" in str(cell.events("internal_error"))
+    if version == 1:
+        assert "agreed bytes are no entry" in str(cell.events("internal_error"))
+    else:
+        assert cell.events("program_too_old")
     for path in cell.paths.state("server", 1).glob("agreement.db*"):
         path.unlink()
     start(cell, "server", 1, old_program)
-    refused = f"it speaks version 1, this member version {NEWEST_VERSION}"
+    refused = f"it speaks {VersionRange(1, version)}, this member version {NEWEST_VERSION}"
     cell.wait("the refusal", lambda: refused in str(cell.events("peer_refused")))
     assert cell.put_and_get().endswith(b"1"), "the other one serves"
 
