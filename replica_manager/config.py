@@ -147,6 +147,8 @@ class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     request_bytes_max: Bytes = 1024 * 1024
     frame_bytes_max: FrameBytes = 16 * 1024 * 1024
+    spool_bytes_max: Bytes = 1024 * 1024 * 1024
+    """Large requests and replies that wait for their turn or their client, in temporary files."""
     state_part_bytes_max: Bytes = 256 * 1024
     log_entries_max: Count = 20_000
     """Entries between two durable checkpoints of the cell state, at which the agreement log is cut: about twice as

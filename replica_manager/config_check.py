@@ -15,6 +15,7 @@ from replica_manager.config_environment import ImageProblem, check_environment
 from replica_manager.config_findings import ConfigError, Finding, Report
 from replica_manager.config_member_rules import check_members
 from replica_manager.config_positions import find_positions
+from replica_manager.config_sizes import check_request_size, derive_sizes
 from replica_manager.config_syntax import parse
 from replica_manager.config_value_rules import check_values
 
@@ -58,7 +59,8 @@ def _examine(path: Path) -> tuple[Config, Report]:
         is_partial=bool(parsed.findings),
     )
     config = complete(decode(parsed.values, report), path)
-    rules: tuple[Callable[[Config, Report], None], ...] = (check_values, check_members)
+    config = derive_sizes(config, report)
+    rules: tuple[Callable[[Config, Report], None], ...] = (check_values, check_request_size, check_members)
     for rule in rules:
         rule(config, report)
     return config, report

@@ -7,6 +7,7 @@ from replica_manager.execution.feed import FeedSettings
 from replica_manager.faults.fault_handling import FaultSettings
 from replica_manager.faults.laggards import LagSettings
 from replica_manager.faults.watch import WatchSettings
+from replica_manager.ordering.fragmenting import FragmentSettings
 from replica_manager.protocol_version import NEWEST_VERSION
 from replica_manager.recovery.proactive_recovery import RecoverySettings
 from replica_manager.recovery.repair_settings import RepairSettings
@@ -41,3 +42,6 @@ class CoreSettings:
     """The newest version that this server may speak."""
     waiting_bytes_max: int = 128 * 1024 * 1024
     """Bytes of requests that clients of this server wait for: their number alone allows gigabytes of large ones."""
+    fragments: FragmentSettings = field(default_factory=FragmentSettings)
+    spool_bytes_max: int = 1024 * 1024 * 1024
+    """Bytes of requests that do not fit into one entry, and wait on the disk."""

@@ -47,6 +47,7 @@ from replica_manager.cell.effects import (
     VersionRaisedTo,
 )
 from replica_manager.cell.entries import (
+    FRAGMENT_TAG,
     NEWEST_TAG_OF_VERSION,
     TAG_BYTE,
     PointClosed,
@@ -76,8 +77,11 @@ from replica_manager.faults.watch import DomainWatch
 from replica_manager.identifiers import DomainId
 from replica_manager.intake.admission import Admission
 from replica_manager.intake.gate import GateSettings, IntakeGate
+from replica_manager.intake.large_requests import LargeRequests
 from replica_manager.intake.port import ReplySink, Submission
+from replica_manager.large_values import NewBuffer
 from replica_manager.membership import Membership
+from replica_manager.ordering.fragmenting import Fragmenting
 from replica_manager.peer_messages import (
     FetchPart,
     FetchResult,
@@ -160,7 +164,10 @@ class ManagerCore:
             settings.buffer_entries_max,
             settings.buffer_bytes_max,
         )
-        self.gate = IntakeGate(bounds, self.admission, self.requests, self.buffer)
+        self.fragmenting = Fragmenting(settings.server, life, settings.fragments, self.cell)
+        self.admission.small_bytes_max = settings.fragments.request_bytes_max
+        large = LargeRequests(self.cell, self.admission, self.fragmenting, settings.spool_bytes_max)
+        self.gate = IntakeGate(bounds, self.admission, self.requests, self.buffer, large)
         patience_ms = settings.stall_start_ms // 2
         self.catch_up = CatchUp(patience_ms, is_helping=mode.is_voting)
         self.board = CheckpointBoard()
@@ -231,6 +238,11 @@ class ManagerCore:
         self._progress_at_ms = now_ms + settings.progress_ms
         self._sync_at_ms = now_ms + settings.sync_ms
 
+    def use_buffers(self, new_buffer: NewBuffer) -> None:
+        """Keep large values in such buffers instead of memory."""
+        self.fragmenting.new_buffer = new_buffer
+        self.cell.partials.use_buffers(new_buffer)
+
     def _require_known_version(self, what: str, version: int) -> None:
         require_known(what, version, self.settings.newest_version)
 
@@ -251,7 +263,9 @@ class ManagerCore:
 
     def on_proposal_refused(self, payload: bytes) -> None:
         """Agreement's queue was full: the entry was surely not ordered."""
-        if is_known_to(self.cell.version, payload):
+        if payload[TAG_BYTE] == FRAGMENT_TAG:
+            self.fragmenting.on_refused()
+        elif is_known_to(self.cell.version, payload):
             self.gate.on_refused(payload, self._output)
         # Else it would raise the version, and is ordered anew while all members are still heard.
 
@@ -264,6 +278,10 @@ class ManagerCore:
             ProgramTooOld: from here on the cell speaks a version that this server may not: the process must end.
         """
         effects = self.cell.apply(sequence, agreed)
+        if isinstance(agreed, Entry) and agreed.payload[TAG_BYTE] == FRAGMENT_TAG:
+            self.fragmenting.on_delivered(agreed.server, agreed.payload, is_complete=self.cell.assembled is not None)
+            self.fragmenting.retry()
+            agreed = self.cell.assembled or agreed
         first = effects[0] if effects else None
         record = None
         if isinstance(first, RequestAccepted):
@@ -651,6 +669,7 @@ class ManagerCore:
         assert self.standing is Standing.LEARNING, "the domains of a server that serves would miss what was skipped"
         assert state.sequence == sequence, f"the snapshot after {sequence} is one after {state.sequence}"
         self.cell.load(state)  # in any case: what is delivered until this process ends follows it
+        self.cell.partials.use_buffers(self.fragmenting.new_buffer)
         self.requests.restart_at(sequence + 1)
         self.buffer.restart_at(sequence)
         self.voter.restart_after(sequence)
@@ -722,6 +741,7 @@ class ManagerCore:
         self.voter.now_ms = now_ms
         self._needs_pump = True
         self.gate.retry(self._output)
+        self.fragmenting.retry()
         self.membership.maybe_ask(now_ms, self._output)
         if self.membership.is_coming_back:
             self.membership.look_around(now_ms, self._output)
@@ -781,6 +801,8 @@ class ManagerCore:
         if self.raising.common > version and self.standing is Standing.SERVING:
             self.raising.maybe_raise(self.voter.now_ms, output)
         self.membership.relay(output)
+        if output.proposals or self.fragmenting.is_busy:
+            output.proposals = self.fragmenting.route(output.proposals)
         return output
 
     def _pump(self) -> None:

@@ -1,8 +1,10 @@
 """From the cell's configuration to the settings of the parts.  Pure."""
 
+import msgspec
+
 from agreement.identifiers import Identity, MemberId
 from agreement.settings import AgreementSettings
-from replica_manager.cell.entries import Request, decode_entry, encode_entry
+from replica_manager.cell.entries import Fragment, Request, decode_entry, encode_entry
 from replica_manager.cell.modes import mode_of
 from replica_manager.cell.recoveries import BOOTS_MAX
 from replica_manager.config import Config, TimeoutsSection
@@ -11,13 +13,10 @@ from replica_manager.execution.feed import FeedSettings
 from replica_manager.faults.fault_handling import FaultSettings
 from replica_manager.faults.laggards import LagSettings
 from replica_manager.faults.watch import WatchSettings
+from replica_manager.ordering.fragmenting import ENTRY_BYTES_MAX
 from replica_manager.recovery.proactive_recovery import RecoverySettings
 from replica_manager.recovery.repair_settings import RepairSettings
 
-ENTRY_OVERHEAD_BYTES = 1024
-"""What an entry adds to a client's request: ids, numbers, random bytes."""
-MESSAGE_BYTES_MAX = 1000 * 1024
-"""Bytes of an agreement entry, so that every message fits 1 MiB."""
 SYNC_MS = 5_000
 """How often domains make their state durable; it bounds the log, and what is fed again after a power cut."""
 REFRESH_LAG_MAX = 20_000
@@ -41,6 +40,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         stall_start_ms=timeouts.stall_start_ms,
         clock_start_us=config.service.clock_start_us,
         lag=LagSettings(limits.lag_requests_max, limits.lag_bytes_max, timeouts.lag_ms),
+        spool_bytes_max=limits.spool_bytes_max,
         witness_count=len(config.witness),
         newest_version=config.cell.speak_at_most,
         feed=_feed_settings(config),
@@ -87,8 +87,8 @@ def _feed_settings(config: Config) -> FeedSettings:
 
 
 def request_bytes_max(config: Config) -> int:
-    """Return the largest request that intake takes: the configured one, but no more than agreement carries."""
-    return min(config.limits.request_bytes_max, MESSAGE_BYTES_MAX - ENTRY_OVERHEAD_BYTES)
+    """Return the largest request that intake takes, head included."""
+    return config.limits.request_bytes_max
 
 
 def _witness_timeout_ms(timeouts: TimeoutsSection) -> int:
@@ -106,7 +106,7 @@ def agreement_settings(config: Config) -> AgreementSettings:
         election_timeout_ceiling_ms=max(5_000, 8 * timeouts.election_ms),
         witness_timeout_ms=_witness_timeout_ms(timeouts),
         crash_timeout_ms=timeouts.crash_ms,
-        entry_bytes_max=min(config.limits.request_bytes_max + ENTRY_OVERHEAD_BYTES, MESSAGE_BYTES_MAX),
+        entry_bytes_max=ENTRY_BYTES_MAX,
         own_entries_max=config.limits.own_entries_max,
     )
 
@@ -124,6 +124,6 @@ def lower_timestamp(payload: bytes, now_us: int, max_clock_skew_us: int) -> byte
     Source: design "The replicated cell state", Timestamps.
     """
     entry = decode_entry(payload)
-    if not isinstance(entry, Request) or entry.timestamp_us <= now_us + max_clock_skew_us:
+    if not isinstance(entry, Request | Fragment) or entry.timestamp_us <= now_us + max_clock_skew_us:
         return payload
-    return encode_entry(Request(entry.client, entry.number, now_us, entry.random, entry.payload))
+    return encode_entry(msgspec.structs.replace(entry, timestamp_us=now_us))

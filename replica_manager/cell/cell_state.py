@@ -34,6 +34,7 @@ from replica_manager.cell.entries import (
     Demote,
     Dissented,
     DomainReady,
+    Fragment,
     HaltRollOut,
     NextBooted,
     Offer,
@@ -73,6 +74,7 @@ from replica_manager.cell.fault_entries import (
     give_up_skips,
     maybe_open_round,
 )
+from replica_manager.cell.fragments import PartialEntries
 from replica_manager.cell.modes import Determinism, ModeName, mode_of
 from replica_manager.cell.point_entries import (
     apply_closed,
@@ -155,6 +157,9 @@ class CellState:
         self.members = {server: MemberRecord(is_live=True, incarnation=1) for server in range(self.mode.server_count)}
         self.table = DomainTable(self.members, self.mode.first_roles)
         self.clients = ClientTable(client_table_entries_max)
+        self.partials = PartialEntries()
+        self.assembled: Entry | None = None
+        """The whole entry, if the newest one was its last fragment; a result of `apply`, and no part of the state."""
         self.rounds = Rounds()
         self.poison = Poison()
         self.recoveries = Recoveries()
@@ -261,8 +266,9 @@ class CellState:
         """
         assert sequence == self.sequence + 1, f"entry {sequence} after {self.sequence}: the order has a gap"
         self.sequence = sequence
+        self.assembled = None
         if isinstance(agreed, Entry):
-            effects = self._apply_entry(sequence, agreed)
+            effects = self._apply_entry(sequence, agreed, decode_entry(agreed.payload))
         else:
             effects = self._apply_change(sequence, agreed)
         if self.restarted_at == sequence and self.mode.is_best_effort:
@@ -272,11 +278,12 @@ class CellState:
             self.chain = self.digest()
         return effects
 
-    def _apply_entry(self, sequence: int, agreed: Entry) -> tuple[Effect, ...]:
-        entry = decode_entry(agreed.payload)
+    def _apply_entry(self, sequence: int, agreed: Entry, entry: CellEntry) -> tuple[Effect, ...]:
         match entry:
             case Request():
                 return (self._apply_request(sequence, entry),)
+            case Fragment():
+                return self._apply_fragment(sequence, agreed, entry)
             case OpenClient(random=random, token=token):
                 client = ClientId(_SEQUENCE.pack(sequence) + random)
                 self.clients.open(client, sequence)
@@ -301,6 +308,16 @@ class CellState:
                 return self._follow_up(sequence, effects) if has_changed_roles else effects
             case _:
                 return self._apply_fault_entry(sequence, entry)
+
+    def _apply_fragment(self, sequence: int, agreed: Entry, fragment: Fragment) -> tuple[Effect, ...]:
+        payload = self.partials.add(agreed.server, fragment)
+        if payload is None:
+            return ()
+        entry = decode_entry(payload)
+        if isinstance(entry, Request):
+            entry = msgspec.structs.replace(entry, timestamp_us=fragment.timestamp_us)
+        self.assembled = msgspec.structs.replace(agreed, payload=payload)
+        return self._apply_entry(sequence, self.assembled, entry)
 
     def _apply_fault_entry(self, sequence: int, entry: CellEntry) -> tuple[Effect, ...]:
         return self._follow_up(sequence, self._judge_fault_entry(sequence, entry))
@@ -337,7 +354,10 @@ class CellState:
                 return apply_repair(self, sequence, entry)
             case DomainReady():
                 return apply_ready(self, sequence, entry)
-            case RestartBegun() | Restarted():
+            case RestartBegun():
+                self.partials.drop_all()
+                return apply_restart(self, sequence, entry)
+            case Restarted():
                 return apply_restart(self, sequence, entry)
             case RecoveryBegun():
                 return apply_begun(self, sequence, entry)
@@ -420,6 +440,7 @@ class CellState:
     def _apply_left(self, sequence: int, server: int, *, is_fenced: bool) -> tuple[Effect, ...]:
         member = self.members[server]
         member.is_live = False
+        self.partials.drop(server)
         member.is_fenced = is_fenced
         effects: list[Effect] = list(self.table.leave(server, sequence))
         for record in self.domains_of(server):
@@ -486,6 +507,8 @@ class CellState:
         sections: dict[str, object] = {}
         if self.mode.is_best_effort:
             sections["settlement"] = astuple(self.settlement)
+        if partials := self.partials.rows():
+            sections["fragments"] = partials
         return sections
 
     def digest(self) -> bytes:
@@ -505,7 +528,8 @@ class CellState:
 
     def encode(self) -> bytes:
         """Return the whole state as bytes, equal on all servers at the same position."""
-        return msgspec.msgpack.encode([self._control_rows(), self.chain, self.clients.encode()])
+        contents = self.partials.contents()  # none before version 3
+        return msgspec.msgpack.encode([self._control_rows(), self.chain, self.clients.encode(), *contents])
 
     @classmethod
     def decode(cls, data: bytes) -> "CellState":
@@ -514,7 +538,7 @@ class CellState:
         Raises:
             ProgramTooOld: a newer one wrote it.
         """
-        control, chain, clients = msgspec.msgpack.decode(data)
+        control, chain, clients, *contents = msgspec.msgpack.decode(data)
         version = control[5] if len(control) > 5 else 1
         require_known("a cell state", version, NEWEST_VERSION)
         settings, sequence, members, faults, progress = control[:5]
@@ -536,6 +560,8 @@ class CellState:
         state.clock_offset_us, state.roles_changed_at, state.restart_token, state.restarted_at = progress[3:]
         state.chain = chain
         state.clients.load(clients)
+        if contents:
+            state.partials = PartialEntries.of_rows(control[6]["fragments"], contents)
         state._recompute_thresholds()
         return state
 

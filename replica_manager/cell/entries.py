@@ -7,6 +7,7 @@ Digest and compare the received bytes, never a re-encoding.
 import msgspec
 
 from agreement.messages import Change, Entry
+from replica_manager.large_values import LARGE_BYTES, decode_in_place
 
 
 class _Entry(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -355,8 +356,28 @@ class Dissented(_Entry, frozen=True, tag=31):
     seen: int
 
 
+class Fragment(_Entry, frozen=True, tag=50):
+    """A part of an entry that is too large for agreement; see `cell.fragments`."""
+
+    life: int
+    """Of the process that orders it; any number that no former process of the server had."""
+    number: int
+    """Of the entry among the fragmented ones of that process."""
+    size: int
+    """Bytes of the whole entry."""
+    offset: int
+    timestamp_us: int
+    """Of a request; lowered by the leader like that of a `Request`, which gets the one of its last fragment."""
+    data: bytes
+
+
+FRAGMENT_TAG = 50
+FRAGMENTS_SINCE = 3
+"""The first protocol version that has fragments."""
+
 CellEntry = (
     OpenClient
+    | Fragment
     | Request
     | Stopped
     | Offer
@@ -420,7 +441,7 @@ def decode_entry(payload: bytes) -> CellEntry:
         EntryError: the bytes are no entry of this version.
     """
     try:
-        return _decoder.decode(payload)
+        return decode_in_place(_decoder.decode, payload) if len(payload) > LARGE_BYTES else _decoder.decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise EntryError(f"agreed bytes are no entry: {error}") from error
 

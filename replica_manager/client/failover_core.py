@@ -6,7 +6,7 @@ attempt may have been taken by a server, otherwise the outcome is `UNDECIDED`.  
 
 1. An attempt whose connection broke, or that was given up for another server, may have been taken, for ever.
 2. An attempt that was answered `UNAVAILABLE` was not, if it was the only one on its way; the next one is as the first.
-3. `ANSWERED`, `SKIPPED` and `REPLY_LOST` are facts of the agreed order: it does not matter which attempt brings them.
+3. `ANSWERED`, `SKIPPED`, `REPLY_LOST`, `VOID` and `DISPUTED` are facts of the agreed order, from any attempt.
 4. Any other refusal counts only from the server that has the latest attempt: one that is late says nothing of the rest.
 
 After `UNDECIDED` the id's next number may be submitted.  It fences the former one off: once it is recorded, the cell
@@ -32,9 +32,8 @@ from replica_manager.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.intake.framed_messages import ClientOpened, OpenClient, Reply, Request, ToClient
 from replica_manager.intake.port import Outcome
 
-_FACTS = frozenset((Outcome.ANSWERED, Outcome.SKIPPED, Outcome.REPLY_LOST))
-_OUTCOMES = frozenset(Outcome) - {Outcome.UNDECIDED}
-"""What a server may say."""
+_FACTS = frozenset((Outcome.ANSWERED, Outcome.SKIPPED, Outcome.REPLY_LOST, Outcome.VOID, Outcome.DISPUTED))
+_OUTCOMES = frozenset(Outcome)
 _ATTEMPT_JITTER = 0.25
 
 _Key = ClientId | int

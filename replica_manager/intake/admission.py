@@ -3,7 +3,7 @@
 Source: design "Client table"; SPARE §4.3.1.
 """
 
-from collections import deque
+from collections import OrderedDict, deque
 
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.effects import RequestRepeated
@@ -13,6 +13,7 @@ from replica_manager.execution.request_log import RequestRecord
 from replica_manager.identifiers import CLIENT_ID_BYTES, ClientId, issued_at
 from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.intake.reply_cache import ReplyCache, Waiting
+from replica_manager.large_values import is_equal
 
 NUMBER_MAX = 2**63 - 1
 SKIPPED_KEPT = 1_000
@@ -37,8 +38,15 @@ class Admission:
         self.replies_from = 0
         """Numbers below were decided before this server joined the cell: their replies are at others."""
         self._skipped: deque[int] = deque(maxlen=SKIPPED_KEPT)
+        self._failures: OrderedDict[ClientId, tuple[int, Outcome]] = OrderedDict()
+        """Per client the newest request that ended without a reply: its sequence number and outcome."""
+        self._failures_max = entries_max
         self.waiting_bytes = 0
-        """Bytes of the requests that are not decided yet."""
+        """Bytes of the requests that are not decided yet, without the large ones."""
+        self.large_bytes = 0
+        """Bytes of the large ones, which wait on the disk."""
+        self.small_bytes_max = request_bytes_max
+        """A request above this size is a large one; the gate sets it."""
         self.answered = 0
 
     @property
@@ -82,22 +90,37 @@ class Admission:
         Even if the cell is full: the first one may be executed, so the second must not be told that it was not.
         """
         waiting = self._waiting.get(submission.client)
-        if waiting is None or (waiting.number, waiting.payload) != (submission.number, submission.payload):
+        if waiting is None or waiting.number != submission.number or not is_equal(waiting.payload, submission.payload):
             return False
         self._waiting[submission.client] = waiting._replace(sink=sink)
         return True
 
     def admit(self, output: CoreOutput, sink: ReplySink, submission: Submission, now_us: int, random: bytes) -> bytes:
-        """Return the entry that orders the submission; the reply will go to `sink`.
+        """Return the entry that orders the submission; the reply will go to `sink`."""
+        self.wait(output, sink, submission)
+        return encode_entry(Request(submission.client, submission.number, now_us, random, submission.payload))
+
+    def wait(self, output: CoreOutput, sink: ReplySink, submission: Submission) -> None:
+        """Have the reply to a submission go to `sink`.
 
         One request is open per client: whoever waits for an earlier number of it hears that a later one came.
         """
         former = self._waiting.get(submission.client)
         if former is not None:
             self.on_decided(output, submission.client, former.number, Outcome.SUPERSEDED)
-        self.waiting_bytes += len(submission.payload)
+        self._count(len(submission.payload), 1)
         self._waiting[submission.client] = Waiting(sink, submission.number, submission.payload)
-        return encode_entry(Request(submission.client, submission.number, now_us, random, submission.payload))
+
+    def _count(self, size: int, sign: int) -> None:
+        if size > self.small_bytes_max:
+            self.large_bytes += sign * size
+        else:
+            self.waiting_bytes += sign * size
+
+    def awaited_payload(self, client: ClientId, number: int) -> bytes | None:
+        """Return the request if a connection here waits for its reply."""
+        waiting = self._waiting.get(client)
+        return waiting.payload if waiting is not None and waiting.number == number else None
 
     def refuse(self, output: CoreOutput, sink: ReplySink, submission: Submission, outcome: Outcome) -> None:
         """Answer a submission that is not ordered."""
@@ -130,9 +153,22 @@ class Admission:
     def on_stable(self, output: CoreOutput, record: RequestRecord, reply: bytes) -> None:
         """A request is stable and its reply is here; whichever server it came in at, it may have come in here too."""
         self.replies.keep(record.client, record.sequence, reply)
+        self._answer(output, record, Outcome.ANSWERED, reply)
+
+    def on_failed(self, output: CoreOutput, record: RequestRecord, outcome: Outcome) -> None:
+        """A request ended as `VOID` or `DISPUTED`, which a later repetition is told too."""
+        former = self._failures.get(record.client)
+        if former is None or former[0] <= record.sequence:
+            self._failures[record.client] = (record.sequence, outcome)
+            self._failures.move_to_end(record.client)
+            if len(self._failures) > self._failures_max:
+                self._failures.popitem(last=False)
+        self._answer(output, record, outcome, b"")
+
+    def _answer(self, output: CoreOutput, record: RequestRecord, outcome: Outcome, reply: bytes) -> None:
         waiting = self._waiting.get(record.client)
-        if waiting is not None and waiting.payload == record.payload:
-            self.on_decided(output, record.client, record.number, Outcome.ANSWERED, reply)
+        if waiting is not None and is_equal(waiting.payload, record.payload):
+            self.on_decided(output, record.client, record.number, outcome, reply)
 
     def on_skipped(self, output: CoreOutput, record: RequestRecord) -> None:
         """An operator skipped a request: it was surely not executed, which a later repetition is told too."""
@@ -146,7 +182,7 @@ class Admission:
         waiting = self._waiting.get(client)
         if waiting is not None and waiting.number == number:
             del self._waiting[client]
-            self.waiting_bytes -= len(waiting.payload)
+            self._count(len(waiting.payload), -1)
             self.answered += 1
             output.replies.append(ClientReply(waiting.sink, client, number, outcome, reply))
 
@@ -160,6 +196,10 @@ class Admission:
         if effect.first_sequence in self._skipped:
             self.on_decided(output, effect.client, effect.number, Outcome.SKIPPED)
             return
+        failure = self._failures.get(effect.client)
+        if failure is not None and failure[0] == effect.first_sequence:
+            self.on_decided(output, effect.client, effect.number, failure[1])
+            return
         reply = self.replies.find(effect.client, effect.first_sequence)
         if reply is None and first is not None and first.stable_digest in first.values:
             reply = first.values[first.stable_digest][0]
@@ -167,5 +207,7 @@ class Admission:
             self.on_decided(output, effect.client, effect.number, Outcome.ANSWERED, reply)
         elif first is None or first.is_complete or first.is_settled:
             is_elsewhere = has_others and effect.first_sequence < self.replies_from
-            outcome = Outcome.UNAVAILABLE if is_elsewhere else Outcome.REPLY_LOST
+            # Under best-effort determinism an ordered request may have been void.
+            forgotten = Outcome.UNDECIDED if self._cell.mode.is_best_effort else Outcome.REPLY_LOST
+            outcome = Outcome.UNAVAILABLE if is_elsewhere else forgotten
             self.on_decided(output, effect.client, effect.number, outcome)

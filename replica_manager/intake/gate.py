@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from replica_manager.core_output import CoreOutput
 from replica_manager.execution.request_log import RequestLog
 from replica_manager.intake.admission import Admission
+from replica_manager.intake.large_requests import LargeRequests
 from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.updates.update_buffer import UpdateBuffer
 
@@ -32,9 +33,15 @@ class IntakeGate:
     """Between the listeners and the agreement stage."""
 
     def __init__(
-        self, settings: GateSettings, admission: Admission, requests: RequestLog, buffer: UpdateBuffer
+        self,
+        settings: GateSettings,
+        admission: Admission,
+        requests: RequestLog,
+        buffer: UpdateBuffer,
+        large: LargeRequests | None = None,
     ) -> None:
-        """Let requests in while the bounds hold."""
+        """Let requests in while the bounds hold; `large` takes those that do not fit into one entry."""
+        self._large = large
         self._settings = settings
         self._admission = admission
         self._requests = requests
@@ -52,6 +59,10 @@ class IntakeGate:
         """Order a request; `now_us` is the wall clock, `random` 16 random bytes."""
         if self._admission.maybe_join(sink, submission):
             return
+        if self._large is not None and len(submission.payload) > self._admission.small_bytes_max:
+            self._large.submit(sink, submission, now_us, random, output)
+            self._maybe_order_large(output)
+            return
         outcome = Outcome.UNAVAILABLE if self.is_full else self._admission.judge(submission)
         if outcome is not Outcome.ANSWERED:
             self._admission.refuse(output, sink, submission, outcome)
@@ -68,10 +79,15 @@ class IntakeGate:
             self._deferred.append(payload)
 
     def retry(self, output: CoreOutput) -> None:
-        """Try again what agreement refused."""
+        """Try again what agreement refused, and order the next large request when its turn has come."""
         if self._deferred:
             output.proposals.extend(self._deferred)
             self._deferred.clear()
+        self._maybe_order_large(output)
+
+    def _maybe_order_large(self, output: CoreOutput) -> None:
+        if self._large is not None and self._large.is_waiting and not self.is_full:
+            self._large.maybe_order(output)
 
     @property
     def is_full(self) -> bool:

@@ -235,6 +235,10 @@ class HttpConnection(asyncio.Protocol):
                 self._refuse(400, "the servers do not take this for one HTTP request")
             case Outcome.REPLY_LOST:
                 self._refuse(502, "executed, but its reply is no longer kept")
+            case Outcome.VOID:
+                self._refuse(502, "not executed: the replicas did not agree on its effects")
+            case Outcome.DISPUTED:
+                self._refuse(502, "executed; the replicas disagree on the reply")
             case Outcome.UNDECIDED:
                 words = "no server answered in time; the request may have been executed, or may be yet"
                 self._refuse(504, words)

@@ -32,8 +32,13 @@ class Outcome(enum.IntEnum):
     UNDECIDED = 8
     """No server has told what became of the request: it was executed, or is executed yet, or never.
 
-    No server says this; a client does that has given up asking (`replica_manager.client`).
+    A client says this that has given up asking (`replica_manager.client`).  A server says it only under best-effort
+    determinism, to a repetition of a request whose outcome it no longer knows.
     """
+    VOID = 9
+    """The replicas disagreed on the request's update, or the cell restarted: it changed nothing."""
+    DISPUTED = 10
+    """The request was executed, but the replicas disagree on its reply."""
 
 
 class Submission(NamedTuple):

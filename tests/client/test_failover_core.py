@@ -419,7 +419,7 @@ def test_more_than_may_be_under_way_is_refused_at_once() -> None:
     [
         Reply(b"?" * 24, 1, 99, b""),
         Reply(b"?" * 24, 1, -1, b""),
-        Reply(b"?" * 24, 1, int(Outcome.UNDECIDED), b""),
+        Reply(b"?" * 24, 1, max(Outcome) + 1, b""),
         ClientOpened(2, b"short"),
     ],
 )

@@ -171,7 +171,7 @@ image = 3
 crash_ms = 500
 heartbeat_ms = 1000
 [limits]
-request_bytes_max = 99_999_999
+request_bytes_max = 999_999_999
 [[server]]
 id = 0
 admin_address = "10.0.0.1"

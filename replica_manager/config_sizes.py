@@ -1,0 +1,47 @@
+"""The limits that follow from the size of the largest request, where a file does not set them."""
+
+import msgspec
+
+from replica_manager.cell.entries import FRAGMENTS_SINCE
+from replica_manager.config import Config
+from replica_manager.config_findings import Report
+from replica_manager.ordering.fragmenting import UNFRAGMENTED_BYTES_MAX
+
+MIB = 1024 * 1024
+REQUEST_BYTES_LIMIT = 256 * MIB
+"""A checkpoint of the cell state may hold one incomplete request per server, and a domain holds it in memory."""
+
+
+def derive_sizes(config: Config, report: Report) -> Config:
+    """Return `config` with those limits raised that the file leaves out and that its largest request needs."""
+
+    def at_least(section: str, key: str, needed: int) -> int:
+        value: int = getattr(getattr(config, section), key)
+        return value if report.is_given((section, key)) else max(value, needed)
+
+    request = min(config.limits.request_bytes_max, REQUEST_BYTES_LIMIT)
+    # The update of an upload is as large as the upload, and the reply may repeat it.
+    frame = at_least("limits", "frame_bytes_max", 2 * request + MIB)
+    limits = msgspec.structs.replace(
+        config.limits,
+        frame_bytes_max=frame,
+        lag_bytes_max=at_least("limits", "lag_bytes_max", 8 * frame),
+        spool_bytes_max=at_least("limits", "spool_bytes_max", 8 * frame),
+    )
+    buffer = at_least("updates", "buffer_bytes_max", 4 * frame)
+    updates = msgspec.structs.replace(config.updates, buffer_bytes_max=buffer)
+    return msgspec.structs.replace(config, limits=limits, updates=updates)
+
+
+def check_request_size(config: Config, report: Report) -> None:
+    """Report a largest request that the cell would refuse for another reason."""
+    limits, path = config.limits, ("limits", "request_bytes_max")
+    size, unfragmented = limits.request_bytes_max, UNFRAGMENTED_BYTES_MAX
+    if size > REQUEST_BYTES_LIMIT:
+        report.error(path, f"{size} bytes are more than a cell can order", f"at most {REQUEST_BYTES_LIMIT}")
+    elif size > limits.spool_bytes_max:
+        message = f"{size} bytes do not fit into spool_bytes_max = {limits.spool_bytes_max}"
+        report.error(path, message, "raise that limit, or leave it out", uses=(("limits", "spool_bytes_max"),))
+    elif size > unfragmented and config.cell.speak_at_most < FRAGMENTS_SINCE and report.is_given(path):
+        message = f"requests above {unfragmented} bytes are refused while speak_at_most = {config.cell.speak_at_most}"
+        report.warning(path, message, f"they need protocol version {FRAGMENTS_SINCE}")

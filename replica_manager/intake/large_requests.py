@@ -1,0 +1,78 @@
+"""Requests that do not fit into one entry: they wait on the disk, and are ordered one after another.  Pure.
+
+The next one is ordered when the former one is answered.  That bounds what large requests cost the order, the domains
+and the other servers, and small requests pass between them.
+"""
+
+from collections import OrderedDict
+from typing import NamedTuple
+
+from replica_manager.cell.cell_state import CellState
+from replica_manager.cell.entries import FRAGMENTS_SINCE, Request, encode_entry
+from replica_manager.core_output import CoreOutput, NamedEvent
+from replica_manager.identifiers import ClientId
+from replica_manager.intake.admission import Admission
+from replica_manager.intake.port import Outcome, ReplySink, Submission
+from replica_manager.ordering.fragmenting import UNFRAGMENTED_BYTES_MAX, Fragmenting
+
+
+class _Turn(NamedTuple):
+    number: int
+    timestamp_us: int
+    random: bytes
+
+
+class LargeRequests:
+    """The queue of one server."""
+
+    def __init__(self, cell: CellState, admission: Admission, fragmenting: Fragmenting, bytes_max: int) -> None:
+        """Let requests of `bytes_max` bytes in all wait."""
+        self._cell = cell
+        self._admission = admission
+        self._fragmenting = fragmenting
+        self._bytes_max = bytes_max
+        self._turns: OrderedDict[ClientId, _Turn] = OrderedDict()
+        self._ordered: tuple[ClientId, int] | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a request waits for its turn."""
+        return bool(self._turns)
+
+    def submit(self, sink: ReplySink, submission: Submission, now_us: int, random: bytes, output: CoreOutput) -> None:
+        """Queue a request, or refuse it; `now_us` is the wall clock, `random` 16 random bytes."""
+        outcome = self._admission.judge(submission)
+        if outcome is Outcome.ANSWERED:
+            outcome = self._judge_size(len(submission.payload), output)
+        if outcome is not Outcome.ANSWERED:
+            self._admission.refuse(output, sink, submission, outcome)
+            return
+        self._admission.wait(output, sink, submission)
+        self._turns[submission.client] = _Turn(submission.number, now_us, random)
+
+    def _judge_size(self, size: int, output: CoreOutput) -> Outcome:
+        version = self._cell.version
+        if version < FRAGMENTS_SINCE and size > UNFRAGMENTED_BYTES_MAX:
+            detail = f"a request of {size} bytes needs protocol version {FRAGMENTS_SINCE}; the cell is at {version}"
+            output.events.append(NamedEvent("limit_reached", {"limit": "request_bytes_max", "detail": detail}))
+            return Outcome.TOO_LARGE
+        if self._admission.large_bytes + size > self._bytes_max:
+            detail = f"{self._admission.large_bytes} bytes of large requests wait already"
+            output.events.append(NamedEvent("limit_reached", {"limit": "spool_bytes_max", "detail": detail}))
+            return Outcome.UNAVAILABLE
+        return Outcome.ANSWERED
+
+    def maybe_order(self, output: CoreOutput) -> None:
+        """Order the oldest request, unless another one is in progress."""
+        is_open = self._ordered is not None and self._admission.awaited_payload(*self._ordered) is not None
+        if is_open or self._fragmenting.is_busy:
+            return
+        while self._turns:
+            client, turn = self._turns.popitem(last=False)
+            # None: its client has sent a later one, or another server has ordered a repetition of it.
+            payload = self._admission.awaited_payload(client, turn.number)
+            if payload is not None:
+                self._ordered = (client, turn.number)
+                request = Request(client, turn.number, turn.timestamp_us, turn.random, payload)
+                output.proposals.append(encode_entry(request))
+                return

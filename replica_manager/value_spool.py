@@ -1,0 +1,128 @@
+"""Keeps large values in temporary files, so that the memory of a process does not grow with their number.
+
+A file has no name, and the system frees it when the last view of it is gone, or the process.  The pages that were read
+through a mapping count as resident memory of the process; they are released shortly afterwards, and stay in the page
+cache for as long as the system can afford it.
+
+Source: mmap(2); madvise(2), `MADV_DONTNEED`; open(2), `O_TMPFILE`.
+"""
+
+import asyncio
+import mmap
+import os
+import tempfile
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import cast
+
+from replica_manager.large_values import LARGE_BYTES, PIECE_BYTES, MemoryBuffer, view_of
+
+RELEASE_INTERVAL_S = 0.02
+
+
+class ValueSpool:
+    """Makes the buffers of one process; belongs to the thread of its event loop."""
+
+    def __init__(self, directory: Path | None, on_failure: Callable[[str], None]) -> None:
+        """Keep files in `directory` (None: the temporary directory); `on_failure` is told why one cannot be written."""
+        self.directory = directory
+        self.on_failure = on_failure
+        self._loop = asyncio.get_running_loop()
+        self._mappings: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def new_buffer(self) -> "FileBuffer":
+        """Return an empty buffer."""
+        return FileBuffer(self)
+
+    def map(self, descriptor: int, size: int) -> bytes:
+        """Return a view of the first `size` bytes of a file.
+
+        Raises:
+            OSError: the process has too many files or mappings.
+        """
+        mapping = mmap.mmap(descriptor, size, access=mmap.ACCESS_READ)
+        self._mappings.add(mapping)
+        self.release_pages()
+        return view_of(cast(bytes, mapping))
+
+    def release_pages(self) -> None:
+        """Take the pages of all mappings out of the resident memory, now and for as long as there are any."""
+        for mapping in self._mappings:
+            mapping.madvise(mmap.MADV_DONTNEED)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_later(RELEASE_INTERVAL_S, self.release_pages) if self._mappings else None
+
+
+class FileBuffer:
+    """A `ValueBuffer` that moves to a file when it becomes large, and back to memory if the file fails."""
+
+    def __init__(self, spool: ValueSpool) -> None:
+        """Start empty, in memory."""
+        self._spool = spool
+        self._memory = MemoryBuffer()
+        """The bytes behind those in the file."""
+        self._descriptor: int | None = None
+        self._file_bytes = 0
+        self._has_failed = False
+
+    def __len__(self) -> int:
+        """Return the number of bytes collected."""
+        return self._file_bytes + len(self._memory)
+
+    @property
+    def memory_bytes(self) -> int:
+        """How many of them occupy memory."""
+        return len(self._memory)
+
+    def append(self, data: bytes) -> None:
+        """Add a copy of `data`."""
+        view = view_of(data)
+        for start in range(0, len(view), PIECE_BYTES):
+            self._memory.append(view[start : start + PIECE_BYTES])
+            if len(self) > LARGE_BYTES and len(self._memory) >= PIECE_BYTES:
+                self._write()
+
+    def value(self) -> bytes:
+        """Return the bytes collected so far."""
+        if len(self) > LARGE_BYTES:
+            self._write()
+        if self._descriptor is None:
+            return self._memory.value()
+        if not self._has_failed:
+            try:
+                return self._spool.map(self._descriptor, self._file_bytes)
+            except OSError as error:
+                self._fail(error)
+        with open(self._descriptor, "rb", closefd=False) as file:
+            file.seek(0)
+            return file.read(self._file_bytes) + self._memory.value()
+
+    def _write(self) -> None:
+        """Move what is in memory to the file.  Not through a mapping: there a full disk would be a SIGBUS."""
+        if self._has_failed:
+            return
+        rest = view_of(self._memory.value())
+        self._memory = MemoryBuffer()
+        try:
+            descriptor = self._open() if self._descriptor is None else self._descriptor
+            while rest:
+                written = os.pwrite(descriptor, rest, self._file_bytes)
+                self._file_bytes += written
+                rest = rest[written:]
+        except OSError as error:
+            self._memory.append(rest)
+            self._fail(error)
+
+    def _open(self) -> int:
+        with tempfile.TemporaryFile(dir=self._spool.directory) as file:
+            self._descriptor = os.dup(file.fileno())
+        weakref.finalize(self, os.close, self._descriptor)
+        return self._descriptor
+
+    def _fail(self, error: OSError) -> None:
+        self._has_failed = True
+        directory = self._spool.directory or tempfile.gettempdir()
+        self._spool.on_failure(f"a large value stays in memory: {directory}: {error.strerror or error}")
