@@ -1,0 +1,38 @@
+<?php
+// Site settings.  Debian's wp-config.php loads this file.
+
+// MariaDB identifies the user by the Unix socket.
+define('DB_NAME', 'wordpress');
+define('DB_USER', 'www-data');
+define('DB_PASSWORD', '');
+define('DB_CHARSET', 'utf8mb4');
+
+foreach (['AUTH', 'SECURE_AUTH', 'LOGGED_IN', 'NONCE'] as $purpose) {
+    foreach (["{$purpose}_KEY", "{$purpose}_SALT"] as $name) {
+        define($name, hash_hmac('sha256', $name, file_get_contents('/etc/spare/secrets/secret_key')));
+    }
+}
+
+// The site answers under the address that the client used.  To allow only one, use getenv('SITE_URL') here.
+$scheme = ($_SERVER['HTTP_X_FORWARDED_PROTO'] ?? '') === 'https' ? 'https' : 'http';
+$has_host = preg_match('/^[\w.:\[\]-]+$/D', $_SERVER['HTTP_HOST'] ?? '');
+define('WP_HOME', $has_host ? "$scheme://{$_SERVER['HTTP_HOST']}" : getenv('SITE_URL'));
+define('WP_SITEURL', WP_HOME);
+
+// The cell requests wp-cron.php.  Code changes only with a new image.
+define('DISABLE_WP_CRON', true);
+define('DISALLOW_FILE_MODS', true);
+define('AUTOMATIC_UPDATER_DISABLED', true);
+
+// A domain has no network: no update checks, pingbacks or mail.
+require_once '/usr/share/wordpress/wp-includes/plugin.php';
+add_filter('pre_http_request', fn() => new WP_Error('http_request_not_executed', 'This site has no network access.'));
+add_filter('pre_wp_mail', fn() => false);
+add_action('init', function () {
+    foreach (['_maybe_update_core', '_maybe_update_plugins', '_maybe_update_themes'] as $check) {
+        remove_action('admin_init', $check);
+    }
+    foreach (['wp_version_check', 'wp_update_plugins', 'wp_update_themes', 'do_pings'] as $event) {
+        remove_all_actions($event);
+    }
+});
