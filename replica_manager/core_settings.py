@@ -11,6 +11,7 @@ from replica_manager.ordering.fragmenting import FragmentSettings
 from replica_manager.protocol_version import NEWEST_VERSION
 from replica_manager.recovery.proactive_recovery import RecoverySettings
 from replica_manager.recovery.repair_settings import RepairSettings
+from replica_manager.voting.disputes import DisputeSettings
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,3 +46,4 @@ class CoreSettings:
     fragments: FragmentSettings = field(default_factory=FragmentSettings)
     spool_bytes_max: int = 1024 * 1024 * 1024
     """Bytes of requests that do not fit into one entry, and wait on the disk."""
+    disputes: DisputeSettings = field(default_factory=DisputeSettings)

@@ -27,6 +27,7 @@ from replica_manager.cell.effects import (
     RecoveryRefused,
     RepairRefused,
     RequestAccepted,
+    RequestDecided,
     RequestHeld,
     RequestKilled,
     RequestRefused,
@@ -69,6 +70,7 @@ from replica_manager.execution.domain_answers import DomainAnswers
 from replica_manager.execution.errors import FeedMisuse
 from replica_manager.execution.feed import Feed, Power, PowerAction
 from replica_manager.execution.request_log import RequestLog, RequestRecord
+from replica_manager.execution.tentative_feed import TentativeFeed
 from replica_manager.faults.fault_handling import FaultHandling
 from replica_manager.faults.laggards import Laggards
 from replica_manager.faults.resolving import Resolving
@@ -110,6 +112,7 @@ from replica_manager.updates.retention import Retention
 from replica_manager.updates.update_buffer import UpdateBuffer
 from replica_manager.version_raising import VersionRaising
 from replica_manager.voting.catch_up import CatchUp
+from replica_manager.voting.settling_voter import SettlingVoter
 from replica_manager.voting.value_exchange import ValueExchange
 from replica_manager.voting.voter import Contradiction, Verdict, Voter
 
@@ -146,7 +149,9 @@ class ManagerCore:
         """
         self.settings = settings
         mode = settings.mode
-        self.cell = cell or CellState(mode.f, settings.client_table_entries_max, settings.clock_start_us, mode.name)
+        self.cell = cell or CellState(
+            mode.f, settings.client_table_entries_max, settings.clock_start_us, mode.name, mode.determinism
+        )
         assert self.cell.mode == mode, f"this cell is one of {self.cell.mode}, not of {mode}"
         self._require_known_version("the cell state on the disk", self.cell.version)
         self.raising = VersionRaising(settings.server, settings.witness_count, settings.newest_version, self.cell)
@@ -154,7 +159,10 @@ class ManagerCore:
         self.requests.restart_at(self.cell.sequence + 1)
         self.buffer = UpdateBuffer(self.cell.sequence)
         self._output = CoreOutput()
-        self.voter = Voter(self.cell, self.requests, self.buffer, self._on_complete, self._on_finding, self._on_lag)
+        voting = (self.cell, self.requests, self.buffer, self._on_complete, self._on_finding, self._on_lag)
+        self.settling = SettlingVoter(settings.server, settings.disputes, *voting) if mode.is_best_effort else None
+        """The voter of a cell with best-effort determinism."""
+        self.voter = self.settling or Voter(*voting)
         self.admission = Admission(self.cell, settings.client_table_entries_max, settings.request_bytes_max)
         bounds = GateSettings(
             settings.open_requests_max,
@@ -249,7 +257,8 @@ class ManagerCore:
     def _make_feed(self, domain: DomainId, role: Role) -> Feed:
         settings = self.settings
         first_refresh = settings.feed.refresh_updates_max * (settings.server + 1) // settings.mode.server_count
-        return Feed(domain, role, settings.feed, max(1, first_refresh))
+        kind = TentativeFeed if settings.mode.is_best_effort else Feed
+        return kind(domain, role, settings.feed, max(1, first_refresh))
 
     # -- clients -----------------------------------------------------------------------------------------------
 
@@ -301,6 +310,9 @@ class ManagerCore:
         match effect:
             case RequestAccepted():
                 raise AssertionError("an accepted request is the only effect of its entry")
+            case RequestDecided(decision=decision):
+                assert self.settling is not None, "only a cell with best-effort determinism orders decisions"
+                self.settling.on_decided(decision)
             case ClientIssued(client=client, token=token):
                 assert isinstance(agreed, Entry)
                 if agreed.server == self.settings.server:
@@ -600,6 +612,8 @@ class ManagerCore:
                 self._on_notice(server, message)
             case FetchResult():
                 self.values.answer(server, message, self._output)
+            case Result() if self.settling is not None:
+                self.settling.record_result(message)
             case Result():
                 self.values.take(message, self.voter)
             case StateDigests(domain=domain, point=point, is_complete=is_complete, content_digest=content_digest):
@@ -627,8 +641,9 @@ class ManagerCore:
         self.export.on_part(part, self._output)
 
     def _on_notice(self, server: int, notice: StableNotice) -> None:
+        width = len(notice.digests) // (len(notice.sequences) or 1)
         for index, sequence in enumerate(notice.sequences):
-            self.voter.record_notice(sequence, notice.digests[32 * index : 32 * index + 32])
+            self.voter.record_notice(sequence, notice.digests[width * index : width * (index + 1)])
         if notice.sequences and max(notice.sequences) <= self.buffer.prefix:
             # The peer does not know how far this server is: the message that said so was lost.
             self._output.sends.append((server, self.position))
@@ -646,6 +661,8 @@ class ManagerCore:
         return self.membership.standing
 
     def _on_cell_restarted(self, effect: CellRestarted) -> None:
+        if self.settling is not None:
+            self.settling.on_restarted()
         if self.membership.on_cell_restarted(effect, self._output):
             self._give_up_what_cannot_be_fed()
             self.voter.advance_prefix()
@@ -704,8 +721,12 @@ class ManagerCore:
         reply, update = record.values[record.stable_digest]
         if update:
             self.recovery.on_update()
+        if record.failure is not None:
+            self.admission.on_failed(self._output, record, record.failure)
+            return
         self.admission.on_stable(self._output, record, reply)
-        self.values.push(record, self._output)
+        if self.settling is None or not update:  # else every server has it from the log
+            self.values.push(record, self._output)
 
     def _on_finding(self, finding: Contradiction | Verdict) -> None:
         subject = finding.domain if isinstance(finding, Contradiction) else finding.kind
@@ -784,6 +805,8 @@ class ManagerCore:
 
     def take_output(self) -> CoreOutput:
         """Return everything to be done since the last call."""
+        if self.settling is not None and self._needs_pump:
+            self.settling.advance(self.feeds, self._output, is_serving=self.standing is Standing.SERVING)
         if self._needs_look:
             self._needs_look = False
             self.faults.look(self.voter.now_ms, self._output)

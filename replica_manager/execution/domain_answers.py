@@ -13,6 +13,7 @@ from exec_wrapper.wire import (
     FromWrapper,
     NextPart,
     Pong,
+    Rewound,
     StatePart,
     StateSet,
     Synced,
@@ -27,6 +28,7 @@ from replica_manager.execution.errors import FeedMisuse
 from replica_manager.execution.feed import Feed
 from replica_manager.execution.open_answers import ANSWER_BYTES_FREE
 from replica_manager.execution.request_log import RequestLog
+from replica_manager.execution.tentative_feed import TentativeFeed
 from replica_manager.faults.state_rest import StateRest
 from replica_manager.identifiers import DomainId
 from replica_manager.peer_messages import StateDigests, Votes
@@ -98,6 +100,12 @@ class DomainAnswers:
 
     def _take_one(self, feed: Feed, frame: FromWrapper, output: CoreOutput) -> None:
         match frame:
+            case Executed() if isinstance(feed, TentativeFeed):
+                feed.on_answer(frame)  # the voter takes it from there
+                self._note_work(feed)
+            case Rewound(cursor=cursor):
+                feed.on_rewound(cursor)
+                output.events.append(NamedEvent("domain_rewound", {"domain": feed.domain, "cursor": cursor}))
             case Executed(sequence=sequence, reply=reply, update=update):
                 self._on_executed(feed, sequence, reply, update, output)
             case Applied(up_to=up_to):
@@ -117,12 +125,15 @@ class DomainAnswers:
             case WrapperHello():
                 raise FeedMisuse(f"sent {type(frame).__name__} without being asked")
 
-    def _on_executed(self, feed: Feed, sequence: int, reply: bytes, update: bytes, output: CoreOutput) -> None:
-        feed.on_executed(sequence, has_update=bool(update))
+    def _note_work(self, feed: Feed) -> None:
         now_ms = self._voter.now_ms
         if feed.working_since_ms != now_ms:  # answers that came together took no time but the first one's
             self._on_worked(now_ms - feed.working_since_ms)
             feed.working_since_ms = now_ms
+
+    def _on_executed(self, feed: Feed, sequence: int, reply: bytes, update: bytes, output: CoreOutput) -> None:
+        feed.on_executed(sequence, has_update=bool(update))
+        self._note_work(feed)
         record = self._requests.get(sequence)
         if record is None:
             return  # stable everywhere and dropped: nobody needs this vote

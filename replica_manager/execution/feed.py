@@ -119,6 +119,8 @@ class Feed:
         """Last number of the batch that is being applied; 0: none."""
         self.applying_count = 0
         self._applying_from = 0
+        self.rewinding_to = 0
+        """First number that it has to undo; 0: none.  See `TentativeFeed`."""
         self._settings = settings
         self._refresh_updates = self._first_refresh_updates = first_refresh_updates
         self.is_syncing = False
@@ -227,6 +229,14 @@ class Feed:
         if self.applying_count:
             self._has_unsynced = True
         return self.applying_count
+
+    def on_rewound(self, cursor: int) -> None:
+        """The domain has undone every request from `cursor` on.
+
+        Raises:
+            FeedMisuse: it was not asked to.
+        """
+        raise FeedMisuse("sent Rewound without being asked")
 
     def _note_confirmed(self) -> None:
         """Everything before the oldest answer that is outstanding is executed or applied."""
@@ -452,8 +462,11 @@ class Feed:
             return False
         self.is_syncing = True
         self._has_unsynced = False
-        out.append(Sync())
+        out.append(self._sync_frame())
         return True
+
+    def _sync_frame(self) -> ToWrapper:
+        return Sync()
 
     def _maybe_take_state(self, out: list[ToWrapper]) -> bool:
         if not self.points or self.points[0] > self.cursor or self.state_point:

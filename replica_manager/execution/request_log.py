@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import msgspec
 
 from replica_manager.identifiers import ClientId, DomainId
+from replica_manager.intake.port import Outcome
 
 KEPT_FOR_EXPLANATION = 10_000
 """Dropped numbers that an operator can still ask for, requests and commands; about 150 bytes per request."""
@@ -27,11 +28,13 @@ class RequestRecord:
         "dead_on",
         "deadly_at",
         "deaths_borne",
+        "failure",
         "first_vote_ms",
         "is_complete",
         "is_contested",
         "is_frozen",
         "is_held",
+        "is_reported",
         "is_settled",
         "is_skipped",
         "kept_bytes",
@@ -89,6 +92,10 @@ class RequestRecord:
         """Whether it was stable before a restart of the cell, or must have been: nobody votes on it."""
         self.is_skipped = False
         """Whether an operator skipped it: a fixed outcome, no update."""
+        self.failure: Outcome | None = None
+        """Under best-effort determinism, what its client is told instead of a reply."""
+        self.is_reported = False
+        """Whether operators have been told that domains differ on it."""
         self.kept_bytes = 0
         """What it counts in `RequestLog.kept_bytes`."""
 

@@ -21,7 +21,7 @@ from replica_manager.faults.state_rest import StateRest
 from replica_manager.identifiers import DomainId
 from replica_manager.peer_messages import StableNotice, Votes
 from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.vote_count import Diverged, Exceeded
+from replica_manager.voting.vote_count import Diverged, Exceeded, Stable
 from replica_manager.voting.voter import Contradiction, Voter
 
 ALERT_SHARE = 0.5
@@ -116,6 +116,10 @@ class FaultHandling:
             return
         self.clock.watch(record.sequence, now_ms, has_vote=bool(record.votes))
         outcome = self._voter.outcome_of(record)
+        if isinstance(outcome, Stable) and self._cell.mode.is_best_effort:
+            self.clock.restart(now_ms)  # it waits for the order or for its value, not for a domain
+            self._set_alert(self._lacks_voters(), output)
+            return
         is_deadly = self._is_deadly(record, now_ms, output)
         if isinstance(outcome, Exceeded) or record.is_held or record.is_frozen or is_deadly:
             # More than f' faults, perhaps: activating more domains can only lose their state.
@@ -216,7 +220,9 @@ class FaultHandling:
         matching = max(Counter(votes.values()).values(), default=0)
         silent = sum(1 for active in self._cell.domains_in(Role.ACTIVE) if active.domain not in votes)
         count = max(1, self._cell.threshold - matching - (0 if is_late else silent))
-        stalled = Stalled(record.sequence, self._cell.sequence, sorted(votes), count, is_late)
+        # A client can make a correct domain rewind, and so be late.  Its own server suspects it if that lasts.
+        suspects = is_late and not self._cell.mode.is_best_effort
+        stalled = Stalled(record.sequence, self._cell.sequence, sorted(votes), count, suspects)
         output.proposals.append(encode_entry(stalled))
         data = {"sequence": record.sequence, "contributed": sorted(votes), "count": count, "late": is_late}
         output.events.append(NamedEvent("vote_stalled", data))
@@ -377,6 +383,9 @@ class FaultHandling:
         for sequence in range(self._requests.last, self._requests.first - 1, -1):
             record = self._requests.get(sequence)
             if record is not None and record.stable_digest is not None:
+                if self._cell.mode.is_best_effort and record.failure is None:
+                    # A dissenter stays until it is replaced, and the others must be able to answer without it.
+                    return {domain for domain, vote in record.votes.items() if vote == record.stable_digest}
                 return set(record.votes)
         return None
 

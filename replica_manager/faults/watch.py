@@ -84,9 +84,8 @@ class DomainWatch:
         executing = feed.executing[0] if feed.executing else 0
         # Who is waited for has a time of its own, which begins when the others have agreed: they may need long too.
         is_late_vote = executing > 0 and self._is_agreed(executing)
-        owed = (
-            executing, feed.applying_up_to, feed.is_syncing, feed.state_point, feed.state_part_count, is_late_vote
-        )  # fmt: skip
+        changing = feed.applying_up_to or feed.rewinding_to
+        owed = (executing, changing, feed.is_syncing, feed.state_point, feed.state_part_count, is_late_vote)
         is_idle = owed[:4] == (0, 0, False, 0) or feed.power is not Power.RUNNING
         # After a pause of this process: what came meanwhile was not late.
         if is_idle or is_late or owed != waiting.owed:
@@ -99,12 +98,17 @@ class DomainWatch:
 
     def _complaint(self, feed: Feed, waited_ms: int, stall_limit_ms: int) -> str:
         if feed.executing:
-            is_late = self._is_agreed(feed.executing[0]) and waited_ms >= EXTRA_FACTOR * stall_limit_ms
+            limit_ms = EXTRA_FACTOR * stall_limit_ms
+            if self._cell.mode.is_best_effort:  # it may have to restart its service, which any client can cause
+                limit_ms = max(limit_ms, self._settings.applied_timeout_ms)
+            is_late = self._is_agreed(feed.executing[0]) and waited_ms >= limit_ms
             return f"no vote on {feed.executing[0]}, which others have agreed on" if is_late else ""
         if feed.state_point and waited_ms >= self._settings.state_timeout_ms:
             return f"its state at {feed.state_point} does not come in time"
         if feed.is_held_up or waited_ms < self._settings.applied_timeout_ms:
             return ""
+        if feed.rewinding_to:
+            return f"rewinding to {feed.rewinding_to} not confirmed in time"
         if feed.applying_up_to:
             return f"updates up to {feed.applying_up_to} not confirmed in time"
         return "its state is not on its disk in time" if feed.is_syncing else ""

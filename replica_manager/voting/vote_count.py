@@ -15,6 +15,8 @@ from typing import NamedTuple
 from replica_manager.identifiers import DomainId
 
 DIGEST_BYTES = 32
+COPIED_BYTES_MAX = 64 * 1024
+"""A smaller value is hashed in one call, which is faster; a larger one is not copied for that."""
 
 
 class Pending(NamedTuple):
@@ -48,7 +50,13 @@ _PENDING = Pending()
 
 def vote_digest(reply: bytes, update: bytes) -> bytes:
     """Return the digest that a domain votes for: SHA-256(length ‖ reply ‖ length ‖ update), lengths as u64."""
-    return sha256(b"%b%b%b%b" % (len(reply).to_bytes(8), reply, len(update).to_bytes(8), update)).digest()
+    if len(reply) + len(update) < COPIED_BYTES_MAX:
+        return sha256(b"%b%b%b%b" % (len(reply).to_bytes(8), reply, len(update).to_bytes(8), update)).digest()
+    digest = sha256()
+    for value in (reply, update):
+        digest.update(len(value).to_bytes(8))
+        digest.update(value)
+    return digest.digest()
 
 
 def count_votes(

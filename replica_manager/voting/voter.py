@@ -116,8 +116,9 @@ class Voter:
 
     def record_votes(self, domain: DomainId, sequences: Sequence[int], digests: bytes) -> None:
         """Count a peer's batch of votes."""
+        width = len(digests) // (len(sequences) or 1)
         for index, sequence in enumerate(sequences):
-            self.record_vote(domain, sequence, digests[32 * index : 32 * index + 32])
+            self.record_vote(domain, sequence, digests[width * index : width * (index + 1)])
 
     def record_vote(self, domain: DomainId, sequence: int, digest: bytes) -> None:
         """Count one vote; a repeated one changes nothing."""

@@ -1,0 +1,153 @@
+"""The feed of a domain under best-effort determinism, where an executed request may have to be undone.
+
+An answer is *tentative* until its request has a result on this server.  If the domain's update is the settled one, the
+answer is confirmed.  Otherwise the domain rewinds to that request, its later answers are discarded, and it takes the
+settled update like a passive replica.
+
+Invariant: everything up to `confirmed` equals the settled history.  Only that part is synced, given as a state, or
+extended by updates.
+
+Source: `docs/best-effort.md`, rule 4.
+"""
+
+from collections import deque
+from dataclasses import dataclass
+
+from exec_wrapper.wire import Executed, Rewind, SyncBefore, ToWrapper
+from replica_manager.cell.roles import Role
+from replica_manager.execution.errors import FeedMisuse
+from replica_manager.execution.feed import Feed, FeedSettings
+from replica_manager.execution.request_log import RequestLog, RequestRecord
+from replica_manager.identifiers import DomainId
+from replica_manager.updates.update_buffer import UpdateBuffer
+
+TENTATIVE_MAX = 4
+"""Requests handed to a domain and not confirmed: enough to hide the ordering of a `Settle`, few enough that a rewind
+wastes little work.  It also bounds the memory that a domain's answers occupy."""
+
+
+@dataclass(slots=True)
+class Tentative:
+    """An answer that is not confirmed."""
+
+    answer: Executed
+    digest: bytes = b""
+    """Its vote; empty until every earlier request is confirmed."""
+
+
+class TentativeFeed(Feed):
+    """What one local domain was handed, has answered, and has to undo."""
+
+    def __init__(self, domain: DomainId, role: Role, settings: FeedSettings, first_refresh_updates: int) -> None:
+        """See `Feed`."""
+        super().__init__(domain, role, settings, first_refresh_updates)
+        self.tentative: deque[Tentative] = deque()
+        self._is_rewind_sent = False
+        self._syncing_before = 0
+
+    # -- what the domain says ----------------------------------------------------------------------------------
+
+    def on_linked(self, cursor: int, delivered: int | None) -> None:
+        """See `Feed`.  The first frame is a sync, so that a wrapper that cannot rewind fails before it executes."""
+        super().on_linked(cursor, delivered)
+        self.is_sync_due = self.is_filled
+
+    def on_answer(self, answer: Executed) -> None:
+        """The domain executed a request.
+
+        Raises:
+            FeedMisuse: it was not asked, or not in this order.
+        """
+        self.on_executed(answer.sequence, has_update=False)
+        if not self.rewinding_to:
+            self.tentative.append(Tentative(answer))
+            self._note_confirmed()
+
+    def on_rewound(self, cursor: int) -> None:
+        """See `Feed`."""
+        if not self._is_rewind_sent or cursor != self.rewinding_to or self.executing:
+            raise FeedMisuse(f"rewound to {cursor} out of turn")
+        self.rewinding_to, self._is_rewind_sent = 0, False
+        self._note_confirmed()
+
+    def on_synced(self, cursor: int) -> None:
+        """See `Feed`; the domain must have synced exactly what it was asked to."""
+        if not self.is_syncing or cursor != self._syncing_before:
+            raise FeedMisuse(f"synced up to {cursor}, asked {self._syncing_before if self.is_syncing else 'nothing'}")
+        self.is_syncing = False
+        self.is_state_durable = self.is_filled
+        self.synced_cursor = max(self.synced_cursor, cursor)
+
+    def on_gone(self) -> None:
+        """See `Feed`."""
+        super().on_gone()
+        self.tentative.clear()
+
+    # -- what the cell has settled -----------------------------------------------------------------------------
+
+    def confirm(self) -> None:
+        """The oldest tentative answer has the settled update."""
+        self._has_unsynced |= bool(self.tentative.popleft().answer.update)
+        self._note_confirmed()
+
+    def reject(self) -> None:
+        """The oldest tentative answer has another update than the settled one."""
+        self.rewinding_to = self.cursor = self.tentative[0].answer.sequence
+        self.tentative.clear()
+        self._note_confirmed()
+
+    def _note_confirmed(self) -> None:
+        if self.rewinding_to:
+            self.confirmed = self.rewinding_to - 1
+        elif self.tentative:
+            self.confirmed = self.tentative[0].answer.sequence - 1
+        else:
+            super()._note_confirmed()
+
+    @property
+    def _is_unconfirmed(self) -> bool:
+        return bool(self.executing or self.tentative or self.rewinding_to)
+
+    # -- what it needs -----------------------------------------------------------------------------------------
+
+    @property
+    def is_replaying(self) -> bool:
+        """Never: after a restart the updates come from the log."""
+        return False
+
+    @property
+    def executes_from(self) -> int | None:
+        """See `is_replaying`."""
+        return None
+
+    @property
+    def _is_fed_updates_alone(self) -> bool:
+        return self.role is Role.PASSIVE and not self._is_unconfirmed
+
+    def _needs_cpu(self, buffer: UpdateBuffer) -> bool:
+        return self._is_unconfirmed or super()._needs_cpu(buffer)
+
+    # -- what is handed next -----------------------------------------------------------------------------------
+
+    def _step(self, requests: RequestLog, buffer: UpdateBuffer, out: list[ToWrapper]) -> bool:
+        if self.rewinding_to:
+            if not self._is_rewind_sent:
+                self._is_rewind_sent = True
+                self.previous = self.rewinding_to - 1
+                out.append(Rewind(self.rewinding_to))
+            return False
+        needs_settled_state = self.cursor <= buffer.prefix or (bool(self.points) and self.points[0] <= self.cursor)
+        if self._is_unconfirmed and (needs_settled_state or self.role is not Role.ACTIVE):
+            return False
+        return super()._step(requests, buffer, out)
+
+    def _execute(self, record: RequestRecord, out: list[ToWrapper]) -> bool:
+        # A result above the stable prefix came from the log; its update follows when the prefix reaches it.
+        if record.is_complete or len(self.executing) + len(self.tentative) >= TENTATIVE_MAX:
+            return False
+        return super()._execute(record, out)
+
+    def _sync_frame(self) -> ToWrapper:
+        # The wrapper's cursor does not move past commands by itself.
+        self._syncing_before = min(self.confirmed, self.previous) + 1
+        return SyncBefore(self._syncing_before)

@@ -1,0 +1,211 @@
+"""Requests on which domains differ under best-effort determinism: what operators are told, and who is replaced.  Pure.
+
+A differing vote proves nothing, since any client may be able to cause one.  So dissenters are only suspected, one at a
+time and at most one per interval, the most frequent one first.  A domain that lies dissents more often than the others.
+
+Source: `docs/best-effort.md`.
+"""
+
+import re
+from collections import Counter
+from dataclasses import dataclass
+from typing import Any
+
+from replica_manager.cell.cell_state import CellState
+from replica_manager.cell.entries import Dissented, encode_entry
+from replica_manager.cell.settlement import DISSENT
+from replica_manager.core_output import CoreOutput, NamedEvent
+from replica_manager.execution.request_log import RequestRecord
+from replica_manager.identifiers import DomainId, server_of
+from replica_manager.peer_messages import FetchResult
+from replica_manager.voting.split_votes import VOID, is_disputed, update_of
+
+CASES = ("reply_dissent", "update_dissent", "reply_disputed", "void")
+REPORT_WAIT_MS = 500
+"""How long a report waits for a differing value from a peer."""
+PROPOSE_AGAIN_MS = 2_000
+EXCERPT_BYTES = 8
+"""Of each value, from the first difference on: enough to recognise a date or a number, too few to use a token."""
+REQUEST_LINE_BYTES_MAX = 200
+_BLOCK_BYTES = 4096
+_HTTP_REQUEST_LINE = re.compile(rb"([A-Z]+ [!-~]+?)(?: HTTP/1\.[01]\r\n|$)")
+
+
+@dataclass(frozen=True, slots=True)
+class DisputeSettings:
+    """Times of best-effort determinism."""
+
+    timeout_ms: int = 30_000
+    """How long a request on which `T` domains differ waits for further votes."""
+    replace_interval_ms: int = 600_000
+    """The least time between two replacements of dissenters."""
+
+
+@dataclass(slots=True)
+class _Report:
+    """A dispute that is not reported yet."""
+
+    record: RequestRecord
+    request: str
+    cause: str
+    due_ms: int
+    has_asked: bool = False
+
+
+class Disputes:
+    """One server's account of differing votes."""
+
+    def __init__(self, server: int, settings: DisputeSettings, cell: CellState) -> None:
+        """No domain has dissented."""
+        self._server = server
+        self._settings = settings
+        self._cell = cell
+        self.dissents: Counter[DomainId] = Counter()
+        """Of domains that are present and not suspected."""
+        self.case_counts = dict.fromkeys(CASES, 0)
+        self._reports: list[_Report] = []
+        self._replaced_at = 0
+        self._replace_due_ms = 0
+        self._propose_due_ms = 0
+
+    def on_result(self, record: RequestRecord, cause: str, now_ms: int) -> None:
+        """A request has its result; `cause` says why it is void or disputed, if this server knows."""
+        dissenters = self._dissenters(record)
+        self.dissents.update(dissenters)
+        if dissenters or record.failure is not None:
+            self._report(record, cause, now_ms)
+
+    def on_late_vote(self, record: RequestRecord, domain: DomainId, now_ms: int) -> None:
+        """A domain has voted on a request that has its result."""
+        if domain in self._dissenters(record):
+            self.dissents[domain] += 1
+            self._report(record, "", now_ms)
+
+    def _dissenters(self, record: RequestRecord) -> list[DomainId]:
+        """Return the domains that differ from something on which `T` agree."""
+        result = record.stable_digest
+        if result is None or result == VOID:
+            return []
+        differs = (lambda vote: update_of(vote) != update_of(result)) if is_disputed(result) else result.__ne__
+        return sorted(
+            domain for domain, vote in record.votes.items() if differs(vote) and self._cell.is_counted(domain)
+        )
+
+    def advance(self, now_ms: int, output: CoreOutput, *, is_serving: bool) -> None:
+        """Report what is due, and have a dissenter replaced when it is time."""
+        if self._reports:
+            self._reports = [report for report in self._reports if not self._maybe_emit(report, now_ms, output)]
+        if self._replaced_at != self._cell.settlement.replaced_at:
+            self._replaced_at = self._cell.settlement.replaced_at
+            self._replace_due_ms = now_ms + self._settings.replace_interval_ms
+        if self.dissents:
+            self._maybe_replace(now_ms, output, is_serving=is_serving)
+
+    # -- replacing ---------------------------------------------------------------------------------------------
+
+    def _maybe_replace(self, now_ms: int, output: CoreOutput, *, is_serving: bool) -> None:
+        cell = self._cell
+        for domain in list(self.dissents):
+            record = cell.table.present(domain)
+            if record is None or record.suspicion:
+                del self.dissents[domain]
+        if not self.dissents or not is_serving or now_ms < self._propose_due_ms:
+            return
+        rolling = cell.roll_outs.current
+        if rolling is not None and rolling.proving in self.dissents:
+            # No limit applies: an image that deviates must not be proved and go on to the other servers.
+            chosen = DomainId(rolling.proving)
+        elif now_ms < self._replace_due_ms or self._is_replacing():
+            return
+        else:
+            chosen = max(sorted(self.dissents), key=self.dissents.__getitem__)
+        self._propose_due_ms = now_ms + PROPOSE_AGAIN_MS
+        output.proposals.append(encode_entry(Dissented(chosen, cell.sequence)))  # of all servers' the first one counts
+
+    def _is_replacing(self) -> bool:
+        return any(
+            one.suspicion == DISSENT and self._cell.is_present(one.domain) for one in self._cell.domains.values()
+        )
+
+    # -- reporting ---------------------------------------------------------------------------------------------
+
+    def _report(self, record: RequestRecord, cause: str, now_ms: int) -> None:
+        record.is_contested = True
+        if not record.is_reported:
+            record.is_reported = True
+            self._reports.append(_Report(record, request_line(record.payload), cause, now_ms + REPORT_WAIT_MS))
+
+    def _maybe_emit(self, report: _Report, now_ms: int, output: CoreOutput) -> bool:
+        record, dissenters = report.record, self._dissenters(report.record)
+        compared = _compared_votes(record)
+        missing = [(domain, vote) for domain, vote in compared if vote not in record.values]
+        if missing and now_ms < report.due_ms:
+            if not report.has_asked:
+                report.has_asked = True
+                hosts = [(int(server_of(domain)), vote) for domain, vote in missing]
+                output.sends += [(s, FetchResult(record.sequence, vote)) for s, vote in hosts if s != self._server]
+            return False
+        case = _case_of(record, dissenters)
+        self.case_counts[case] += 1
+        data: dict[str, Any] = {"sequence": record.sequence, "case": case, "request": report.request}
+        data |= {"dissenters": dissenters, "cause": report.cause if record.failure else ""}
+        if compared and not missing:
+            data |= describe_difference({domain: record.values[vote] for domain, vote in compared})
+        output.events.append(NamedEvent("request_disputed", data))
+        return True
+
+
+def _case_of(record: RequestRecord, dissenters: list[DomainId]) -> str:
+    result = record.stable_digest
+    assert result is not None
+    if result == VOID:
+        return "void"
+    if is_disputed(result):
+        return "reply_disputed"
+    has_other_update = any(update_of(record.votes[domain]) != update_of(result) for domain in dissenters)
+    return "update_dissent" if has_other_update else "reply_dissent"
+
+
+def _compared_votes(record: RequestRecord) -> list[tuple[DomainId, bytes]]:
+    """Return two votes that differ, in their updates if any do; nothing if all are equal."""
+    votes = sorted(record.votes.items())
+    others = [other for other in votes if other[1] != votes[0][1]]
+    others.sort(key=lambda other: update_of(other[1]) == update_of(votes[0][1]))
+    return [votes[0], others[0]] if others else []
+
+
+def request_line(payload: bytes) -> str:
+    """Return the method and target of an HTTP request without the values of its query, which may be secrets."""
+    found = _HTTP_REQUEST_LINE.match(bytes(payload[:REQUEST_LINE_BYTES_MAX]))
+    if found is None:
+        return f"{len(payload)} bytes"
+    path, mark, query = found[1].decode().partition("?")
+    return (
+        path
+        + mark
+        + "&".join(f"{pair.partition('=')[0]}=*" if "=" in pair else "*" for pair in query.split("&") if pair)
+    )
+
+
+def describe_difference(values: dict[DomainId, tuple[bytes, bytes]]) -> dict[str, Any]:
+    """Return where the results of two domains first differ: in their updates, or else in their replies."""
+    first, second = values.values()
+    part = 0 if first_difference(first[1], second[1]) is None else 1
+    offset = first_difference(first[part], second[part]) or 0
+    line = bytes(first[0][max(0, offset - _BLOCK_BYTES) : offset]).rpartition(b"\n")[2]
+    is_secret = part == 0 and line.lower().startswith(b"set-cookie:")
+    excerpts = {
+        domain: "(a cookie)" if is_secret else repr(bytes(value[part][offset : offset + EXCERPT_BYTES]))[2:-1]
+        for domain, value in values.items()
+    }
+    return {"differs_in": ("reply", "update")[part], "offset": offset, "bytes": excerpts}
+
+
+def first_difference(one: bytes, other: bytes) -> int | None:
+    """Return the first offset at which two byte strings differ or one of them ends; None if they are equal."""
+    for start in range(0, max(len(one), len(other)), _BLOCK_BYTES):
+        left, right = bytes(one[start : start + _BLOCK_BYTES]), bytes(other[start : start + _BLOCK_BYTES])
+        if left != right:
+            pairs = enumerate(zip(left, right, strict=False))
+            return start + next((index for index, (a, b) in pairs if a != b), min(len(left), len(right)))
+    return None

@@ -1,0 +1,335 @@
+"""Voting under best-effort determinism: requests get their results one after another.
+
+Correct domains may differ, so two servers can see `T` equal votes for different results of one request.  They may
+answer with different replies, each of which is possible.  They must never use different updates:
+
+1. An update takes effect only through a `Settle` entry, and the first decision in the order wins.
+2. A server that has sent a vote without update never proposes an update for that request, and the other way round.
+   Only a server that was live when the request was ordered may propose one.  So once every such server has sent a vote
+   without update, the request has none, and it needs no entry.
+3. A restart voids every request that is not settled.
+4. A server sends a domain's vote only when every earlier request has a result, and the domain's updates equal the
+   settled ones.  A vote is therefore never taken back.
+
+Source: `docs/best-effort.md`.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from hashlib import sha256
+
+from replica_manager.cell.cell_state import CellState
+from replica_manager.cell.entries import Settle, Void, encode_entry
+from replica_manager.cell.roles import Role
+from replica_manager.core_output import CoreOutput
+from replica_manager.execution.feed import Feed
+from replica_manager.execution.request_log import RequestLog, RequestRecord
+from replica_manager.execution.tentative_feed import Tentative, TentativeFeed
+from replica_manager.identifiers import DomainId, server_of
+from replica_manager.intake.port import Outcome
+from replica_manager.peer_messages import FetchResult, Result, Votes
+from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.voting.disputes import Disputes, DisputeSettings
+from replica_manager.voting.split_votes import (
+    DISPUTED_REPLY,
+    VOID,
+    is_disputed,
+    is_write,
+    judge_split_votes,
+    split_digest,
+    update_of,
+)
+from replica_manager.voting.vote_count import Diverged, Exceeded, Stable, VoteOutcome
+from replica_manager.voting.voter import Contradiction, Verdict, Voter
+
+PROPOSAL_DELAY_MS = 500
+"""One server proposes a decision at once, the others after this time: it may carry many megabytes."""
+PROPOSAL_BYTES_PER_MS = 4096
+"""A slow rate of ordering, by which a large decision lengthens that delay and the timeout."""
+FETCH_AGAIN_MS = 200
+
+
+@dataclass(slots=True)
+class _Open:
+    """What this server knows of a request without a result, besides its votes."""
+
+    electors: frozenset[int]
+    """Servers that were live when it was ordered."""
+    departed: frozenset[int] = frozenset()
+    """Those of them that have left since."""
+    noticed: bytes | None = None
+    """Its result on a peer, which has no update."""
+    enough_votes_ms: int | None = None
+    """Since when it is the oldest open request and has `T` votes."""
+    judged_ms: int | None = None
+    """Since when its votes give a result."""
+    fetch_due_ms: int = 0
+    fetch_count: int = 0
+    has_proposed: bool = False
+    has_proposed_update: bool = False
+
+
+class SettlingVoter(Voter):
+    """Sends the votes of local domains, and finds the result of the oldest open request."""
+
+    def __init__(
+        self,
+        server: int,
+        settings: DisputeSettings,
+        cell: CellState,
+        requests: RequestLog,
+        buffer: UpdateBuffer,
+        on_complete: Callable[[RequestRecord], None],
+        on_finding: Callable[[Contradiction | Verdict], None],
+        on_lag: Callable[[DomainId, int], None],
+    ) -> None:
+        """See `Voter`."""
+        super().__init__(cell, requests, buffer, on_complete, on_finding, on_lag)
+        self._server = server
+        self._settings = settings
+        self._open: dict[int, _Open] = {}
+        self.disputes = Disputes(server, settings, cell)
+
+    # -- the order ---------------------------------------------------------------------------------------------
+
+    def on_delivered(self, sequence: int) -> None:
+        """See `Voter`."""
+        if self._requests.get(sequence) is not None:
+            self._open[sequence] = _Open(frozenset(self._cell.live_servers))
+        super().on_delivered(sequence)
+
+    def recount(self) -> None:
+        """Membership may have changed.  A server that rejoins has forgotten what it sent, so it proposes no update."""
+        live = frozenset(self._cell.live_servers)
+        for sequence in list(self._open):
+            if sequence <= self._buffer.prefix:
+                del self._open[sequence]  # a learner has passed it with a state
+            else:
+                self._open[sequence].departed |= self._open[sequence].electors - live
+
+    def on_decided(self, decision: Settle | Void) -> None:
+        """The order has decided a request."""
+        record = self._requests.get(decision.sequence)
+        if record is None:
+            return
+        if record.stable_digest is not None:
+            assert isinstance(decision, Void) or not decision.update, f"{record.sequence} was answered as a read"
+        elif isinstance(decision, Void):
+            self._finish(record, VOID, (b"", b""), decision.cause)
+        else:
+            reply_digest = DISPUTED_REPLY if decision.is_disputed else sha256(decision.reply).digest()
+            self._finish(record, reply_digest + sha256(decision.update).digest(), (decision.reply, decision.update))
+
+    def on_restarted(self) -> None:
+        """The cell has restarted: what the log has not settled is void."""
+        for record in list(self._requests.records(self._buffer.prefix + 1)):
+            if record.stable_digest is None:
+                self._finish(record, VOID, (b"", b""), "restart")
+        self.advance_prefix()
+
+    # -- peers -------------------------------------------------------------------------------------------------
+
+    def record_vote(self, domain: DomainId, sequence: int, digest: bytes) -> None:
+        """Keep a domain's first vote on a request; `advance` judges it."""
+        record = self._requests.get(sequence)
+        if record is None:
+            if sequence > self._requests.last:
+                self._keep_early(domain, sequence, digest)
+        elif domain not in record.votes:
+            if record.votes:
+                self._note_lag(domain, record)
+            else:
+                record.first_vote_ms = self.now_ms
+            record.votes[domain] = digest
+            if record.stable_digest is not None:
+                self.disputes.on_late_vote(record, domain, self.now_ms)
+
+    def record_notice(self, sequence: int, digest: bytes) -> None:
+        """A peer has a result.  One with an update is in the log, and will be delivered here too."""
+        if sequence in self._open and not is_write(digest):
+            self._open[sequence].noticed = digest
+
+    def record_result(self, result: Result) -> None:
+        """A peer sent a value: to finish a request, to propose it, or to report how it differs."""
+        record = self._requests.get(result.sequence)
+        if record is not None:
+            self.record_value(record, split_digest(result.reply, result.update), result.reply, result.update)
+
+    def record_value(self, record: RequestRecord, digest: bytes, reply: bytes, update: bytes) -> None:
+        """Keep a value, unless the values of its request were dropped already."""
+        if not record.is_complete or record.kept_bytes:
+            record.values.setdefault(digest, (reply, update))
+
+    def wanting_value(self, limit: int) -> list[RequestRecord]:
+        """None: a request gets its result only together with its value."""
+        return []
+
+    # -- judging -----------------------------------------------------------------------------------------------
+
+    def advance(self, feeds: Mapping[DomainId, Feed], output: CoreOutput, *, is_serving: bool) -> None:
+        """Send votes and settle requests as far as possible.  Only a server that serves proposes entries."""
+        self.advance_prefix()
+        while True:
+            for feed in feeds.values():
+                assert isinstance(feed, TentativeFeed)
+                self._reconcile(feed, output)
+            record = self._requests.get(self._buffer.prefix + 1)
+            if record is None:
+                break
+            self._judge(record, output, is_serving=is_serving)
+            if not record.is_complete:
+                break
+        self.disputes.advance(self.now_ms, output, is_serving=is_serving)
+
+    def _reconcile(self, feed: TentativeFeed, output: CoreOutput) -> None:
+        """Send the vote of a domain's oldest tentative answer; confirm or reject the answers that have a result."""
+        while feed.tentative and feed.tentative[0].answer.sequence <= self._buffer.prefix + 1:
+            oldest = feed.tentative[0]
+            record = self._requests.get(oldest.answer.sequence)
+            assert record is not None, "the record of a tentative answer is kept"
+            if not oldest.digest:
+                self._vote(feed.domain, record, oldest, output)
+            if record.stable_digest is None:
+                return
+            if update_of(oldest.digest) == update_of(record.stable_digest):
+                feed.confirm()
+            else:
+                feed.reject()
+
+    def _vote(self, domain: DomainId, record: RequestRecord, tentative: Tentative, output: CoreOutput) -> None:
+        _, reply, update = tentative.answer
+        tentative.digest = digest = split_digest(reply, update)
+        state = self._open.get(record.sequence)
+        if domain in record.votes or (state is not None and state.has_proposed_update and not update):
+            return
+        self.record_value(record, digest, reply, update)
+        self.record_vote(domain, record.sequence, digest)
+        output.broadcasts.append(Votes(domain, [record.sequence], digest))
+
+    def _writers(self, record: RequestRecord) -> set[int]:
+        """Return the servers that may still propose an update for an open request."""
+        state = self._open[record.sequence]
+        return set(state.electors - state.departed - _readers(record))
+
+    def _is_closed(self, record: RequestRecord) -> bool:
+        """Whether an open request is known to have no update.
+
+        A proposal of a server that has left may still be ordered, so its departure alone closes nothing.
+        """
+        state = self._open[record.sequence]
+        if state.noticed is not None or record.sequence <= self._cell.settlement.closed_through:
+            return True
+        return state.electors <= _readers(record)
+
+    def _is_late(self, record: RequestRecord) -> bool:
+        since_ms = self._open[record.sequence].enough_votes_ms
+        timeout_ms = self._settings.timeout_ms + record.payload_bytes // PROPOSAL_BYTES_PER_MS
+        return since_ms is not None and self.now_ms - since_ms >= timeout_ms
+
+    def outcome_of(self, record: RequestRecord) -> VoteOutcome:
+        """See `Voter`."""
+        if record.stable_digest is not None:
+            return Stable(record.stable_digest, ())
+        counted, cell = self.counted_votes(record), self._cell
+        silent = self._silent(Role.ACTIVE, counted), self._silent(Role.PASSIVE, counted)
+        may_write = bool(self._writers(record)) and not self._is_closed(record)
+        return judge_split_votes(
+            counted.values(), cell.threshold, cell.f_prime, *silent, may_write=may_write, is_late=self._is_late(record)
+        )
+
+    def _judge(self, record: RequestRecord, output: CoreOutput, *, is_serving: bool) -> None:
+        state = self._open[record.sequence]
+        if state.enough_votes_ms is None and len(self.counted_votes(record)) >= self._cell.threshold:
+            state.enough_votes_ms = self.now_ms
+        outcome = self.outcome_of(record)
+        if isinstance(outcome, Stable):
+            result, cause = outcome.digest, "timeout" if self._is_late(record) else "disagreement"
+        elif record.is_held:
+            result, cause = VOID, "crashes"
+        else:
+            result, cause = None, ""
+            self._note_unfinished(record, outcome)
+        if self._is_closed(record):
+            self._finish_read(record, result, cause, output)
+        elif result is not None and is_serving and not state.has_proposed:
+            self._maybe_propose(record, result, cause, output)
+
+    def _note_unfinished(self, record: RequestRecord, outcome: VoteOutcome) -> None:
+        if isinstance(outcome, Diverged):
+            record.is_contested = len(set(self.counted_votes(record).values())) > 1
+            self._on_finding(Verdict(record.sequence, "diverged" if record.is_contested else "short"))
+        elif isinstance(outcome, Exceeded):
+            self._on_finding(Verdict(record.sequence, "exceeded"))
+
+    def _finish_read(self, record: RequestRecord, result: bytes | None, cause: str, output: CoreOutput) -> None:
+        """Finish a request that has no update with the peer's result or the own one, whichever has its value here."""
+        wanted = [digest for digest in (self._open[record.sequence].noticed, result) if digest is not None]
+        for digest in wanted:
+            value = (b"", b"") if digest == VOID or is_disputed(digest) else record.values.get(digest)
+            if value is not None:
+                self._finish(record, digest, value, cause if digest == result else "")
+                return
+        self._fetch(record, wanted, output)
+
+    def _maybe_propose(self, record: RequestRecord, result: bytes, cause: str, output: CoreOutput) -> None:
+        state = self._open[record.sequence]
+        if state.judged_ms is None:
+            state.judged_ms = self.now_ms
+        able = self._writers(record) if is_write(result) else set(self._cell.live_servers)
+        matching = {domain: vote for domain, vote in self.counted_votes(record).items() if _supports(vote, result)}
+        holders = able & {int(server_of(domain)) for domain in matching}
+        value = next((record.values[vote] for vote in matching.values() if vote in record.values), None)
+        delay_ms = PROPOSAL_DELAY_MS + max(record.payload_bytes, sum(map(len, value or ()))) // PROPOSAL_BYTES_PER_MS
+        is_due = self._server == min(holders or able) or self.now_ms - state.judged_ms >= delay_ms
+        if not is_due:
+            return
+        entry: Settle | Void
+        if result == VOID:
+            entry = Void(record.sequence, cause)
+        elif self._server in able and value is not None:
+            entry = Settle(record.sequence, is_disputed(result), b"" if is_disputed(result) else value[0], value[1])
+            state.has_proposed_update = is_write(result)
+        elif self._is_late(record):
+            entry = Void(record.sequence, "timeout")
+        else:
+            self._fetch(record, list(matching.values()) if self._server in able else [], output)
+            return
+        state.has_proposed = True
+        output.proposals.append(encode_entry(entry))
+
+    def _fetch(self, record: RequestRecord, digests: list[bytes], output: CoreOutput) -> None:
+        """Ask for one of these values; each attempt goes to another server, since a message may be lost."""
+        state = self._open[record.sequence]
+        peers = [server for server in self._cell.live_servers if server != self._server]
+        sources = [
+            (int(server_of(domain)), vote)
+            for domain, vote in sorted(record.votes.items())
+            if vote in digests and server_of(domain) in peers
+        ]
+        if state.noticed in digests:
+            sources += [(server, state.noticed) for server in peers if state.noticed is not None]
+        if sources and self.now_ms >= state.fetch_due_ms:
+            server, digest = sources[state.fetch_count % len(sources)]
+            state.fetch_due_ms = self.now_ms + (FETCH_AGAIN_MS << min(state.fetch_count // len(sources), 4))
+            state.fetch_count += 1
+            output.sends.append((server, FetchResult(record.sequence, digest)))
+
+    def _finish(self, record: RequestRecord, result: bytes, value: tuple[bytes, bytes], cause: str = "") -> None:
+        self._open.pop(record.sequence, None)
+        record.forget_deaths()
+        record.stable_digest = result
+        record.values[result] = value
+        if result == VOID or is_disputed(result):
+            record.failure = Outcome.VOID if result == VOID else Outcome.DISPUTED
+        if cause != "restart":
+            self.disputes.on_result(record, cause, self.now_ms)
+        self._complete(record)
+
+
+def _readers(record: RequestRecord) -> set[int]:
+    """Return the servers that have sent a vote without update."""
+    return {int(server_of(domain)) for domain, vote in record.votes.items() if not is_write(vote)}
+
+
+def _supports(vote: bytes, result: bytes) -> bool:
+    return update_of(vote) == update_of(result) if is_disputed(result) else vote == result
