@@ -31,8 +31,9 @@ def keep_agreed_settings(directory: Path, config: Config, *, is_new: bool) -> No
         OtherSettings: the configuration was changed.
     """
     begin, entries = config.service.clock_start_us, config.limits.client_table_entries_max
+    determinism = ' and determinism = "best-effort"' if config.service.determinism == "best-effort" else ""
     wanted = {
-        MODE_FILE: f'mode = "{config.cell.mode}" and f = {config.cell.f}',
+        MODE_FILE: f'mode = "{config.cell.mode}" and f = {config.cell.f}{determinism}',
         SETTINGS_FILE: f"client_table_entries_max = {entries} and clock_start_us = {begin}",
     }
     # Releases before this one did not sync the first file: a power cut could leave it empty, which says nothing.

@@ -138,6 +138,8 @@ class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`U_recovery`: stable updates after which a recovery begins; 0: their number begins none."""
     resilient_every: Count = 10
     """Every so many recoveries, active domains give their states too: what was executed is compared."""
+    dissent_interval_s: Count = 600
+    """With best-effort determinism: the least time between two replacements of a domain whose results differ."""
     proving_votes: Count = 100
     """Votes that have to become stable before a new image is taken for good on a server."""
 

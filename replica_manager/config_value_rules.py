@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Callable, Sequence
 
 from replica_manager.cell.modes import mode_of
+from replica_manager.cell.settlement import FIRST_VERSION_OF_SETTLEMENT
 from replica_manager.config import Config
 from replica_manager.config_findings import Report
 from replica_manager.config_positions import KeyPath
@@ -56,6 +57,19 @@ def _check_mode(config: Config, report: Report) -> None:
         if report.is_given(path):
             message = f'is for passive domains, which a cell with mode = "{mode.name}" does not have'
             report.error(path, message, "leave it out", uses=(MODE,))
+
+
+def _check_determinism(config: Config, report: Report) -> None:
+    path: KeyPath = ("service", "determinism")
+    interval: KeyPath = ("recovery", "dissent_interval_s")
+    if config.service.determinism != "best-effort":
+        if report.is_given(interval):
+            report.warning(interval, 'has no effect without determinism = "best-effort"', "leave it out", uses=(path,))
+    elif config.cell.mode != "spare":
+        report.error(path, '"best-effort" needs mode = "spare"', 'set determinism = "strict"', uses=(MODE,))
+    elif config.cell.speak_at_most < FIRST_VERSION_OF_SETTLEMENT:
+        message = f'determinism = "best-effort" needs protocol version {FIRST_VERSION_OF_SETTLEMENT}'
+        report.error(("cell", "speak_at_most"), message, "leave it out", uses=(path,))
 
 
 def _check_driver(config: Config, report: Report) -> None:
@@ -258,6 +272,7 @@ def _at_most(report: Report, path: KeyPath, value: int, bound_path: KeyPath, bou
 
 _RULES: Sequence[Callable[[Config, Report], None]] = (
     _check_mode,
+    _check_determinism,
     _check_driver,
     _check_network,
     _check_fencing,

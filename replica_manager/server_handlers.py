@@ -112,7 +112,9 @@ class ServerHandlers:
     def _counters(self) -> dict[str, float]:
         server = self._server
         agreement, peers, storage = server.driver.counters, self._transport.counters, self._storage.counters
+        settling = server.core.settling
         return {
+            **({} if settling is None else {f"disputes_{c}": n for c, n in settling.disputes.case_counts.items()}),
             "entries": agreement.entry_count,
             "slots": agreement.slot_count,
             "agreement_messages": agreement.message_count,

@@ -46,6 +46,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("vote_exceeded", "vote_exceeded"),
     AlarmRule("state_vote_exceeded", "state_vote_exceeded"),
     AlarmRule("request_held", "request_held"),
+    AlarmRule("request_disputed", "request_disputed"),
     AlarmRule("below_threshold", "below_threshold"),
     # The cell tolerates fewer faults than configured.
     AlarmRule("server_left", "membership_changed", _is_departure),
