@@ -1,0 +1,219 @@
+"""How the MariaDB and PostgreSQL servers of a service are initialized and started.
+
+A server starts from an empty database every time: its data directory is copied from a template, which the first start
+creates.  The content then comes from the service's snapshot and journal.  So a server never syncs, never recovers from
+a crash, and is not affected by files that a power cut has damaged.
+
+The servers listen only on a Unix socket and have no passwords.  `root` administers them; `user` owns the database.
+"""
+
+import re
+import shlex
+from typing import Dict, List, Mapping, Optional, Tuple
+
+from exec_wrapper.adapters.description import Directory, Process, StoreSpec
+from exec_wrapper.errors import UsageError
+
+POSTGRESQL_PROGRAMS = "/usr/lib/postgresql/15/bin"
+"""Debian 12."""
+
+MARIADB_DEFAULTS = {
+    "character-set-server": "utf8mb4",
+    "collation-server": "utf8mb4_general_ci",
+    "default-time-zone": "+00:00",
+    "max-connections": "32",
+    "max-allowed-packet": "256M",
+    # A kept connection must outlive a passive replica's idle time.
+    "wait-timeout": "31536000",
+    "performance-schema": "off",
+    "key-buffer-size": "1M",
+    "aria-pagecache-buffer-size": "2M",
+    "innodb-buffer-pool-size": "32M",
+    "innodb-log-file-size": "8M",
+    "innodb-log-buffer-size": "2M",
+    "innodb-data-file-path": "ibdata1:3M:autoextend",
+    "innodb-autoextend-increment": "4",
+    "innodb-temp-data-file-path": "ibtmp1:3M:autoextend",
+    "innodb-file-per-table": "off",
+    "innodb-buffer-pool-dump-at-shutdown": "off",
+    "innodb-buffer-pool-load-at-startup": "off",
+    "innodb-use-native-aio": "off",
+    "innodb-doublewrite": "off",
+    "innodb-flush-log-at-trx-commit": "0",
+    "innodb-flush-method": "nosync",
+    "innodb-fast-shutdown": "2",
+    "innodb-stats-persistent": "off",
+    "debug-no-sync": "on",
+}
+MARIADB_REQUIRED = {
+    "skip-networking": "on",
+    "event-scheduler": "off",
+    "query-cache-type": "0",
+    "server-id": "1",
+    "log-bin": "binlog",
+    "log-bin-compress": "off",
+    "log-bin-trust-function-creators": "on",
+    "binlog-format": "row",
+    "binlog-row-image": "full",
+    "binlog-row-metadata": "no_log",
+    "binlog-checksum": "none",
+    "binlog-annotate-row-events": "off",
+    "max-binlog-size": "8M",
+}
+POSTGRESQL_DEFAULTS = {
+    "max_connections": "24",
+    "shared_buffers": "32MB",
+    "dynamic_shared_memory_type": "mmap",
+    "huge_pages": "off",
+    "jit": "off",
+    "timezone": "UTC",
+    "fsync": "off",
+    "synchronous_commit": "off",
+    "full_page_writes": "off",
+    "wal_level": "minimal",
+    "max_wal_senders": "0",
+    "min_wal_size": "2MB",
+    "max_wal_size": "32MB",
+    "max_logical_replication_workers": "0",
+    "log_checkpoints": "off",
+    "checkpoint_warning": "0",
+    # Statements and their parameters may contain the secrets of users.
+    "log_min_error_statement": "panic",
+    "log_error_verbosity": "terse",
+}
+POSTGRESQL_REQUIRED = {
+    "listen_addresses": "",
+    "max_prepared_transactions": "0",
+    # These three would make plans, and with them the order of rows, depend on timing.
+    "autovacuum_analyze_threshold": "2000000000",
+    "max_parallel_workers_per_gather": "0",
+    "synchronize_seqscans": "off",
+}
+
+_PREPARE = """\
+cd {directory}
+if [ ! -d template ]; then
+  rm -rf new
+  {initialize}
+  mv new template
+fi
+rm -rf data
+cp -a template data
+"""
+
+
+def mariadb_server(
+    database: str,
+    user: str = "www-data",
+    settings: Optional[Mapping[str, str]] = None,
+    directory: str = "/var/lib/spare-mariadb",
+    socket_directory: str = "/run/mysqld",
+) -> Tuple[Process, StoreSpec]:
+    """Return the server process and the store of a MariaDB database.  `settings` are options of `mariadbd`.
+
+    Raises:
+        UsageError: a name is invalid, or a setting would break the capture of changes.
+    """
+    _check_names(database, user)
+    given = {name.replace("_", "-"): value for name, value in (settings or {}).items()}
+    options = ["--%s=%s" % item for item in _merge(MARIADB_DEFAULTS, given, MARIADB_REQUIRED).items()]
+    socket = socket_directory + "/mysqld.sock"
+    account = "'%s'@localhost" % user
+    statements = [
+        "FLUSH PRIVILEGES;",
+        "CREATE DATABASE `%s`;" % database,
+        "CREATE USER %s IDENTIFIED VIA unix_socket OR mysql_native_password USING '';" % account,
+        "GRANT ALL ON `%s`.* TO %s;" % (database, account),
+        "REVOKE EVENT ON `%s`.* FROM %s;" % (database, account),
+    ]
+    common = ["--no-defaults", "--datadir=%s/new" % directory, *options, "--skip-log-bin", "--innodb-fast-shutdown=1"]
+    initialize = "%s >/dev/null\n  %s" % (
+        shlex.join(["mariadb-install-db", *common, "--skip-test-db", "--skip-name-resolve"]),
+        _piped(statements, ["/usr/sbin/mariadbd", *common, "--bootstrap"]),
+    )
+    paths = ["--datadir=%s/data" % directory, "--tmpdir=" + directory, "--socket=" + socket, "--pid-file=mariadb.pid"]
+    process = Process(
+        name="mariadb",
+        command=["/usr/sbin/mariadbd", "--no-defaults", *paths, *options],
+        user="mysql",
+        directories=[Directory(directory, "mysql", 0o700), Directory(socket_directory, "mysql")],
+        prepare_command=_prepare_command(directory, initialize),
+        ready_address="unix:" + socket,
+        is_database=True,
+    )
+    return process, StoreSpec("mariadb", "mariadb", {"socket": socket, "database": database, "user": user})
+
+
+def postgresql_server(
+    database: str,
+    user: str = "www-data",
+    settings: Optional[Mapping[str, str]] = None,
+    directory: str = "/var/lib/spare-postgresql",
+    socket_directory: str = "/run/postgresql",
+) -> Tuple[Process, StoreSpec]:
+    """Return the server process and the store of a PostgreSQL database.  `settings` are parameters of the server.
+
+    Raises:
+        UsageError: a name is invalid, or a setting would break the capture of changes.
+    """
+    _check_names(database, user)
+    if database in ("postgres", "template0", "template1"):
+        raise UsageError("the database name %r belongs to PostgreSQL; choose another name" % database)
+    required = {**POSTGRESQL_REQUIRED, "unix_socket_directories": socket_directory}
+    options = ["--%s=%s" % item for item in _merge(POSTGRESQL_DEFAULTS, settings or {}, required).items()]
+    statements = [
+        "CREATE ROLE root SUPERUSER LOGIN",
+        'CREATE ROLE "%s" LOGIN' % user,
+        # Renaming saves a copy of the system catalogs, which every start would have to copy again.
+        'ALTER DATABASE postgres RENAME TO "%s"' % database,
+        'ALTER DATABASE "%s" OWNER TO "%s"' % (database, user),
+    ]
+    postgres = POSTGRESQL_PROGRAMS + "/postgres"
+    initdb = [POSTGRESQL_PROGRAMS + "/initdb", "--no-sync", "--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
+    single_user = [postgres, "--single", "-F", "-D", "new", "--exit_on_error=on", "template1"]
+    initialize = "\n  ".join(
+        [
+            shlex.join(initdb) + " >/dev/null",
+            _piped(statements, single_user) + " >/dev/null",
+            "echo 'local all all peer map=local' >new/pg_hba.conf",
+            _piped(["local /^(.*)$ \\1", 'local root "%s"' % user], ["cat"]) + " >new/pg_ident.conf",
+        ]
+    )
+    process = Process(
+        name="postgresql",
+        command=[postgres, "-D", directory + "/data", *options],
+        user="postgres",
+        directories=[Directory(directory, "postgres", 0o700), Directory(socket_directory, "postgres")],
+        prepare_command=_prepare_command(directory, initialize) + [socket_directory + "/.s.PGSQL.5432.lock"],
+        ready_command=[POSTGRESQL_PROGRAMS + "/pg_isready", "--quiet", "-h", socket_directory, "-d", database],
+        # Immediate shutdown: the data directory is not used again.
+        stop_signal="SIGQUIT",
+        is_database=True,
+    )
+    store_options = {"socket_directory": socket_directory, "database": database, "user": user}
+    return process, StoreSpec("postgresql", "postgresql", store_options)
+
+
+def _prepare_command(directory: str, initialize: str) -> List[str]:
+    """Further arguments are stale lock files: after a restart, the process id in one may belong to another process."""
+    script = _PREPARE.format(directory=shlex.quote(directory), initialize=initialize) + 'rm -f "$@"\n'
+    return ["/bin/sh", "-ec", script, "prepare"]
+
+
+def _piped(lines: List[str], command: List[str]) -> str:
+    return "%s | %s" % (shlex.join(["printf", "%s\\n", *lines]), shlex.join(command))
+
+
+def _merge(defaults: Mapping[str, str], given: Mapping[str, str], required: Mapping[str, str]) -> Dict[str, str]:
+    for name in given:
+        if name in required:
+            raise UsageError("the database setting %s cannot be changed: replication depends on it" % name)
+    return {**defaults, **given, **required}
+
+
+def _check_names(database: str, user: str) -> None:
+    for name in (database, user):
+        if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_-]{0,31}", name):
+            raise UsageError("%r is not a valid database or user name: use up to 32 letters, digits, _ and -" % name)
+    if user in ("root", "mysql", "postgres"):
+        raise UsageError("the user %s administers the database server; run the service as another user" % user)

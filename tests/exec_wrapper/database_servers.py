@@ -1,0 +1,66 @@
+"""Private MariaDB and PostgreSQL servers, started as the generic adapter starts them."""
+
+import atexit
+import functools
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from exec_wrapper.adapters.description import Process, StoreSpec
+from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
+
+DATABASE = "site"
+USER = "www-data"
+SERVERS = {"mariadb": mariadb_server, "postgresql": postgresql_server}
+
+
+@contextmanager
+def database_server(kind: str, **settings: str) -> Iterator[StoreSpec]:
+    """Run a server of `kind` with an empty database, and give the description of its store."""
+    with tempfile.TemporaryDirectory(prefix="spare-sql-") as name:
+        root = Path(name)
+        root.chmod(0o755)
+        process, store = SERVERS[kind](DATABASE, USER, settings, f"{root}/server", f"{root}/run")
+        for directory in process.directories:
+            Path(directory.path).mkdir(directory.mode)
+            shutil.chown(directory.path, directory.user)
+        template, kept = root / "server/template", _templates() / kind
+        if kept.exists():
+            subprocess.run(["cp", "-a", kept, template], check=True)
+        prepared = subprocess.run(process.prepare_command, user=process.user, cwd="/", capture_output=True, text=True)
+        assert prepared.returncode == 0, prepared.stderr
+        if not kept.exists():
+            subprocess.run(["cp", "-a", template, kept], check=True)
+        with (root / "log").open("wb") as log:
+            server = subprocess.Popen(process.command, user=process.user, cwd="/", stdout=log, stderr=log)
+        try:
+            deadline = time.monotonic() + process.ready_timeout_ms / 1000
+            while not _is_ready(process):
+                assert server.poll() is None, (root / "log").read_text()
+                assert time.monotonic() < deadline, (root / "log").read_text()
+                time.sleep(0.02)
+            yield store
+        finally:
+            server.send_signal(signal.Signals[process.stop_signal])
+            server.wait()
+
+
+@functools.cache
+def _templates() -> Path:
+    """Initializing a server takes seconds, so it is done once for each kind."""
+    directory = tempfile.mkdtemp(prefix="spare-sql-templates-")
+    atexit.register(shutil.rmtree, directory)
+    return Path(directory)
+
+
+def _is_ready(process: Process) -> bool:
+    if process.ready_command:
+        return subprocess.run(process.ready_command, user=process.user, cwd="/").returncode == 0
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(process.ready_address.removeprefix("unix:")) == 0
