@@ -39,10 +39,12 @@ from replica_manager.cell.entries import (
     NextBooted,
     Offer,
     OpenClient,
+    Paused,
     PointClosed,
     Progress,
     Promote,
     ProveImage,
+    RebootWanted,
     RecoveryAborted,
     RecoveryBegun,
     RecoveryPoint,
@@ -95,6 +97,7 @@ from replica_manager.cell.recovery_entries import (
 )
 from replica_manager.cell.restart_entries import apply_restart, conclude_restart
 from replica_manager.cell.restarting import Restarting
+from replica_manager.cell.revival import Revival, apply_reboot, is_reviving, release_ended
 from replica_manager.cell.roles import DomainRecord, Role
 from replica_manager.cell.roll_out_entries import apply_halt, apply_proof, apply_roll_out, apply_settled, note_left
 from replica_manager.cell.roll_outs import RollOuts
@@ -162,6 +165,7 @@ class CellState:
         """The whole entry, if the newest one was its last fragment; a result of `apply`, and no part of the state."""
         self.rounds = Rounds()
         self.poison = Poison()
+        self.revival = Revival()
         self.recoveries = Recoveries()
         self.roll_outs = RollOuts()
         self.state_point: StatePoint | None = None
@@ -294,6 +298,8 @@ class CellState:
                 return apply_point(self, sequence, agreed.server, entry)
             case PointClosed(point=point, digests=digests):
                 return apply_closed(self, agreed.server, point, digests)
+            case RebootWanted() | Paused():
+                return apply_reboot(self, sequence, agreed.server, entry)
             case VersionRaised():
                 return apply_raised(self, entry)
             case Settle() | Void():
@@ -353,7 +359,9 @@ class CellState:
             case RepairPoint():
                 return apply_repair(self, sequence, entry)
             case DomainReady():
-                return apply_ready(self, sequence, entry)
+                effects = apply_ready(self, sequence, entry)
+                release_ended(self)
+                return effects
             case RestartBegun():
                 self.partials.drop_all()
                 return apply_restart(self, sequence, entry)
@@ -408,10 +416,11 @@ class CellState:
             return ()
         member.stable = max(member.stable, entry.stable)
         member.durable = max(member.durable, entry.durable)
+        release_ended(self)
         self._recompute_progress()
         self.rounds.drop_through(self.stable_all)
         self.poison.drop_through(self.stable_all)
-        self.table.forget_retired(self.stable_all)
+        self.table.forget_retired(self.stable_all, self.revival.ended)
         made = ProgressMade(server, self.stable_all, self.durable_all, entry.digest_position, entry.digest)
         # A round that was closed now may have been the one that looked for domains in place of those that stopped.
         return (made, *maybe_open_round(self, sequence))
@@ -419,7 +428,8 @@ class CellState:
     def _recompute_progress(self) -> None:
         live = [member for member in self.members.values() if member.is_live]
         self.stable_all = max(self.stable_all, min(member.stable for member in live))
-        self.durable_all = max(self.durable_all, min(member.durable for member in live))
+        if not self.revival.ended:  # else the logs are kept for their disks, of which servers report nothing
+            self.durable_all = max(self.durable_all, min(member.durable for member in live))
 
     # -- faults ------------------------------------------------------------------------------------------------
 
@@ -442,6 +452,8 @@ class CellState:
         member.is_live = False
         self.partials.drop(server)
         member.is_fenced = is_fenced
+        if is_reviving(self):
+            self.revival.doubtful_through = sequence
         effects: list[Effect] = list(self.table.leave(server, sequence))
         for record in self.domains_of(server):
             effects += release_point(self, record.domain)
@@ -509,6 +521,8 @@ class CellState:
             sections["settlement"] = astuple(self.settlement)
         if partials := self.partials.rows():
             sections["fragments"] = partials
+        if is_reviving(self):
+            sections["revival"] = self.revival.row()
         return sections
 
     def digest(self) -> bytes:
@@ -546,6 +560,7 @@ class CellState:
         f, entries_max, clock_start_us, mode = settings
         state = cls(f, entries_max, clock_start_us, mode, "best-effort" if "settlement" in sections else "strict")
         state.settlement = Settlement(*sections.get("settlement", ()))
+        state.revival = Revival.of_row(sections["revival"]) if "revival" in sections else Revival()
         state.version = version
         state.sequence = sequence
         state.members = {server: MemberRecord(*rest) for server, *rest in members}

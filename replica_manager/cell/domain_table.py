@@ -5,7 +5,7 @@ Whether an entry may change a role is decided in `cell_state`, which knows thres
 Source: design "The replicated cell state", "Back to normal", "Repair".
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from replica_manager.cell.effects import DomainSuspected, RoleChanged
 from replica_manager.cell.roles import DomainRecord, Role
@@ -205,15 +205,15 @@ class DomainTable:
         record = self.records.get(name)
         return record is not None and record.role is Role.RETIRED
 
-    def forget_retired(self, stable_all: int) -> None:
-        """Forget domains retired before `stable_all`, but for the newest of each server.
+    def forget_retired(self, stable_all: int, kept: Container[DomainId] = ()) -> None:
+        """Forget domains retired before `stable_all`, but for the newest of each server and those in `kept`.
 
         A cell whose domains are replaced every hour for years would else carry them all in its state.
         """
         for server in self.next_generation:
             gone = [r for r in self.of_server(server) if r.role is Role.RETIRED]
             for record in gone[:-RETIRED_KEPT]:
-                if record.since < stable_all:
+                if record.since < stable_all and record.domain not in kept:
                     del self.records[record.domain]
 
     # -- transferring ------------------------------------------------------------------------------------------

@@ -109,6 +109,8 @@ class ConsentWanted(NamedTuple):
     sequence: int
     token: int = 0
     """Of the order; 0 at version 1."""
+    is_automatic: bool = False
+    """Whether no operator has ordered it."""
 
 
 class RequestResolved(NamedTuple):

@@ -375,6 +375,39 @@ FRAGMENT_TAG = 50
 FRAGMENTS_SINCE = 3
 """The first protocol version that has fragments."""
 
+
+class Ended(Stopped, frozen=True, tag=40):
+    """As `Stopped`, of a domain that is not proven faulty: it may be booted again from its disk."""
+
+    through: int = 0
+    """The last request that may have ended it."""
+
+
+class Retire(Stopped, frozen=True, tag=41):
+    """As `Stopped`, by an operator; ignored if fewer than `T` domains would be left."""
+
+
+class RebootWanted(_Entry, frozen=True, tag=42):
+    """Too few domains are left: all live servers are to restart, and to boot those that have merely ended."""
+
+    seen: int
+    attempt: int
+    """Restarts in a row that have not helped."""
+
+
+class Paused(_Entry, frozen=True, tag=43):
+    """A server's answer to `RebootWanted`: it answers no client until it has restarted."""
+
+    wanted_at: int
+    """Position of the `RebootWanted`."""
+    answered_through: int
+    """No client was told the result of a higher number by this process."""
+
+
+class AutoResolve(Resolve, frozen=True, tag=44):
+    """As `Resolve`, by a server itself; a skip is refused if the request may have been answered."""
+
+
 CellEntry = (
     OpenClient
     | Fragment
@@ -408,6 +441,11 @@ CellEntry = (
     | Settle
     | Void
     | Dissented
+    | Ended
+    | Retire
+    | RebootWanted
+    | Paused
+    | AutoResolve
 )
 
 NEWEST_TAG_OF_VERSION = {1: 26, 2: 28, 3: 59}

@@ -6,14 +6,18 @@ Source: design "The replicated cell state", "Fault handling" (`L2`, `L5`, `L13` 
 from collections.abc import Container
 from typing import TYPE_CHECKING
 
+from replica_manager.cell.copies import copies
 from replica_manager.cell.effects import ConsentWanted, Effect, RequestHeld, RequestKilled, RequestResolved, RoundOpened
 from replica_manager.cell.entries import (
+    AutoResolve,
     Consent,
     Convicted,
     Demote,
+    Ended,
     Offer,
     Promote,
     Resolve,
+    Retire,
     SkipConsent,
     Stalled,
     Stopped,
@@ -21,6 +25,7 @@ from replica_manager.cell.entries import (
 from replica_manager.cell.point_release import release_point
 from replica_manager.cell.poison import Death
 from replica_manager.cell.restart_entries import conclude_restart
+from replica_manager.cell.revival import note_ended
 from replica_manager.cell.roles import Role
 from replica_manager.identifiers import DomainId
 
@@ -36,7 +41,13 @@ def apply_stopped(cell: "CellState", sequence: int, entry: Stopped) -> tuple[Eff
     """A domain is gone, as its own server knows."""
     record = cell.table.present(entry.domain)
     if record is None:
+        if not isinstance(entry, Ended):
+            cell.revival.ended.pop(DomainId(entry.domain), None)  # it has misbehaved, or its disk is pruned
         return ()
+    if isinstance(entry, Retire) and record.role is not Role.STARTING and len(copies(cell)) <= cell.threshold:
+        return ()
+    if isinstance(entry, Ended):
+        note_ended(cell, record, sequence)
     # Votes that it gave while it ran keep counting: it is not convicted of anything.
     effects: list[Effect] = [cell.table.change(record, Role.RETIRED, entry.reason, sequence)]
     effects += release_point(cell, record.domain)
@@ -46,7 +57,8 @@ def apply_stopped(cell: "CellState", sequence: int, entry: Stopped) -> tuple[Eff
     if entry.at:
         death = Death(record.server, record.since, sequence) if cell.version >= FIRST_VERSION_OF_CONSENTS else None
         is_held = cell.poison.note_death(entry.at, cell.f_prime, death)
-        effects.append((RequestHeld if is_held else RequestKilled)(entry.at, entry.seen, record.server))
+        through = entry.through if isinstance(entry, Ended) else entry.seen
+        effects.append((RequestHeld if is_held else RequestKilled)(entry.at, through, record.server))
     return tuple(effects)
 
 
@@ -142,6 +154,9 @@ def _begin_resolving(cell: "CellState", entry: Resolve) -> tuple[Effect, ...]:
     closed = min(cell.stable_all, cell.durable_all) if has_tokens and action == "retry" else cell.stable_all
     if not closed < number < cell.sequence:
         return (RequestResolved(number, action, token, NOT_OPEN),)
+    is_automatic = isinstance(entry, AutoResolve)
+    if is_automatic and _is_superfluous(cell, entry):
+        return ()
     effects: list[Effect] = []
     if has_tokens and (ended := cell.poison.end_skipping(number)) is not None:
         effects.append(RequestResolved(number, "skip", *ended))
@@ -149,7 +164,15 @@ def _begin_resolving(cell: "CellState", entry: Resolve) -> tuple[Effect, ...]:
         cell.poison.retry(number)
         return (*effects, RequestResolved(number, action, token, ""))
     cell.poison.begin_skipping(number, token)
-    return (*effects, ConsentWanted(number, token if has_tokens else 0))
+    return (*effects, ConsentWanted(number, token if has_tokens else 0, is_automatic))
+
+
+def _is_superfluous(cell: "CellState", entry: Resolve) -> bool:
+    """Whether a server's own decision is ignored: another one came first, or the number may have been answered."""
+    if cell.poison.is_being_skipped(entry.sequence) or entry.sequence in cell.poison.skipped:
+        return True
+    is_doubtful = entry.action == "skip" and entry.sequence <= cell.revival.doubtful_through
+    return is_doubtful or cell.restarting is not None
 
 
 def give_up_skips(cell: "CellState") -> tuple[Effect, ...]:
@@ -170,6 +193,8 @@ def conclude_skips(cell: "CellState", sequence: int) -> tuple[Effect, ...]:
 
     for number, token, objection in cell.poison.conclude(cell.live_servers, can_go_on):
         domains = () if objection else tuple(map(DomainId, executed[number]))
+        if not objection:
+            cell.revival.note_skip(number)
         for record in filter(None, map(cell.domains.get, domains)):
             # Its votes on what came later, and its state, may show the number, though it did nothing wrong.
             effects += cell.table.set_aside(record, f"it was handed request {number}, which was skipped", sequence)

@@ -76,6 +76,10 @@ class Poison:
         """Whether no domain may be fed this number."""
         return sequence in self._held
 
+    def count_deaths(self, first: int, last: int) -> int:
+        """Return how many domains have ended at the numbers from `first` to `last` that are not skipped."""
+        return sum(count for at, count in self._deaths.items() if first <= at <= last and at not in self.skipped)
+
     def is_being_skipped(self, sequence: int) -> bool:
         """Whether servers are being asked about this number."""
         return sequence in self._skipping

@@ -10,6 +10,7 @@ from replica_manager.cell.effects import CellRestarted, Effect, RestartWanted, S
 from replica_manager.cell.entries import RestartBegun, Restarted
 from replica_manager.cell.point_release import release_point
 from replica_manager.cell.restarting import Restarting
+from replica_manager.cell.revival import End, is_reviving, release_ended, revive
 from replica_manager.cell.roles import DomainRecord, Role
 
 if TYPE_CHECKING:
@@ -30,16 +31,23 @@ def apply_restart(cell: "CellState", sequence: int, entry: RestartBegun | Restar
             if current is None or current.token != token or record is None or not current.is_expected(record.domain):
                 return ()
             effects: list[Effect] = []
-            if cursor > sequence and cell.version >= FIRST_VERSION_IN_DOUBT:
-                # What it says that it has done was ordered before it said so, and that before this entry.  Nobody would
-                # vote on what is yet to come if such a word counted.
-                reason = f"came back with cursor {cursor}, beyond the end of the order"
+            if reason := _objection(cell, sequence, record, cursor):
                 effects.append(cell.table.change(record, Role.RETIRED, reason, sequence))
                 effects += release_point(cell, record.domain)
                 current.note_gone(record.domain)
             else:
                 current.note_back(record.domain, cursor, life)
             return (*effects, *conclude_restart(cell, sequence))
+
+
+def _objection(cell: "CellState", sequence: int, record: DomainRecord, cursor: int) -> str:
+    """Return why a domain that is back with this cursor cannot be used; empty: it can."""
+    if cursor > sequence and cell.version >= FIRST_VERSION_IN_DOUBT:
+        # What it says that it has done was ordered before it said so, and that before this entry.  Nobody would
+        # vote on what is yet to come if such a word counted.
+        return f"came back with cursor {cursor}, beyond the end of the order"
+    skipped = cell.revival.ended.get(record.domain, End(0)).skipped
+    return f"it was handed request {skipped}, which was skipped" if 0 < skipped < cursor else ""
 
 
 def _begin_restart(cell: "CellState", sequence: int, token: int) -> tuple[Effect, ...]:
@@ -58,6 +66,8 @@ def _begin_restart(cell: "CellState", sequence: int, token: int) -> tuple[Effect
         cell.state_point = None
     cell.recoveries.interrupt("the cell stopped")
     cell.rounds.current = None
+    if is_reviving(cell):
+        effects += revive(cell, sequence)
     present = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
     cell.restarting = Restarting(token, (record.domain for record in present))
     return (*effects, RestartWanted(token))
@@ -71,7 +81,33 @@ def _active_after_restart(cell: "CellState", back: Sequence[DomainRecord]) -> Se
     sleepers = sorted(
         (record for record in back if record.role is not Role.ACTIVE), key=lambda one: bool(one.suspicion)
     )
-    return [*active, *sleepers[: max(0, cell.threshold - len(active))]]
+    if not is_reviving(cell):
+        return [*active, *sleepers[: max(0, cell.threshold - len(active))]]
+    while sleepers and len(active) < cell.threshold:
+        # One per server where possible: all of them may have been booted again as passive ones.
+        chosen = min(sleepers, key=lambda one: (bool(one.suspicion), sum(one.server == o.server for o in active)))
+        sleepers.remove(chosen)
+        active.append(chosen)
+    return active
+
+
+def _retire_ahead(cell: "CellState", sequence: int, current: Restarting) -> list[Effect]:
+    """Retire the few domains that claim to have executed a request which ended more than `f'` domains.
+
+    Their word is not enough to feed the request to the others, and as long as they are there it cannot be skipped.
+    """
+    cursors = sorted((cursor for _, cursor in current.cursors), reverse=True)
+    if not is_reviving(cell) or cell.mode.is_best_effort or len(cursors) <= cell.f_prime:
+        return []
+    vouched = cursors[cell.f_prime]
+    ahead = [domain for domain, cursor in current.cursors if cursor > vouched]
+    first = max(vouched, cell.revival.doubtful_through + 1, cell.stable_all + 1)
+    if len(cursors) - len(ahead) < cell.threshold or cell.poison.count_deaths(first, cursors[0] - 1) <= cell.f_prime:
+        return []
+    for domain in ahead:
+        current.note_gone(domain)
+    reason = "it was handed a request that is held, and too few others have executed it"
+    return [cell.table.change(cell.domains[domain], Role.RETIRED, reason, sequence) for domain in ahead]
 
 
 def conclude_restart(cell: "CellState", sequence: int) -> list[Effect]:
@@ -83,7 +119,7 @@ def conclude_restart(cell: "CellState", sequence: int) -> list[Effect]:
     if current is None or not current.is_complete:
         return []
     cell.restarting = None
-    effects: list[Effect] = []
+    effects = _retire_ahead(cell, sequence, current)
     for record in _active_after_restart(cell, [cell.domains[domain] for domain, _ in current.cursors]):
         effects.append(cell.table.change(record, Role.ACTIVE, "back after a restart", sequence))
     # What was stable on every server is in nobody's memory but the client's any more: peers would never be given its
@@ -102,4 +138,9 @@ def conclude_restart(cell: "CellState", sequence: int) -> list[Effect]:
     for member in cell.members.values():
         member.stable = settled
     cell.stable_all = settled
+    if cell.revival.ended:
+        # Reports since their ends say nothing of the disks that were booted again.
+        for member in cell.members.values():
+            member.durable = cell.durable_all
+        release_ended(cell)
     return [*effects, CellRestarted(current.cursors, current.lives, settled, agreed)]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from replica_manager.cell.effects import Effect, VersionRaisedTo
 from replica_manager.cell.entries import VersionRaised
 from replica_manager.cell.fault_entries import give_up_skips
+from replica_manager.cell.revival import FIRST_VERSION_OF_REVIVAL
 
 if TYPE_CHECKING:
     from replica_manager.cell.cell_state import CellState
@@ -21,6 +22,8 @@ def apply_raised(cell: "CellState", entry: VersionRaised) -> tuple[Effect, ...]:
     """
     if entry.version <= cell.version or len(cell.live_servers) < cell.mode.server_count:
         return ()
+    if cell.version < FIRST_VERSION_OF_REVIVAL <= entry.version:
+        cell.revival.doubtful_through = cell.sequence  # older versions do not track it
     cell.version = entry.version
     # Whoever answers an operator's question now does so in another way.
     return (VersionRaisedTo(entry.version), *give_up_skips(cell))

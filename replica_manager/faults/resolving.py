@@ -70,6 +70,16 @@ class Resolving:
             return "a domain had executed it before the cell restarted, so it can only be tried again"
         return ""
 
+    def may_be_answered(self, record: RequestRecord) -> bool:
+        """Whether a client may have seen the effect of a request, as far as this server knows.
+
+        A later reply counts too: it may show what this request did.
+        """
+        if record.is_settled or record.sequence <= self._cell.revival.doubtful_through:
+            return True
+        later = self._requests.records(record.sequence)
+        return any(one.stable_digest is not None and not one.is_skipped for one in later)
+
     def held_by_restart(self) -> RequestRecord | None:
         """Return the first number that domains have yet to execute after a restart, and may not."""
         for record in self._requests.records(self._cell.durable_all + 1):
@@ -87,10 +97,12 @@ class Resolving:
             record.is_held = record.stable_digest is None
         output.events.append(NamedEvent("request_held", held_data(self._requests, effect.sequence)))
 
-    def on_consent_wanted(self, sequence: int, token: int, output: CoreOutput) -> None:
-        """The operator wants to skip a number: say whether that is possible here, and let no vote end it meanwhile."""
+    def on_consent_wanted(self, sequence: int, token: int, output: CoreOutput, *, is_automatic: bool = False) -> None:
+        """A number is to be skipped: say whether that is possible here, and let no vote end it meanwhile."""
         record = self._requests.get(sequence)
-        is_open = record is not None and self._is_surely_open(record)
+        is_open = record is not None and (
+            not self.may_be_answered(record) if is_automatic else self._is_surely_open(record)
+        )
         if record is not None and is_open:
             self._requests.freeze(record)
         has_fresh = any(feed.holds_the_log and feed.cursor <= sequence for feed in self._feeds.values())

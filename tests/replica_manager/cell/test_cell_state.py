@@ -53,6 +53,7 @@ from replica_manager.cell.modes import mode_of
 from replica_manager.cell.poison import Poison, Skipping
 from replica_manager.cell.recoveries import Recoveries, Recovery, Renewal
 from replica_manager.cell.restarting import Restarting
+from replica_manager.cell.revival import End, Revival
 from replica_manager.cell.roles import Role
 from replica_manager.cell.roll_outs import RollOut, RollOuts
 from replica_manager.cell.rounds import Round, Rounds
@@ -154,7 +155,7 @@ def test_a_server_that_goes_on_from_a_snapshot_does_what_the_others_do(
 
 DERIVED = {"f_prime", "threshold", "chain", "clients"}
 """Recomputed from others, or covered by tests of their own."""
-SINCE_VERSION_3 = {"settlement"}
+SINCE_VERSION_3 = {"revival", "settlement"}
 """Tested in a best-effort cell, which begins at that version."""
 
 
@@ -187,6 +188,8 @@ def _another(owner: Any, name: str) -> Any:
     value = getattr(owner, name)
     if isinstance(value, Settlement):
         return Settlement(5, 7)
+    if isinstance(value, Revival):
+        return Revival({DomainId("s0.g1"): End(4, 3)}, 9, {1: 2}, 1, 6)
     recovery = Recovery(2, "resilient", 7, 5, 9, [Renewal(0, "s0.g3", 1, True, "s0.g1", "s0.g2", 8)], [1], [(2, "x")])
     recovery.place, recovery.image = Role.PASSIVE, "shop-2"
     roll_out = RollOut(2, 7, 5, {0: "b"}, {0: "a", 1: "a"}, [1], "s0.g3", "doubts", {1: "gone"}, {0: 2}, 9)

@@ -1,0 +1,131 @@
+"""Domains that merely ended, and how the cell gets them back.  Part of the cell state from protocol version 3 on.
+
+A domain that ends is retired, but remains *revivable* until the cell has enough copies without it (`copies`).  As long
+as any domain is revivable, `durable_all` stands still, so no server cuts its log above that domain's disk.  Every
+restart of the cell boots revivable domains too.  When too few domains are left, the servers restart by themselves:
+
+1. `RebootWanted` makes every live server stop answering clients.
+2. Each orders `Paused` with the highest number that it may have answered.  The restart erases that knowledge.
+3. Each starts again from its log, and the restart goes on as after a power cut (`restart_entries`).
+
+Source: `docs/decisions/0030-keeping-state.md`.
+"""
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from replica_manager.cell.copies import copies, has_enough_copies
+from replica_manager.cell.effects import Effect
+from replica_manager.cell.entries import Paused, RebootWanted
+from replica_manager.cell.roles import DomainRecord, Role
+from replica_manager.identifiers import DomainId, generation_of
+
+if TYPE_CHECKING:
+    from replica_manager.cell.cell_state import CellState
+
+FIRST_VERSION_OF_REVIVAL = 3
+
+
+class End(NamedTuple):
+    """What the cell remembers of a domain that merely ended."""
+
+    position: int
+    """At which it was retired.  A later change of its record means that it was retired for another reason."""
+    skipped: int = 0
+    """The lowest number that was skipped since; a disk with a higher cursor has executed it.  0: none."""
+
+
+@dataclass(slots=True)
+class Revival:
+    """Revivable domains, and the restart that the servers have begun for them."""
+
+    ended: dict[DomainId, End] = field(default_factory=dict)
+    """A domain stays here during the restart that boots it, until that restart is complete."""
+    wanted_at: int = 0
+    """Position of the `RebootWanted` that no `RestartBegun` has followed yet; 0: none."""
+    paused: dict[int, int] = field(default_factory=dict)
+    """Server → the highest number that it may have answered."""
+    attempt: int = 0
+    """Restarts in a row before the newest one after which no request was decided."""
+    doubtful_through: int = 0
+    """A number up to here may have been answered by a process that can no longer say so."""
+
+    def note_skip(self, sequence: int) -> None:
+        """A number is skipped; domains that are not running cannot be asked whether they have executed it."""
+        for domain, end in self.ended.items():
+            self.ended[domain] = end._replace(skipped=min(end.skipped or sequence, sequence))
+
+    def row(self) -> list[object]:
+        """Return everything in a canonical order."""
+        ended = [[domain, *end] for domain, end in sorted(self.ended.items())]
+        return [ended, self.wanted_at, sorted(self.paused.items()), self.attempt, self.doubtful_through]
+
+    @classmethod
+    def of_row(cls, row: list[Any]) -> "Revival":
+        """Return what `row` wrote."""
+        ended, wanted_at, paused, attempt, doubtful_through = row
+        ends = {DomainId(domain): End(*end) for domain, *end in ended}
+        return cls(ends, wanted_at, dict(paused), attempt, doubtful_through)
+
+
+def is_reviving(cell: "CellState") -> bool:
+    """Whether this cell boots ended domains again.  The baselines do not: they exist to be measured against."""
+    return cell.version >= FIRST_VERSION_OF_REVIVAL and cell.mode.has_sleepers
+
+
+def note_ended(cell: "CellState", record: DomainRecord, position: int) -> None:
+    """An active or passive domain has ended without being proven faulty."""
+    if record.role is not Role.STARTING:
+        cell.revival.ended[record.domain] = cell.revival.ended.get(record.domain, End(0))._replace(position=position)
+
+
+def revivable(cell: "CellState") -> list[DomainRecord]:
+    """Return the domains that a restart would boot again: on each server the newest ones, for its vacant places."""
+    ended = [cell.domains[domain] for domain in cell.revival.ended if _is_revivable(cell, domain)]
+    chosen: list[DomainRecord] = []
+    for server in cell.live_servers if ended else ():
+        vacant = len(cell.mode.first_roles) - sum(record.server == server for record in copies(cell))
+        own = [record for record in ended if record.server == server and _has_trusted_image(cell, record)]
+        chosen += sorted(own, key=lambda record: (-record.since, generation_of(record.domain)))[: max(0, vacant)]
+    return chosen
+
+
+def _is_revivable(cell: "CellState", domain: DomainId) -> bool:
+    record = cell.domains[domain]
+    return record.role is Role.RETIRED and record.is_counted and record.since == cell.revival.ended[domain].position
+
+
+def _has_trusted_image(cell: "CellState", record: DomainRecord) -> bool:
+    """An image that was rolled back, or has proven nothing, does not come back with one of its domains."""
+    current = cell.roll_outs.current
+    former = None if current is None else current.former.get(record.server)
+    return record.image in ("", cell.roll_outs.settled.get(record.server, record.image), former)
+
+
+def release_ended(cell: "CellState") -> None:
+    """Forget domains that are not needed any more, or can never come back."""
+    revival = cell.revival
+    if revival.ended and cell.restarting is None and not revival.wanted_at:
+        needed = () if has_enough_copies(cell) else revival.ended.items()
+        revival.ended = {domain: end for domain, end in needed if _is_revivable(cell, domain)}
+
+
+def apply_reboot(cell: "CellState", sequence: int, server: int, entry: RebootWanted | Paused) -> tuple[Effect, ...]:
+    """The servers agree to restart.  Each acts on the resulting state, so there are no effects."""
+    revival = cell.revival
+    if isinstance(entry, Paused):
+        if entry.wanted_at == revival.wanted_at:
+            revival.paused[server] = entry.answered_through
+    elif not revival.wanted_at and cell.restarting is None and not cell.is_overtaken(entry.seen) and revivable(cell):
+        revival.wanted_at, revival.attempt = sequence, entry.attempt
+    return ()
+
+
+def revive(cell: "CellState", sequence: int) -> list[Effect]:
+    """A restart begins: revivable domains are passive again, and are waited for like all others."""
+    revival = cell.revival
+    if cell.restarting is None:  # else the interrupted restart has done this, and nothing was answered since
+        answered = [revival.paused.get(server, sequence) for server in cell.live_servers]
+        revival.doubtful_through = max(revival.doubtful_through, *answered)
+    revival.wanted_at, revival.paused = 0, {}
+    return [cell.table.change(record, Role.PASSIVE, "booted again", sequence) for record in revivable(cell)]

@@ -1,0 +1,94 @@
+"""Decides about held requests without an operator.  Pure.
+
+A held request is skipped if no client can have been answered; every server confirms that with its consent.  Otherwise
+it is tried again with backoff, which loses nothing: the domains that it ends can be booted again.
+
+Source: `docs/decisions/0030-keeping-state.md`.
+"""
+
+from itertools import islice
+
+from replica_manager.cell.cell_state import CellState
+from replica_manager.cell.copies import copies
+from replica_manager.cell.effects import RequestResolved
+from replica_manager.cell.entries import AutoResolve, encode_entry
+from replica_manager.cell.revival import is_reviving
+from replica_manager.core_output import CoreOutput, NamedEvent
+from replica_manager.execution.request_log import RequestLog, RequestRecord
+from replica_manager.faults.resolving import Resolving, held_data
+from replica_manager.updates.update_buffer import UpdateBuffer
+
+TURN_MS = 500
+"""Each live server waits so much longer than the one before it, so that usually only the first one orders."""
+SKIP_ATTEMPTS = 2
+"""A refusal may have a passing cause, such as a server that joins."""
+RETRY_MS_MIN, RETRY_MS_MAX = 1_000, 60_000
+BATCH_MAX = 256
+"""Requests decided at once; a domain is never handed more."""
+
+
+class AutoResolving:
+    """One server's decisions."""
+
+    def __init__(
+        self, server: int, cell: CellState, requests: RequestLog, buffer: UpdateBuffer, resolving: Resolving
+    ) -> None:
+        """Nothing is held."""
+        self._server = server
+        self._cell = cell
+        self._requests = requests
+        self._buffer = buffer
+        self._resolving = resolving
+        self._sequence = 0
+        """The held request that the counts are about."""
+        self._skip_count = self._retry_count = 0
+        self._since_ms: int | None = None
+        self._tokens: dict[int, int] = {}
+        """Number → token of the newest skip that this server has ordered for it."""
+
+    def on_timer(self, now_ms: int, output: CoreOutput) -> None:
+        """A tick of a server that serves."""
+        cell = self._cell
+        record = self._held() if is_reviving(cell) and not cell.mode.is_best_effort else None
+        if record is None or record.is_frozen or len(copies(cell)) < cell.threshold or cell.revival.wanted_at:
+            self._since_ms = None
+            return
+        if record.sequence != self._sequence:
+            self._sequence, self._skip_count, self._retry_count, self._since_ms = record.sequence, 0, 0, None
+        if self._since_ms is None:
+            self._since_ms = now_ms
+        is_skip = self._skip_count < SKIP_ATTEMPTS and not self._resolving.may_be_answered(record)
+        if now_ms - self._since_ms >= self._delay_ms(is_skip=is_skip):
+            self._since_ms = now_ms
+            self._order(record, "skip" if is_skip else "retry", output)
+
+    def _held(self) -> RequestRecord | None:
+        lowest = (one for one in self._requests.records(self._buffer.prefix + 1) if one.stable_digest is None)
+        record = self._resolving.held_by_restart() or next(lowest, None)
+        return record if record is not None and record.is_held else None
+
+    def _delay_ms(self, *, is_skip: bool) -> int:
+        turn_ms = TURN_MS * sum(server < self._server for server in self._cell.live_servers)
+        if is_skip:
+            return turn_ms + self._skip_count * RETRY_MS_MIN
+        # A retry that ends the last domains restarts this process, so the cell counts those attempts.
+        attempts = self._retry_count + self._cell.revival.attempt
+        return turn_ms + min(RETRY_MS_MAX, RETRY_MS_MIN << min(attempts, 16))
+
+    def _order(self, first: RequestRecord, action: str, output: CoreOutput) -> None:
+        """Decide alike about all that may be the cause, the last one first: until then no domain meets any of them."""
+        through = held_data(self._requests, first.sequence)["through"]
+        records = islice(self._requests.records(first.sequence), BATCH_MAX)
+        numbers = [one.sequence for one in records if one.sequence <= through and one.stable_digest is None]
+        token = self._cell.sequence * self._cell.mode.server_count + self._server
+        output.proposals.extend(encode_entry(AutoResolve(number, action, token)) for number in reversed(numbers))
+        if action == "skip":
+            self._skip_count += 1
+            self._tokens = dict.fromkeys(numbers, token)
+        else:
+            self._skip_count, self._retry_count = 0, self._retry_count + 1
+
+    def on_resolved(self, effect: RequestResolved, output: CoreOutput) -> None:
+        """The cell has decided; the server that ordered a skip raises the alarm."""
+        if effect.action == "skip" and not effect.objection and self._tokens.get(effect.sequence) == effect.token:
+            output.events.append(NamedEvent("request_skipped", {"sequence": effect.sequence}))

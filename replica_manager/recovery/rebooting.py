@@ -1,0 +1,117 @@
+"""One server's part in restarting a cell that has too few domains left.  Pure.
+
+In:     the cell state, what peers say they are, and the lowest open request.
+Out:    `RebootWanted` after a backoff; `Paused`; whether this server may leave the cell instead.
+Never:  lets a reply out after this server has said how far it has answered.
+Source: `docs/decisions/0030-keeping-state.md`; the agreed part is `cell/revival.py`.
+"""
+
+from collections.abc import Callable, Sequence
+
+from replica_manager.cell.cell_state import CellState
+from replica_manager.cell.copies import copies, threshold_after_departure
+from replica_manager.cell.entries import Paused, RebootWanted, encode_entry
+from replica_manager.cell.revival import revivable
+from replica_manager.cell.roles import Role
+from replica_manager.core_output import CoreOutput, NamedEvent
+from replica_manager.execution.request_log import RequestLog, RequestRecord
+from replica_manager.updates.update_buffer import UpdateBuffer
+
+BACKOFF_MS_MIN, BACKOFF_MS_MAX = 500, 30_000
+"""From the moment that too few domains are left to the restart; doubles with every restart that did not help."""
+HEALTHY_MS = 60_000
+"""A restart after which the cell had enough domains for so long has helped, even if no client sent anything."""
+ORDER_AGAIN_MS = 1_000
+LEAVE_MS = 1_000
+"""A server without domains waits so long before it leaves: the same cause may end the other servers' domains too."""
+
+
+def backoff_ms(attempt: int) -> int:
+    """Return how long to wait after `attempt` attempts that did not help."""
+    return min(BACKOFF_MS_MAX, BACKOFF_MS_MIN << min(attempt, 16))
+
+
+class Rebooting:
+    """Decides when the cell restarts to boot its revivable domains."""
+
+    def __init__(
+        self,
+        server: int,
+        stall_max_ms: int,
+        cell: CellState,
+        requests: RequestLog,
+        buffer: UpdateBuffer,
+        serving_peers: Callable[[], Sequence[int]],
+    ) -> None:
+        """Watch `cell`; a vote that has stalled for `stall_max_ms` needs more domains."""
+        self._server = server
+        self._stall_max_ms = stall_max_ms
+        self._cell = cell
+        self._requests = requests
+        self._buffer = buffer
+        self._serving_peers = serving_peers
+        self.has_helped = True
+        """Whether the last restart has helped.  The core resets it at a restart, and sets it with every reply."""
+        self.paused_ms: int | None = None
+        """Since when this server answers no client any more."""
+        self._enough_since_ms: int | None = None
+        self._short_since_ms: int | None = None
+        self._empty_since_ms: int | None = None
+        self._order_at_ms = 0
+
+    def on_timer(self, now_ms: int, output: CoreOutput) -> None:
+        """A tick of a server that serves."""
+        cell = self._cell
+        if cell.revival.wanted_at:
+            self._maybe_pause(now_ms, output)
+            return
+        if not cell.revival.ended or not self._is_short(now_ms) or not revivable(cell):
+            self._note_enough(now_ms)
+            return
+        if self._short_since_ms is None:
+            self._short_since_ms, self._enough_since_ms = now_ms, None
+        attempt = 0 if self.has_helped else cell.revival.attempt + 1
+        if now_ms >= max(self._order_at_ms, self._short_since_ms + backoff_ms(attempt)):
+            self._order_at_ms = now_ms + ORDER_AGAIN_MS
+            output.proposals.append(encode_entry(RebootWanted(cell.sequence, attempt)))
+
+    def _note_enough(self, now_ms: int) -> None:
+        self._short_since_ms = None
+        if self._enough_since_ms is None:
+            self._enough_since_ms = now_ms
+        self.has_helped |= now_ms - self._enough_since_ms >= HEALTHY_MS
+
+    def _is_short(self, now_ms: int) -> bool:
+        """Whether the domains that are left cannot answer: they are too few, or all are active and do not agree."""
+        if len(copies(self._cell)) < self._cell.threshold:
+            return True
+        record = self._lowest_open()
+        if record is None or record.stalled_ms is None or record.is_held or self._cell.domains_in(Role.PASSIVE):
+            return False
+        return now_ms - record.stalled_ms >= self._stall_max_ms
+
+    def _lowest_open(self) -> RequestRecord | None:
+        return next((one for one in self._requests.records(self._buffer.prefix + 1) if one.stable_digest is None), None)
+
+    def _maybe_pause(self, now_ms: int, output: CoreOutput) -> None:
+        if self.paused_ms is not None:
+            return
+        self.paused_ms = now_ms
+        records = self._requests.records(self._buffer.prefix + 1)
+        stable = [record.sequence for record in records if record.stable_digest is not None and not record.is_skipped]
+        revival = self._cell.revival
+        output.proposals.append(encode_entry(Paused(revival.wanted_at, max(stable, default=self._buffer.prefix))))
+        domains = [record.domain for record in revivable(self._cell)]
+        output.events.append(NamedEvent("cell_reboots", {"domains": domains, "attempt": revival.attempt + 1}))
+
+    def may_leave(self, now_ms: int) -> bool:
+        """Whether a server without domains may leave.  Its revivable domains are lost to the cell when it does."""
+        cell = self._cell
+        if not any(record.server == self._server for record in revivable(cell)):
+            return True
+        if self._empty_since_ms is None:
+            self._empty_since_ms = now_ms
+        record, peers = self._lowest_open(), self._serving_peers()
+        if cell.revival.wanted_at or now_ms - self._empty_since_ms < LEAVE_MS or (record and record.deadly_at):
+            return False
+        return sum(one.server in peers for one in copies(cell)) >= threshold_after_departure(cell)
