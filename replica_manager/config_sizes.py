@@ -19,7 +19,7 @@ def derive_sizes(config: Config, report: Report) -> Config:
         value: int = getattr(getattr(config, section), key)
         return value if report.is_given((section, key)) else max(value, needed)
 
-    request = min(config.limits.request_bytes_max, REQUEST_BYTES_LIMIT)
+    request = config.limits.request_bytes_max
     # The update of an upload is as large as the upload, and the reply may repeat it.
     frame = at_least("limits", "frame_bytes_max", 2 * request + MIB)
     limits = msgspec.structs.replace(
