@@ -16,6 +16,7 @@ from replica_manager.faults.watch import WatchSettings
 from replica_manager.ordering.fragmenting import ENTRY_BYTES_MAX
 from replica_manager.recovery.proactive_recovery import RecoverySettings
 from replica_manager.recovery.repair_settings import RepairSettings
+from replica_manager.voting.disputes import DisputeSettings
 
 SYNC_MS = 5_000
 """How often domains make their state durable; it bounds the log, and what is fed again after a power cut."""
@@ -26,7 +27,7 @@ REFRESH_LAG_MAX = 20_000
 def core_settings(config: Config, server_id: int) -> CoreSettings:
     """Return the core's settings of one server."""
     limits, updates, timeouts = config.limits, config.updates, config.timeouts
-    mode = mode_of(config.cell.mode, config.cell.f)
+    mode = mode_of(config.cell.mode, config.cell.f, config.service.determinism)
     return CoreSettings(
         server=server_id,
         mode=mode,
@@ -62,6 +63,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
             extra_active=mode.extra_active(config.cell.extra_active),
         ),
         recovery=_recovery_settings(config),
+        disputes=DisputeSettings(timeouts.stall_max_ms, 1000 * config.recovery.dissent_interval_s),
     )
 
 
