@@ -48,7 +48,9 @@ class Process:
     is_database: bool = False
     """A database runs whenever the stores are open.  The other processes are restarted after a crash or timeout."""
     restart_on_rewind: bool = False
-    """The process caches state, so it is restarted when the state is rewound or replaced."""
+    """The process caches state, so it is restarted after a rewind and after updates were applied."""
+    replace_workers: bool = False
+    """Its child processes cache state, and it replaces them quickly: they are killed on the same occasions."""
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,71 @@
+"""`python3 -m exec_wrapper.adapters`: serve a described service, set it up, or change its state offline."""
+
+import argparse
+import logging
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Optional, Sequence
+
+from exec_wrapper.adapters import offline
+from exec_wrapper.adapters.adapter import GenericAdapter
+from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, read_description
+from exec_wrapper.errors import UsageError, WrapperError
+from exec_wrapper.main import USAGE_EXIT_CODE, run
+
+
+def main(arguments: Optional[Sequence[str]] = None) -> int:
+    """Run the command line; return the exit code: 1 the service failed, 2 usage."""
+    logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(name)s: %(message)s")
+    options = _parser().parse_args(arguments)
+    try:
+        return options.action(read_description(options.description), options) or 0
+    except (WrapperError, OSError) as error:
+        sys.stderr.write("exec_wrapper: %s\n" % error)
+        return USAGE_EXIT_CODE if isinstance(error, UsageError) else 1
+
+
+def _serve(description: Description, options: argparse.Namespace) -> int:
+    with closing(GenericAdapter(description)) as adapter:
+        return run(adapter, options.link, options.image)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="exec_wrapper.adapters", description="Run an unmodified HTTP service.")
+    parser.add_argument("--description", type=Path, default=DESCRIPTION_PATH, help="the compiled description")
+    actions = parser.add_subparsers(required=True, metavar="ACTION")
+
+    action = actions.add_parser("serve", help="serve a replica manager")
+    action.add_argument("--link", required=True, help="as for `python3 -m exec_wrapper`")
+    action.add_argument("--image", default="", help="name of the image that this domain was booted from")
+    action.set_defaults(action=_serve)
+
+    action = actions.add_parser("setup", help="run the set-up steps and save the first state")
+    action.set_defaults(action=lambda description, _: offline.set_up(description))
+
+    action = actions.add_parser("set-state", help="replace the state by the one in a file")
+    action.add_argument("file", type=Path)
+    action.add_argument("--point", type=int, default=1, help="the cursor of the state")
+    action.set_defaults(action=lambda description, given: offline.set_state(description, given.file, given.point))
+
+    action = actions.add_parser("give-state", help="write the state to a file")
+    action.add_argument("file", type=Path)
+    action.set_defaults(action=lambda description, given: offline.give_state(description, given.file))
+
+    action = actions.add_parser("dump", help="write each store as an SQL dump or a directory")
+    action.add_argument("directory", type=Path)
+    action.set_defaults(action=lambda description, given: offline.dump(description, given.directory))
+
+    action = actions.add_parser("load", help="replace stores by SQL dumps or directories")
+    action.add_argument("directory", type=Path)
+    action.set_defaults(action=lambda description, given: offline.load(description, given.directory))
+
+    action = actions.add_parser("run", help="run a management command without capture")
+    action.add_argument("name")
+    action.add_argument("arguments", nargs=argparse.REMAINDER)
+    action.set_defaults(action=lambda description, given: offline.run_command(description, given.name, given.arguments))
+    return parser
+
+
+if __name__ == "__main__":
+    sys.exit(main())

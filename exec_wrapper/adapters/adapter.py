@@ -1,0 +1,239 @@
+"""The generic adapter: a `ServiceAdapter` and `Rewindable` for an unmodified HTTP service.
+
+A request that the service cannot complete, or whose changes cannot be replicated, is undone and gets a fixed error
+reply with an empty update.  Any client can send such a request, and every correct replica fails on it, so it must not
+end the domain.  A change between requests does end it: no request explains that change, and no vote covers it.
+"""
+
+import logging
+import os
+import time
+from pathlib import Path
+from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
+
+from exec_wrapper.adapters import http_messages as http
+from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, read_description
+from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout, WorkerCrashed
+from exec_wrapper.adapters.operator_requests import PREFIX, OperatorRequest, decode_operator_request
+from exec_wrapper.adapters.service import Service, own_request
+from exec_wrapper.adapters.stores.service_state import ServiceState, make_store
+from exec_wrapper.adapters.stores.store import UnsupportedChange
+from exec_wrapper.errors import AdapterError
+from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
+
+_logger = logging.getLogger(__name__)
+
+Work = Callable[[RequestContext], http.HttpReply]
+
+
+class GenericAdapter:
+    """Runs the service of a description."""
+
+    snapshot: Snapshot = "blocking"
+
+    def __init__(self, description: Description) -> None:
+        """Start the service with its durable state, and warm it up."""
+        self.service = description.name
+        self.version = description.version
+        self.state_format = description.state_format
+        self._description = description
+        self._result_bytes_max = 2**31
+        self._are_caches_stale = False
+        self._state = make_state(description)
+        self._service = Service(description)
+        try:
+            self._state.prepare()
+            self._service.start_databases()
+            self._state.open(rebuild=True)
+            self._service.start_application()
+            self._warm_up()
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Stop the service.  What was not synced is lost."""
+        self._service.stop_application()
+        try:
+            self._state.close()
+        finally:
+            self._service.close()
+
+    # ── requests ──
+
+    def limit_results(self, bytes_max: int) -> None:
+        """See `Rewindable`."""
+        self._result_bytes_max = bytes_max
+
+    def execute(self, request: bytes, context: RequestContext) -> Outcome:
+        """See `ServiceAdapter`.
+
+        Raises:
+            StrayChange: a store has changed since the last request.
+        """
+        method, work = self._plan(request)
+        reply, update = (work.reply(), b"") if isinstance(work, http.ErrorReply) else self._perform(work, context)
+        if self._state.cursor() <= context.sequence:
+            self._state.skip(context.sequence)
+        bytes_max = self._result_bytes_max - len(update)
+        return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
+
+    def _plan(self, payload: bytes) -> Tuple[bytes, Union[Work, http.ErrorReply]]:
+        """Return the request's method, and what to do or why it is not executed."""
+        if payload.startswith(PREFIX):
+            return b"POST", self._plan_operator_request(decode_operator_request(payload))
+        request = http.parse_request(payload)
+        if request is None:
+            return b"GET", http.MALFORMED
+        return request.method, http.find_refusal(self._description.refusals, request) or self._sending(request)
+
+    def _plan_operator_request(self, request: Optional[OperatorRequest]) -> Union[Work, http.ErrorReply]:
+        if request is None:
+            return http.MALFORMED
+        name, arguments, text, is_periodic = request
+        if is_periodic:
+            job = next((job for job in self._description.periodic if job.name == name), None)
+            if job is None:
+                return http.ErrorReply(404, "unknown-job", "The service has no periodic job %r." % name)
+            if job.request is not None:
+                return self._sending(own_request(job.request, self._description))
+            name, *arguments = job.command
+        commands = {command.name: command for command in self._description.commands}
+        if name not in commands:
+            known = ", ".join(sorted(commands)) or "none"
+            return http.ErrorReply(404, "unknown-command", "The service has no command %r; it has: %s." % (name, known))
+        return lambda context: self._service.run_command(
+            commands[name], arguments, text, context, self._result_bytes_max
+        )
+
+    def _sending(self, request: http.HttpRequest) -> Work:
+        return lambda context: self._service.request(request, context, self._result_bytes_max)
+
+    def _perform(self, work: Work, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
+        self._prepare_service()
+        self._state.check_unchanged()
+        try:
+            reply = work(context)
+            update = self._state.capture(context.sequence)
+        except (RequestFailed, UnsupportedChange) as error:
+            _logger.warning("request %d is undone: %s: %s", context.sequence, type(error).__name__, error)
+            return self._undo(error).reply(), b""
+        if len(update) + http.ERROR_REPLY_BYTES_MAX > self._result_bytes_max:
+            _logger.warning("request %d is undone: its update has %d bytes", context.sequence, len(update))
+            self.rewind(context.sequence)
+            return http.UPDATE_TOO_LARGE.reply(), b""
+        return reply, update
+
+    def _prepare_service(self) -> None:
+        self._revive_databases()
+        if not self._service.is_application_running():
+            _logger.warning("a process of the service has ended; restarting the application")
+            self._service.kill_application()
+            self._service.start_application()
+        elif self._are_caches_stale:
+            self._service.drop_caches()
+        self._are_caches_stale = False
+
+    def _undo(self, error: Exception) -> http.ErrorReply:
+        """Stop whatever may still be working on a failed request, and undo its changes."""
+        self._are_caches_stale = True
+        is_idle = isinstance(error, (WorkerCrashed, UnsupportedChange))
+        if not is_idle:
+            self._service.kill_application()
+        if isinstance(error, RequestTimeout):
+            self._service.kill_databases()  # A statement outlives its client, and could commit later.
+        if not self._revive_databases():
+            self._state.discard()
+        self._service.start_application()
+        if isinstance(error, UnsupportedChange):
+            return http.UNSUPPORTED
+        return http.TIMED_OUT if isinstance(error, RequestTimeout) else http.CRASHED
+
+    def _revive_databases(self) -> bool:
+        """If a database has ended, restart the service and rebuild its state; return whether that was necessary."""
+        if self._service.are_databases_running():
+            return False
+        _logger.warning("restarting the database and rebuilding its content")
+        self._service.kill_application()
+        self._service.kill_databases()
+        self._service.start_databases()
+        self._state.reopen()
+        self._service.start_application()
+        return True
+
+    def _warm_up(self) -> None:
+        """Execute the warm-up requests and undo them.  Compiled code and the page cache stay warm."""
+        for request in self._description.warm_up:
+            context = RequestContext(self.cursor(), time.time_ns() // 1000, os.urandom(32))
+            try:
+                status = self._service.request(own_request(request, self._description), context, 0).status
+            except RequestFailed as error:
+                _logger.warning("the warm-up request for %s failed: %s", request.path, error)
+                self._undo(error)
+                continue
+            if status >= 500:
+                _logger.warning("the warm-up request for %s was answered with status %d", request.path, status)
+        if self._description.warm_up:
+            self._state.discard()
+            self._are_caches_stale = True
+
+    # ── state ──
+
+    def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
+        """See `ServiceAdapter`."""
+        self._revive_databases()
+        self._state.apply_updates(updates, up_to)
+        self._are_caches_stale |= bool(updates)
+
+    def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
+        """See `ServiceAdapter`."""
+        self._require_format(state_format)
+        self._revive_databases()
+        return self._state.take_state(part_bytes_max)
+
+    def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
+        """See `ServiceAdapter`."""
+        self._require_format(state_format)
+        self._revive_databases()
+        self._state.set_state(point, parts)
+        # Even what a process may cache for good, such as Django's content types, can differ in another state.
+        self._service.drop_caches(everywhere=True)
+        self._warm_up()
+
+    def cursor(self) -> int:
+        """See `ServiceAdapter`."""
+        return self._state.cursor()
+
+    def sync(self) -> int:
+        """See `ServiceAdapter`."""
+        return self.sync_before(self.cursor())
+
+    def sync_before(self, cursor: int) -> int:
+        """See `Rewindable`."""
+        self._revive_databases()
+        return self._state.sync_before(cursor)
+
+    def rewind(self, cursor: int) -> None:
+        """See `Rewindable`."""
+        self._revive_databases()
+        self._state.rewind(cursor)
+        self._are_caches_stale = True
+
+    def _require_format(self, state_format: int) -> None:
+        if state_format != self.state_format:
+            raise AdapterError(
+                "the cell's state has format %d, and this image of %s has format %d; see `spare service upgrade`"
+                % (state_format, self.service, self.state_format)
+            )
+
+
+def make_state(description: Description) -> ServiceState:
+    """Return the stores of a service, not yet open."""
+    directory = Path(description.state_directory)
+    stores = [make_store(spec.kind, spec.name, spec.options, directory) for spec in description.stores]
+    return ServiceState(directory, stores)
+
+
+def create_adapter(arguments: List[str]) -> GenericAdapter:
+    """The factory for `python3 -m exec_wrapper`; the optional argument is the path of the compiled description."""
+    return GenericAdapter(read_description(Path(arguments[0]) if arguments else DESCRIPTION_PATH))

@@ -1,0 +1,176 @@
+"""One request and its reply, on a connection of their own.  Deadlines are values of `time.monotonic`."""
+
+import re
+import select
+import socket
+import time
+from contextlib import closing
+from typing import Iterator, List, Optional, Sequence, Tuple, Union
+
+from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout
+from exec_wrapper.adapters.http_messages import HEAD_BYTES_MAX, HttpReply, HttpRequest, has_body, header_value
+
+_READ_BYTES = 128 * 1024
+_STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([1-9][0-9]{2}) ?([^\r\n]*)")
+_CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(;.*)?")
+
+
+def exchange(address: str, request: HttpRequest, deadline_s: float, body_bytes_max: int) -> HttpReply:
+    """Send the request and read the whole reply.
+
+    A body over `body_bytes_max` is read to its end and dropped: closing early would interrupt the service at a point
+    that differs between replicas.
+
+    Raises:
+        RequestFailed: there is no connection, or the reply is broken.
+        RequestTimeout: the deadline has passed.
+    """
+    with closing(_Connection(address, [request.head(), request.body], deadline_s)) as connection:
+        status, reason, lines = _read_head(connection)
+        body: Optional[List[bytes]] = []
+        size = 0
+        for piece in _read_body(connection, lines) if has_body(status, request.method) else ():
+            size += len(piece)
+            if body is None or size > body_bytes_max:
+                body = None
+            else:
+                body.append(piece)
+        return HttpReply(status, reason, lines, body)
+
+
+def await_close(address: str, deadline_s: float) -> None:
+    """Connect, send nothing, and return when the server has closed the connection.  Raises as `exchange` does."""
+    with closing(_Connection(address, [], deadline_s)) as connection:
+        connection.end_output()
+        while connection.read(_READ_BYTES):
+            pass
+
+
+def accepts_connections(address: str) -> bool:
+    """Return whether a server listens at `address`."""
+    try:
+        _connect(address, 1.0).close()
+    except OSError:
+        return False
+    return True
+
+
+class _Connection:
+    """Sends while it reads: a server may reply before it has read the whole request, or never read it."""
+
+    def __init__(self, address: str, output: Sequence[Union[bytes, memoryview]], deadline_s: float) -> None:
+        try:
+            self._socket = _connect(address, max(deadline_s - time.monotonic(), 0.001))
+        except OSError as error:
+            raise RequestFailed("cannot connect to %s: %s" % (address, error)) from error
+        self._socket.setblocking(False)
+        self._output = [memoryview(part) for part in output if len(part)]
+        self._deadline_s = deadline_s
+        self._buffer = b""
+        self._poll = select.poll()
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def end_output(self) -> None:
+        try:
+            self._socket.shutdown(socket.SHUT_WR)
+        except OSError as error:
+            raise RequestFailed("the connection broke: %s" % error) from error
+
+    def read(self, bytes_max: int) -> bytes:
+        """Return between 1 and `bytes_max` bytes; none at the end of the stream."""
+        data = self._buffer or self._receive()
+        self._buffer = data[bytes_max:]
+        return data[:bytes_max]
+
+    def read_until(self, separator: bytes) -> bytes:
+        while separator not in self._buffer:
+            data = self._receive()
+            if not data or len(self._buffer) > HEAD_BYTES_MAX:
+                raise RequestFailed("the reply is incomplete")
+            self._buffer += data
+        line, _, self._buffer = self._buffer.partition(separator)
+        return line
+
+    def read_exactly(self, size: int) -> Iterator[bytes]:
+        while size:
+            piece = self.read(size)
+            if not piece:
+                raise RequestFailed("the reply's body is incomplete")
+            size -= len(piece)
+            yield piece
+
+    def _receive(self) -> bytes:
+        while True:
+            self._send()
+            self._poll.register(self._socket, select.POLLIN | (select.POLLOUT if self._output else 0))
+            left_s = self._deadline_s - time.monotonic()
+            if left_s <= 0 or not self._poll.poll(left_s * 1000):
+                raise RequestTimeout("no complete reply in time")
+            try:
+                return self._socket.recv(_READ_BYTES)
+            except BlockingIOError:
+                continue
+            except OSError:
+                return b""  # A reset after unread input; the reply's framing tells whether anything is missing.
+
+    def _send(self) -> None:
+        try:
+            while self._output:
+                rest = self._output[0][self._socket.send(self._output[0]) :]
+                self._output[:1] = [rest] if len(rest) else []
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._output.clear()
+
+
+def _connect(address: str, timeout_s: float) -> socket.socket:
+    kind, _, place = address.partition(":")
+    if kind == "tcp":
+        host, _, port = place.rpartition(":")
+        connection = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return connection
+    connection = socket.socket(socket.AF_UNIX)
+    try:
+        connection.settimeout(timeout_s)
+        connection.connect(place)
+    except OSError:
+        connection.close()
+        raise
+    return connection
+
+
+def _read_head(connection: _Connection) -> Tuple[int, bytes, List[bytes]]:
+    while True:
+        first, *lines = connection.read_until(b"\r\n\r\n").split(b"\r\n")
+        match = _STATUS_LINE.fullmatch(first)
+        if match is None:
+            raise RequestFailed("the reply is not HTTP")
+        if int(match[1]) >= 200:
+            return int(match[1]), match[2], lines
+
+
+def _read_body(connection: _Connection, lines: List[bytes]) -> Iterator[bytes]:
+    if b"chunked" in (header_value(lines, b"transfer-encoding") or b"").lower():
+        return _read_chunks(connection)
+    length = header_value(lines, b"content-length")
+    if length is None:
+        return iter(lambda: connection.read(_READ_BYTES), b"")
+    if not length.isdigit() or len(length) > 18:
+        raise RequestFailed("the reply's Content-Length is not a number")
+    return connection.read_exactly(int(length))
+
+
+def _read_chunks(connection: _Connection) -> Iterator[bytes]:
+    while True:
+        match = _CHUNK_LINE.fullmatch(connection.read_until(b"\r\n"))
+        if match is None:
+            raise RequestFailed("the reply has a malformed chunk")
+        size = int(match[1], 16)
+        if size == 0:
+            return
+        yield from connection.read_exactly(size)
+        connection.read_until(b"\r\n")

@@ -1,0 +1,162 @@
+"""Requests as the service gets them, and replies in the canonical form that replicas vote on.  Pure.
+
+A canonical reply has the service's status, headers and body.  Only what belongs to one connection or one server is
+replaced: `Date` is the agreed time, the body has a `Content-Length`, and `Server` is left out.
+"""
+
+import re
+from email.utils import formatdate
+from typing import List, NamedTuple, Optional, Sequence, Tuple
+from urllib.parse import unquote
+
+from exec_wrapper.adapters.description import Refusal, Request
+
+HEAD_BYTES_MAX = 64 * 1024
+ERROR_HEADER = b"X-Spare-Error"
+"""Names the cause in every reply that the adapter makes in place of the service."""
+
+_REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) ([\x21-\x7e]+) HTTP/1\.[01]")
+_HEADER_LINE = re.compile(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+:[^\r\n\0]*")
+_DROPPED_FROM_REQUESTS = frozenset([b"connection", b"keep-alive", b"expect"])
+_DROPPED_FROM_REPLIES = frozenset(
+    [b"connection", b"keep-alive", b"transfer-encoding", b"trailer", b"content-length", b"date", b"server"]
+)
+
+
+class HttpRequest(NamedTuple):
+    """A request, split without copying its body."""
+
+    method: bytes
+    target: bytes
+    lines: List[bytes]
+    """The request line and the header lines."""
+    body: memoryview
+    """As the client framed it."""
+
+    def head(self) -> bytes:
+        """Return the head for a connection that carries only this request."""
+        kept = [line for line in self.lines[1:] if header_name(line) not in _DROPPED_FROM_REQUESTS]
+        return b"\r\n".join([self.lines[0], *kept, b"Connection: close", b"", b""])
+
+
+class HttpReply(NamedTuple):
+    """A complete reply."""
+
+    status: int
+    reason: bytes
+    header_lines: List[bytes]
+    body: Optional[List[bytes]]
+    """In pieces, without transfer coding; None if it exceeded the limit and was dropped."""
+
+
+class ErrorReply(NamedTuple):
+    """A fixed reply that the adapter gives in place of the service."""
+
+    status: int
+    name: str
+    text: str
+
+    def reply(self) -> HttpReply:
+        """Return it as a reply."""
+        lines = [b"Content-Type: text/plain; charset=utf-8", b"Cache-Control: no-store"]
+        lines.append(b"%s: %s" % (ERROR_HEADER, self.name.encode()))
+        return HttpReply(self.status, self.name.replace("-", " ").title().encode(), lines, [self.text.encode() + b"\n"])
+
+
+MALFORMED = ErrorReply(400, "bad-request", "The request is malformed and was not executed.")
+CRASHED = ErrorReply(502, "service-crashed", "The service crashed on this request. Nothing was changed.")
+TIMED_OUT = ErrorReply(504, "service-timeout", "The service exceeded its time for this request. Nothing was changed.")
+UNSUPPORTED = ErrorReply(
+    500, "unsupported-change", "The request made a change that cannot be replicated. Nothing was changed."
+)
+UPDATE_TOO_LARGE = ErrorReply(
+    507, "update-too-large", "The request's changes exceed [limits] frame_bytes_max. Nothing was changed."
+)
+REPLY_TOO_LARGE = ErrorReply(
+    502, "reply-too-large", "The request was executed, but its reply exceeds [limits] frame_bytes_max."
+)
+ERROR_REPLY_BYTES_MAX = 512
+
+
+def header_name(line: bytes) -> bytes:
+    """Return the name of a header line in lower case."""
+    return line.partition(b":")[0].lower()
+
+
+def header_value(lines: Sequence[bytes], name: bytes) -> Optional[bytes]:
+    """Return the value of the first header line with the lower-case `name`."""
+    return next((line.partition(b":")[2].strip() for line in lines if header_name(line) == name), None)
+
+
+def parse_request(payload: bytes) -> Optional[HttpRequest]:
+    """Return the request, or None if it is malformed or incomplete: the service would wait for the rest."""
+    end = payload.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX)
+    lines = payload[: max(end, 0)].split(b"\r\n")
+    first = _REQUEST_LINE.fullmatch(lines[0])
+    if first is None or not all(map(_HEADER_LINE.fullmatch, lines[1:])):
+        return None
+    body = memoryview(payload)[end + 4 :]
+    if header_value(lines[1:], b"transfer-encoding") is not None:
+        is_complete = payload.endswith(b"\r\n\r\n") and len(body) > 0
+    else:
+        is_complete = (header_value(lines[1:], b"content-length") or b"").lstrip(b"0") == (b"%d" % len(body)).lstrip(
+            b"0"
+        )
+    return HttpRequest(first[1], first[2], lines, body) if is_complete else None
+
+
+def encode_request(request: Request, host: str) -> bytes:
+    """Return a request of the description as a client would send it."""
+    body = request.body.encode()
+    headers = {"Host": host, **{name.title(): value for name, value in request.headers.items()}}
+    if body or request.method not in ("GET", "HEAD"):
+        headers["Content-Length"] = str(len(body))
+    lines = ["%s %s HTTP/1.1" % (request.method, request.path), *("%s: %s" % item for item in headers.items())]
+    return "\r\n".join([*lines, "", ""]).encode() + body
+
+
+def find_refusal(rules: Sequence[Refusal], request: HttpRequest) -> Optional[ErrorReply]:
+    """Return the reply of the first rule that refuses the request."""
+    for rule in rules:
+        if _matches(rule, request):
+            return ErrorReply(rule.status, "refused", "This site does not serve this request.")
+    return None
+
+
+def has_body(status: int, method: bytes) -> bool:
+    """Return whether a reply has a body.  Source: RFC 9112, section 6.3."""
+    return method != b"HEAD" and status not in (204, 304)
+
+
+def canonical_reply(reply: HttpReply, method: bytes, timestamp_us: int, bytes_max: int) -> bytes:
+    """Return the bytes for the client; those of `REPLY_TOO_LARGE` if there are more than `bytes_max`."""
+    if reply.body is not None:
+        head, body = _canonical_parts(reply, reply.body, method, timestamp_us)
+        if len(head) + sum(map(len, body)) <= max(bytes_max, ERROR_REPLY_BYTES_MAX):
+            return b"".join([head, *body])
+    return canonical_reply(REPLY_TOO_LARGE.reply(), method, timestamp_us, ERROR_REPLY_BYTES_MAX)
+
+
+def _canonical_parts(
+    reply: HttpReply, body: List[bytes], method: bytes, timestamp_us: int
+) -> Tuple[bytes, List[bytes]]:
+    lines = [b"HTTP/1.1 %d %s" % (reply.status, reply.reason)]
+    lines.append(b"Date: " + formatdate(timestamp_us // 1_000_000, usegmt=True).encode())
+    lines += [line for line in reply.header_lines if header_name(line) not in _DROPPED_FROM_REPLIES]
+    if has_body(reply.status, method):
+        lines.append(b"Content-Length: %d" % sum(map(len, body)))
+        return b"\r\n".join([*lines, b"", b""]), body
+    length = header_value(reply.header_lines, b"content-length")
+    if method == b"HEAD" and length is not None:
+        lines.append(b"Content-Length: " + length)
+    return b"\r\n".join([*lines, b"", b""]), []
+
+
+def _matches(rule: Refusal, request: HttpRequest) -> bool:
+    if rule.method and rule.method.upper().encode() != request.method:
+        return False
+    target = request.target.decode("ascii")
+    if rule.target and not (re.search(rule.target, target) or re.search(rule.target, unquote(target))):
+        return False
+    lines = (b"%s: %s" % (header_name(line), line.partition(b":")[2].strip()) for line in request.lines[1:])
+    return not rule.header or any(re.search(rule.header, line.decode("latin-1"), re.IGNORECASE) for line in lines)

@@ -1,0 +1,190 @@
+"""Starts, watches and stops the processes of a service.
+
+They stay in the wrapper's process group, so that a driver suspends and kills them with it, and they write to the
+wrapper's standard error.
+"""
+
+import ctypes
+import os
+import pwd
+import signal
+import subprocess
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Callable, Dict, List, Optional, Sequence
+
+from exec_wrapper.adapters.description import Directory, Process
+from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.http_exchange import accepts_connections
+
+STOP_TIMEOUT_S = 30.0
+_POLL_S = 0.02
+_PR_SET_PDEATHSIG = 1
+_BASE_ENVIRONMENT = {
+    "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    "LANG": "C.UTF-8",
+    "TZ": "UTC",
+}
+
+
+class ServiceProcess:
+    """One long-running process with its descendants."""
+
+    def __init__(self, spec: Process, environment: Dict[str, str], plain_environment: Dict[str, str]) -> None:
+        """`plain_environment` lacks the shim; it is for the commands that prepare and probe the process."""
+        self.spec = spec
+        self._environment = environment
+        self._plain_environment = plain_environment
+        self._child: Optional["subprocess.Popen[bytes]"] = None
+
+    def is_running(self) -> bool:
+        """Return whether the process has been started and has not ended."""
+        return self._child is not None and self._child.poll() is None
+
+    def start(self) -> None:
+        """Start the process and wait until it is ready.
+
+        Raises:
+            StartFailed: it ended, or was not ready in time.
+        """
+        spec = self.spec
+        for directory in spec.directories:
+            _make_directory(directory)
+        if spec.prepare_command and self._run(spec.prepare_command) != 0:
+            raise StartFailed("the command that prepares process %r failed; see its output above" % spec.name)
+        _remove_stale_socket(spec.ready_address)
+        self._child = spawn(spec.command, spec.user, self._environment, spec.working_directory, self._stop_signal)
+        deadline_s = time.monotonic() + spec.ready_timeout_ms / 1000
+        while not self._is_ready():
+            if not self.is_running():
+                status = (spec.name, self._child.returncode)
+                raise StartFailed("process %r ended with status %d before it was ready; see its output above" % status)
+            if time.monotonic() > deadline_s:
+                self.kill()
+                raise StartFailed("process %r was not ready after %d ms" % (spec.name, spec.ready_timeout_ms))
+            time.sleep(_POLL_S)
+
+    def stop(self) -> None:
+        """Ask the process to end; kill what is left of it after `STOP_TIMEOUT_S`."""
+        if self._child is not None and self.is_running():
+            self._child.send_signal(self._stop_signal)
+            with suppress(subprocess.TimeoutExpired):
+                self._child.wait(STOP_TIMEOUT_S)
+        self.kill()
+
+    def kill(self) -> None:
+        """End the process and its descendants at once."""
+        if self._child is not None:
+            kill_tree(self._child)
+
+    def kill_workers(self) -> None:
+        """End the descendants of the process, which is expected to replace them."""
+        if self._child is not None and self.is_running():
+            _kill_all(_descendants(self._child.pid))
+
+    @property
+    def _stop_signal(self) -> int:
+        return signal.Signals[self.spec.stop_signal]
+
+    def _is_ready(self) -> bool:
+        if self.spec.ready_address and not accepts_connections(self.spec.ready_address):
+            return False
+        return not self.spec.ready_command or self._run(self.spec.ready_command) == 0
+
+    def _run(self, command: Sequence[str]) -> int:
+        return spawn(command, self.spec.user, self._plain_environment, self.spec.working_directory).wait()
+
+
+def spawn(
+    command: Sequence[str],
+    user: str,
+    environment: Dict[str, str],
+    working_directory: str,
+    orphan_signal: int = signal.SIGKILL,
+    **streams: Any,
+) -> "subprocess.Popen[bytes]":
+    """Start `command` as `user`.  It receives `orphan_signal` when the calling thread ends.
+
+    Args:
+        streams: `stdin`, `stdout` and `stderr` of `subprocess.Popen`; by default no input, and our standard error.
+
+    Raises:
+        StartFailed: the user, the program or the directory does not exist.
+    """
+    account = _account(user)
+    options: Dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": 2, **streams}
+    if account.pw_uid != os.getuid():
+        options.update(user=account.pw_uid, group=account.pw_gid, extra_groups=os.getgrouplist(user, account.pw_gid))
+    environment = {**_BASE_ENVIRONMENT, "HOME": account.pw_dir, "USER": user, **environment}
+    try:
+        return subprocess.Popen(
+            command, env=environment, cwd=working_directory, umask=0o022, preexec_fn=_bind(orphan_signal), **options
+        )
+    except OSError as error:
+        raise StartFailed("cannot start %s as %s: %s" % (command[0], user, error)) from error
+
+
+def kill_tree(child: "subprocess.Popen[bytes]") -> None:
+    """Kill a child process and its descendants, and wait until they are gone."""
+    if child.poll() is None:
+        # Stopped first, or it could replace a worker between the listing and its own end.
+        child.send_signal(signal.SIGSTOP)
+        _kill_all([*_descendants(child.pid), child.pid])
+        child.wait()
+
+
+def is_alive(process_id: int) -> bool:
+    """Return whether a process exists and has not ended."""
+    try:
+        with open("/proc/%d/stat" % process_id, "rb", buffering=0) as file:
+            return file.read(1024).rpartition(b") ")[2][:1] not in (b"Z", b"X", b"")
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+def _kill_all(process_ids: List[int]) -> None:
+    for process_id in process_ids:
+        with suppress(ProcessLookupError):
+            os.kill(process_id, signal.SIGKILL)
+    deadline_s = time.monotonic() + STOP_TIMEOUT_S
+    while any(map(is_alive, process_ids)) and time.monotonic() < deadline_s:
+        time.sleep(0.001)
+
+
+def _descendants(ancestor: int) -> List[int]:
+    children: Dict[int, List[int]] = {}
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(FileNotFoundError, ProcessLookupError, IndexError):
+            parent = Path("/proc", name, "stat").read_bytes().rpartition(b") ")[2].split()[1]
+            children.setdefault(int(parent), []).append(int(name))
+    found = [ancestor]
+    for process_id in found:
+        found.extend(children.pop(process_id, []))
+    return found[1:]
+
+
+def _bind(orphan_signal: int) -> Callable[[], object]:
+    prctl = ctypes.CDLL(None).prctl
+    return lambda: prctl(_PR_SET_PDEATHSIG, int(orphan_signal), 0, 0, 0)
+
+
+def _account(user: str) -> pwd.struct_passwd:
+    try:
+        return pwd.getpwnam(user)
+    except KeyError:
+        raise StartFailed("there is no user %r in the image" % user) from None
+
+
+def _make_directory(directory: Directory) -> None:
+    account = _account(directory.user)
+    os.makedirs(directory.path, exist_ok=True)
+    os.chown(directory.path, account.pw_uid, account.pw_gid)
+    os.chmod(directory.path, directory.mode)
+
+
+def _remove_stale_socket(address: str) -> None:
+    """A killed server leaves its socket behind, and nginx does not start while it exists."""
+    kind, _, path = address.partition(":")
+    if kind == "unix" and Path(path).is_socket() and not accepts_connections(address):
+        os.unlink(path)

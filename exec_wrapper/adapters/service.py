@@ -1,0 +1,226 @@
+"""A running service: its processes under the shim.  It executes requests and knows nothing of their effects."""
+
+import logging
+import os
+import select
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from typing import IO, List, Optional, Sequence
+
+from exec_wrapper.adapters.description import Command, Description, Process, Request, Step
+from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout, StartFailed, WorkerCrashed
+from exec_wrapper.adapters.http_exchange import await_close, exchange
+from exec_wrapper.adapters.http_messages import HttpReply, HttpRequest, encode_request, parse_request
+from exec_wrapper.adapters.operator_requests import EXIT_STATUS_HEADER
+from exec_wrapper.adapters.processes import ServiceProcess, is_alive, kill_tree, spawn
+from exec_wrapper.adapters.shim import Shim
+from exec_wrapper.service_adapter import RequestContext
+
+_logger = logging.getLogger(__name__)
+
+
+class Service:
+    """The processes of one service.  The databases start first and stop last; the rest is the application."""
+
+    def __init__(self, description: Description) -> None:
+        """Nothing is started yet."""
+        self._description = description
+        self._shim = Shim(description.shim_path, Path(description.run_directory))
+        processes = [self._make_process(spec) for spec in description.processes]
+        self._databases = [process for process in processes if process.spec.is_database]
+        self._application = [process for process in processes if not process.spec.is_database]
+        barrier = description.barrier
+        self._probe = own_request(Request(barrier.path), description) if barrier and barrier.path else None
+
+    def _make_process(self, spec: Process) -> ServiceProcess:
+        plain = {**self._description.environment, **spec.environment}
+        # The loader only warns about a missing library, and the replicas would diverge.
+        if spec.preload and not os.path.exists(self._description.shim_path):
+            raise StartFailed("the shim %s is missing; rebuild the image" % self._description.shim_path)
+        return ServiceProcess(spec, self._shim.preloaded(plain, spec.is_database) if spec.preload else plain, plain)
+
+    # ── processes ──
+
+    def start_databases(self) -> None:
+        """Start the databases that are not running.  They start empty."""
+        _start_missing(self._databases)
+
+    def start_application(self) -> None:
+        """Start the other processes that are not running, and wait until the worker answers."""
+        if not _start_missing(self._application):
+            return
+        timeout_ms = max(process.spec.ready_timeout_ms for process in self._application)
+        try:
+            self._await_barrier(time.monotonic() + timeout_ms / 1000)
+        except RequestFailed as error:
+            raise StartFailed("the service has started, but its barrier does not work: %s" % error) from error
+
+    def are_databases_running(self) -> bool:
+        """Return whether every database is running."""
+        return all(process.is_running() for process in self._databases)
+
+    def is_application_running(self) -> bool:
+        """Return whether every other process is running."""
+        return all(process.is_running() for process in self._application)
+
+    def kill_application(self) -> None:
+        """End the application at once."""
+        for process in reversed(self._application):
+            process.kill()
+
+    def kill_databases(self) -> None:
+        """End the databases at once."""
+        for process in self._databases:
+            process.kill()
+
+    def drop_caches(self, everywhere: bool = False) -> None:
+        """Replace the processes that the description says cache state; with `everywhere`, the whole application."""
+        for process in self._application:
+            if process.spec.replace_workers and not process.spec.restart_on_rewind:
+                process.kill_workers()
+            elif process.spec.restart_on_rewind or everywhere:
+                process.kill()
+        self.start_application()
+
+    def stop_application(self) -> None:
+        """End the application in an orderly way."""
+        for process in reversed(self._application):
+            process.stop()
+
+    def close(self) -> None:
+        """End all processes."""
+        self.stop_application()
+        for process in self._databases:
+            process.stop()
+        self._shim.close()
+
+    def run_step(self, step: Step) -> None:
+        """Run a set-up step with the real clock and real randomness.
+
+        Raises:
+            StartFailed: it failed.
+        """
+        _logger.info("set-up step: %s", step.name)
+        environment = {**self._description.environment, **step.environment}
+        status = spawn(["/bin/sh", "-ec", step.run], step.user, environment, step.working_directory).wait()
+        if status != 0:
+            raise StartFailed("the set-up step %r failed with status %d; see its output above" % (step.name, status))
+
+    # ── requests ──
+
+    def request(self, request: HttpRequest, context: RequestContext, body_bytes_max: int) -> HttpReply:
+        """Execute a request, and return when the service is idle again.
+
+        Raises:
+            RequestFailed: or one of its subclasses, which say what may still be running.
+        """
+        deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
+        with self._shim.request(context.timestamp_us, context.seed):
+            try:
+                reply = exchange(self._description.http_address, request, deadline_s, body_bytes_max)
+            except RequestTimeout:
+                raise
+            except RequestFailed as error:
+                if self._description.barrier is None or not self.is_application_running():
+                    raise
+                self._await_idle(deadline_s)
+                raise WorkerCrashed(str(error)) from error
+            self._await_idle(deadline_s)
+        return reply
+
+    def run_command(
+        self, command: Command, arguments: Sequence[str], text: str, context: RequestContext, output_bytes_max: int
+    ) -> HttpReply:
+        """Run a management command with `text` as its input; the reply has its output and exit status.
+
+        Raises:
+            RequestFailed: as `request` does.
+        """
+        deadline_s = time.monotonic() + command.timeout_ms / 1000
+        environment = self._shim.preloaded({**self._description.environment, **command.environment})
+        with tempfile.TemporaryFile() as stdin, self._shim.request(context.timestamp_us, context.seed):
+            stdin.write(text.encode())
+            stdin.seek(0)
+            streams = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+            try:
+                child = spawn(
+                    [*command.command, *arguments], command.user, environment, command.working_directory, **streams
+                )
+            except StartFailed as error:
+                raise WorkerCrashed(str(error)) from error
+            output = _await_command(child, deadline_s, output_bytes_max)
+            self._await_idle(deadline_s)  # The command may have sent requests to the service.
+        if child.returncode < 0:
+            raise WorkerCrashed("command %r ended by signal %d" % (command.name, -child.returncode))
+        lines = [b"Content-Type: text/plain; charset=utf-8", b"%s: %d" % (EXIT_STATUS_HEADER, child.returncode)]
+        return HttpReply(200, b"OK", lines, output)
+
+    def _await_idle(self, deadline_s: float) -> None:
+        self._await_barrier(deadline_s)
+        if not (self.is_application_running() and self.are_databases_running()):
+            raise RequestFailed("a process of the service has ended")
+        # A web server answers for a dead worker with an error page of its own, or with a part of the worker's reply.
+        if not all(map(is_alive, self._shim.acceptors())):
+            crashed = RequestFailed if self._description.barrier is None else WorkerCrashed
+            raise crashed("a worker of the service has ended")
+
+    def _await_barrier(self, deadline_s: float) -> None:
+        barrier = self._description.barrier
+        if barrier is None:
+            return
+        address = barrier.address or self._description.http_address
+        if self._probe is None:
+            await_close(address, deadline_s)
+            return
+        status = exchange(address, self._probe, deadline_s, 0).status
+        if status >= 400:
+            raise RequestFailed("GET %s was answered with status %d" % (barrier.path, status))
+
+
+def own_request(request: Request, description: Description) -> HttpRequest:
+    """Return a request of the description, ready to send.
+
+    Raises:
+        StartFailed: it is not a valid HTTP request.
+    """
+    parsed = parse_request(encode_request(request, description.host))
+    if parsed is None:
+        raise StartFailed("%s %r in the service description is not a valid request" % (request.method, request.path))
+    return parsed
+
+
+def _start_missing(processes: List[ServiceProcess]) -> bool:
+    missing = [process for process in processes if not process.is_running()]
+    for process in missing:
+        process.start()
+    return bool(missing)
+
+
+def _await_command(child: "subprocess.Popen[bytes]", deadline_s: float, bytes_max: int) -> Optional[List[bytes]]:
+    assert child.stdout is not None
+    try:
+        output = _read_to_end(child.stdout, deadline_s, bytes_max)
+        child.wait(max(deadline_s - time.monotonic(), 0))
+        return output
+    except subprocess.TimeoutExpired as error:
+        raise RequestTimeout("the command did not end in time") from error
+    finally:
+        kill_tree(child)
+        child.stdout.close()
+
+
+def _read_to_end(pipe: IO[bytes], deadline_s: float, bytes_max: int) -> Optional[List[bytes]]:
+    pieces: List[bytes] = []
+    size = 0
+    while True:
+        left_s = deadline_s - time.monotonic()
+        if left_s <= 0 or not select.select([pipe], [], [], left_s)[0]:
+            raise RequestTimeout("the command did not end in time")
+        piece = os.read(pipe.fileno(), 65536)
+        if not piece:
+            return pieces if size <= bytes_max else None
+        size += len(piece)
+        if size <= bytes_max:
+            pieces.append(piece)

@@ -1,0 +1,73 @@
+"""The adapter's side of the shim (`shim.c`): the shared page, and the environment that loads the library."""
+
+import hashlib
+import mmap
+import os
+import struct
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Dict, Iterator, List
+
+SOURCE = Path(__file__).with_name("shim.c")
+PYTHON_HOOK = Path(__file__).with_name("python_hook")
+
+# Keep the layout equal to `struct page`.
+_GENERATION = struct.Struct("=Q")
+_REQUEST = struct.Struct("=q32sI")
+_ACCEPTORS_MAX = 16
+_ACCEPTORS = struct.Struct("=I%di" % _ACCEPTORS_MAX)
+_ACCEPTORS_OFFSET = _GENERATION.size + _REQUEST.size + 4
+_PAGE_BYTES = 8192
+
+
+def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:
+    """Return the command that builds the shim."""
+    return ["gcc", "-O2", "-shared", "-fPIC", "-fno-delete-null-pointer-checks", "-o", output, source, "-ldl"]
+
+
+class Shim:
+    """Publishes each request's time and seed to the processes that have loaded the shim."""
+
+    def __init__(self, library: str, run_directory: Path) -> None:
+        """Create the page in `run_directory`."""
+        self._library = library
+        self._path = run_directory / "shim-page"
+        run_directory.mkdir(parents=True, exist_ok=True)
+        self._path.unlink(missing_ok=True)
+        with self._path.open("x+b") as file:
+            # Processes of every user count their draws in it.
+            os.fchmod(file.fileno(), 0o666)
+            file.truncate(_PAGE_BYTES)
+            self._page = mmap.mmap(file.fileno(), _PAGE_BYTES)
+        self._generation = 0
+
+    def preloaded(self, environment: Dict[str, str], is_database: bool = False) -> Dict[str, str]:
+        """Return `environment` with the variables that load the shim and the Python hook."""
+        added = {"SPARE_SHIM_PAGE": str(self._path), "PYTHONHASHSEED": "0"}
+        for name, first in (("LD_PRELOAD", self._library), ("PYTHONPATH", str(PYTHON_HOOK))):
+            added[name] = first + ":" + environment[name] if environment.get(name) else first
+        if is_database:
+            added["SPARE_SHIM_DATABASE"] = "1"
+        return {**environment, **added}
+
+    @contextmanager
+    def request(self, timestamp_us: int, seed: bytes) -> Iterator[None]:
+        """Keep the page open for one request."""
+        derived = hashlib.sha512(b"spare shim\0" + seed).digest()
+        request = _REQUEST.pack(timestamp_us, derived[:32], int.from_bytes(derived[32:35], "big"))
+        self._page[_GENERATION.size :] = request.ljust(_PAGE_BYTES - _GENERATION.size, b"\0")
+        self._generation += 1
+        self._page[: _GENERATION.size] = _GENERATION.pack(self._generation)
+        try:
+            yield
+        finally:
+            self._page[: _GENERATION.size] = bytes(_GENERATION.size)
+
+    def acceptors(self) -> List[int]:
+        """Return the ids of the processes that have accepted a connection during the last request."""
+        count, *process_ids = _ACCEPTORS.unpack_from(self._page, _ACCEPTORS_OFFSET)
+        return [process_id for process_id in process_ids[:count] if process_id > 0]
+
+    def close(self) -> None:
+        """Release the page."""
+        self._page.close()
