@@ -112,6 +112,7 @@ class GenericAdapter:
     def _perform(self, work: Work, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
         self._prepare_service()
         self._state.check_unchanged()
+        self._begin_request(context)
         try:
             reply = work(context)
             update = self._state.capture(context.sequence)
@@ -123,6 +124,13 @@ class GenericAdapter:
             self.rewind(context.sequence)
             return http.UPDATE_TOO_LARGE.reply(), b""
         return reply, update
+
+    def _begin_request(self, context: RequestContext) -> None:
+        """A database store seeds its server and restores the order of rows."""
+        for store in self._state.stores.values():
+            begin_request = getattr(store, "begin_request", None)
+            if begin_request is not None:
+                begin_request(context.seed)
 
     def _prepare_service(self) -> None:
         self._revive_databases()
@@ -165,6 +173,7 @@ class GenericAdapter:
         """Execute the warm-up requests and undo them.  Compiled code and the page cache stay warm."""
         for request in self._description.warm_up:
             context = RequestContext(self.cursor(), time.time_ns() // 1000, os.urandom(32))
+            self._begin_request(context)
             try:
                 status = self._service.request(own_request(request, self._description), context, 0).status
             except RequestFailed as error:
@@ -173,7 +182,6 @@ class GenericAdapter:
                 continue
             if status >= 500:
                 _logger.warning("the warm-up request for %s was answered with status %d", request.path, status)
-        if self._description.warm_up:
             self._state.discard()
             self._are_caches_stale = True
 

@@ -7,7 +7,7 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
-from typing import IO, List, Optional, Sequence
+from typing import IO, Any, Dict, List, Optional, Sequence
 
 from exec_wrapper.adapters.description import Command, Description, Process, Request, Step
 from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout, StartFailed, WorkerCrashed
@@ -143,7 +143,7 @@ class Service:
         with tempfile.TemporaryFile() as stdin, self._shim.request(context.timestamp_us, context.seed):
             stdin.write(text.encode())
             stdin.seek(0)
-            streams = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+            streams: Dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
             try:
                 child = spawn(
                     [*command.command, *arguments], command.user, environment, command.working_directory, **streams
