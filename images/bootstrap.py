@@ -6,8 +6,9 @@ the recipe's steps applied.  The first two are layers that several images share.
 
 import os
 import shlex
+import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -37,6 +38,7 @@ _BASE_HOOK: Final = (
     f' {_CLEAN_ENVIRONMENT} chroot "$1" python3 -m compileall -q -f --invalidation-mode unchecked-hash'
     " /usr/lib/python3* > /dev/null; fi"
 )
+_COMPILE_SHIM: Final = "gcc -O2 -shared -fPIC -fno-delete-null-pointer-checks -o shim.so shim.c -ldl"
 _STRIP_HOOK: Final = (
     # Nothing of the building machine stays: its name, its resolver, its mirrors; nor logs and caches.
     'cd "$1" && rm -rf etc/apt etc/resolv.conf etc/passwd- etc/group- etc/shadow- etc/gshadow- etc/.pwd.lock'
@@ -55,6 +57,10 @@ class Workshop:
     log: Path
     source_date_epoch: int
     progress: ProgressLog
+    secrets: tuple[str, ...] = field(default=(), repr=False)
+    """Replaced by a placeholder wherever a step prints them."""
+    memory_mib: int = 0
+    """Size of the file system in memory in which mmdebstrap unpacks its trees; 0: it unpacks them on the disk."""
 
     def environment(self) -> Mapping[str, str]:
         """Return the environment of mmdebstrap."""
@@ -105,13 +111,30 @@ def assemble_rootfs(base: Path, overlay: Path, target: Path, workshop: Workshop)
     command = [
         *("mmdebstrap", "--format=tar", "--variant=custom", "--skip=setup,update,cleanup"),
         f"--setup-hook={_unpack(base)}",
-        f"--customize-hook={_unpack(overlay)}",
+        # Inside the root: a path may lead through an absolute symbolic link, which must not reach this machine's files.
+        f'--customize-hook=chroot "$1" tar --extract --directory / --numeric-owner < {shlex.quote(str(overlay))}',
         f'--customize-hook={_CLEAN_ENVIRONMENT} chroot "$1" {BUILD_SCRIPT}',
         f'--customize-hook=rm -rf "$1{GUEST_ROOT}/build"',
         f"--customize-hook={_STRIP_HOOK}",
         *("", str(target)),
     ]
-    run(command, workshop.progress, workshop.log, workshop.environment())
+    _run_mmdebstrap(command, workshop)
+
+
+def compile_shim(compiler: Path, source: bytes, target: Path, workshop: Workshop) -> None:
+    """Compile the shim into `target` with the root file system `compiler`, so that no guest needs a compiler.
+
+    Raises:
+        BuildFailed: the compiler failed.
+        DiskFull: no space left.
+    """
+    root = workshop.directory / "compiler"
+    root.mkdir()
+    (root / "shim.c").write_bytes(source)
+    script = f'{_unpack(compiler)} && {_CLEAN_ENVIRONMENT} chroot "$1" {_COMPILE_SHIM}'
+    run(["sh", "-c", script, "sh", str(root)], workshop.progress, workshop.log, workshop.environment())
+    (root / "shim.so").rename(target)
+    shutil.rmtree(root)
 
 
 def _unpack(archive: Path) -> str:
@@ -127,4 +150,13 @@ def _mmdebstrap(options: list[str], release: str, target: Path, workshop: Worksh
     sources = [source.as_line() for source in sources_for(release)]
     proxies = [f"--aptopt={option}" for option in proxy_options()]
     command = ["mmdebstrap", "--format=tar", *options, *proxies, release, str(target), *sources]
-    run(command, workshop.progress, workshop.log, workshop.environment())
+    _run_mmdebstrap(command, workshop)
+
+
+def _run_mmdebstrap(command: list[str], workshop: Workshop) -> None:
+    """Run mmdebstrap, in memory if there is enough: creating and deleting its files takes most of its time."""
+    trees = workshop.directory / "trees"
+    trees.mkdir(exist_ok=True)
+    environment = {**workshop.environment(), "TMPDIR": str(trees)}
+    in_memory = (trees, workshop.memory_mib) if workshop.memory_mib else None
+    run(command, workshop.progress, workshop.log, environment, workshop.secrets, in_memory)

@@ -6,6 +6,7 @@ catalog as it was; the hidden directory is removed at the end, or, after a `kill
 
 import errno
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from exec_wrapper.adapters.description import Description
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.disk import build_disk, missing_disk_tools
@@ -31,7 +33,7 @@ from images.manifest import (
     encode_manifest,
     manifest_digest,
 )
-from images.overlay import PROJECT_ROOT, BuildInputs, collect_inputs, write_overlay
+from images.overlay import GUEST_ROOT, PROJECT_ROOT, BuildInputs, OverlayFile, collect_inputs, write_overlay
 from images.progress import BuildProgress, ProgressLog, Report, open_progress
 from images.provenance import describe_image
 from images.recipe import RECIPES, ImageDefinition, define_image
@@ -43,6 +45,7 @@ FREE_MIB_MIN: Final = 1024
 """What a build needs besides three times the recipe's disk."""
 _TOOLS: Final = {"mmdebstrap": "mmdebstrap", "unshare": "util-linux", "setpriv": "util-linux"}
 _REMOVAL_TRIES: Final = 5
+_SHIM_SOURCE: Final = f"{GUEST_ROOT}/exec_wrapper/adapters/shim.c"
 
 
 def build(
@@ -74,6 +77,18 @@ def build(
         DiskFull: not enough space.
     """
     definition = define_image(recipe_name, variant, recipes)
+    return build_definition(definition, catalog, report, is_refresh=is_refresh, project_root=project_root)
+
+
+def build_definition(
+    definition: ImageDefinition,
+    catalog: Catalog,
+    report: Report,
+    *,
+    is_refresh: bool = False,
+    project_root: Path = PROJECT_ROOT,
+) -> Image:
+    """Return the image of a recipe that is already loaded or compiled; see `build`."""
     inputs = collect_inputs(definition, project_root)
     progress = open_progress(definition.name, STEP_COUNT, report)
     with _named_disk_errors(catalog.directory):
@@ -118,9 +133,18 @@ def _build_new(
     log = _private_directory(catalog.directory / ".logs") / f"{definition.name}.log"
     log.unlink(missing_ok=True)
     with _work_directory(catalog.directory, definition.name) as directory:
-        workshop = Workshop(directory, log, definition.recipe.source_date_epoch, progress)
+        secrets = tuple(value.decode() for value in definition.service.secrets.values()) if definition.service else ()
+        recipe = definition.recipe
+        workshop = Workshop(directory, log, recipe.source_date_epoch, progress, secrets, _memory_mib(recipe.disk_mib))
         layers = LayerStore(_private_directory(catalog.directory / ".layers"), is_refresh)
         return _run_steps(definition, inputs, catalog, workshop, layers)
+
+
+def _memory_mib(disk_mib: int) -> int:
+    """Return how much memory a build may unpack its trees in: enough for them, or none if that is over a quarter."""
+    needed_mib = disk_mib + FREE_MIB_MIN
+    available = re.search(r"^MemAvailable: *(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
+    return needed_mib if available and int(available[1]) // 1024 >= 4 * needed_mib else 0
 
 
 def _private_directory(directory: Path) -> Path:
@@ -141,11 +165,14 @@ def _run_steps(
         (result / KERNEL_FILE).write_bytes(kernel.image)
     with progress.step("Debian packages"):
         base = layers.base(recipe, workshop)
+        shim = _shim_files(definition, inputs, layers, workshop)
     with progress.step("Python libraries"):
         wheels = _fetch_wheels(definition, inputs, workshop)
     with progress.step("root file system"):
+        if definition.service is not None:
+            workshop.directory.chmod(0o700)  # from here on it holds secrets
         overlay = workshop.directory / "overlay.tar"
-        write_overlay(overlay, (*wheels.files, *inputs.files), recipe.source_date_epoch)
+        write_overlay(overlay, (*wheels.files, *inputs.files, *shim), recipe.source_date_epoch)
         assemble_rootfs(base, overlay, result / ROOTFS_FILE, workshop)
     with progress.step("initial file system"):
         busybox = read_busybox(result / ROOTFS_FILE)
@@ -156,6 +183,16 @@ def _run_steps(
         image = _publish(definition, inputs, catalog, result, kernel, wheels)
         progress.note(image.image_id)
     return image
+
+
+def _shim_files(
+    definition: ImageDefinition, inputs: BuildInputs, layers: LayerStore, workshop: Workshop
+) -> tuple[OverlayFile, ...]:
+    if definition.service is None:
+        return ()
+    source = next(file.content for file in inputs.files if file.path == _SHIM_SOURCE)
+    shim = layers.shim(definition.recipe.release, source, workshop)
+    return (OverlayFile(Description.shim_path, shim.read_bytes()),)
 
 
 def _fetch_wheels(definition: ImageDefinition, inputs: BuildInputs, workshop: Workshop) -> Wheels:
@@ -174,7 +211,8 @@ def _publish(
     encoded = encode_manifest(manifest)
     (result / MANIFEST_FILE).write_bytes(encoded)
     for path in result.iterdir():
-        path.chmod(0o444)
+        has_secrets = manifest.has_generic_adapter and path.name in (ROOTFS_FILE, DISK_FILE)
+        path.chmod(0o400 if has_secrets else 0o444)
     target = catalog.directory / image_directory_name(definition.name, manifest_digest(encoded))
     existing = _intact_image(catalog, target)
     if existing is None:
@@ -248,4 +286,4 @@ def _named_disk_errors(directory: Path) -> Iterator[None]:
         raise
 
 
-__all__ = ["BuildProgress", "build", "check_tools"]
+__all__ = ["BuildProgress", "build", "build_definition", "check_tools"]

@@ -28,6 +28,8 @@ from images.manifest import (
 DIGEST_PREFIX_CHARACTERS_MIN: Final = 6
 CONTAINERS_DIRECTORY: Final = ".containers"
 """What `container_root` unpacks, in a directory per image."""
+SANDBOXES_DIRECTORY: Final = ".sandboxes"
+"""The same for `sandbox_root`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +158,8 @@ class Catalog:
         grave = self.directory / f".removed-{image.directory.name}"
         image.directory.rename(grave)
         shutil.rmtree(grave)
-        shutil.rmtree(self.directory / CONTAINERS_DIRECTORY / image.image_id, ignore_errors=True)
+        for unpacked in (CONTAINERS_DIRECTORY, SANDBOXES_DIRECTORY):
+            shutil.rmtree(self.directory / unpacked / image.image_id, ignore_errors=True)
 
     def _image_directories(self) -> tuple[Path, ...]:
         if not self.directory.is_dir():

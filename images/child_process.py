@@ -28,7 +28,14 @@ _USER_INFORMATION: Final = re.compile(r"(?<=://)[^/\s]*@")
 """User and password in an address (RFC 3986, section 3.2.1); mirrors and proxies of apt may have them."""
 
 
-def run(command: Sequence[str], progress: ProgressLog, log: Path, environment: Mapping[str, str]) -> None:
+def run(
+    command: Sequence[str],
+    progress: ProgressLog,
+    log: Path,
+    environment: Mapping[str, str],
+    secrets: Sequence[str] = (),
+    in_memory: tuple[Path, int] | None = None,
+) -> None:
     """Run a program to its end; its last line of output is the detail of the current step.
 
     Args:
@@ -37,6 +44,8 @@ def run(command: Sequence[str], progress: ProgressLog, log: Path, environment: M
         log: the command without passwords in addresses, and all output, are appended to it.  A new file is for its
             owner alone: what the program prints may have passwords, too.
         environment: the whole environment of the program.
+        secrets: replaced by a placeholder in the log, the progress display and errors.
+        in_memory: a directory on which the program finds an empty file system in memory, and its size in MiB.
 
     Raises:
         BuildFailed: its exit code is not 0.
@@ -46,7 +55,7 @@ def run(command: Sequence[str], progress: ProgressLog, log: Path, environment: M
         log_file.write("$ " + _USER_INFORMATION.sub("", " ".join(command)) + "\n")
         log_file.flush()
         process = subprocess.Popen(
-            _contained(command),
+            _contained(command if in_memory is None else _with_tmpfs(command, *in_memory)),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -54,7 +63,7 @@ def run(command: Sequence[str], progress: ProgressLog, log: Path, environment: M
             start_new_session=True,
         )
         try:
-            lines = _follow(process, progress, log_file)
+            lines = _follow(process, progress, log_file, secrets)
         finally:
             _end(process)
     if process.returncode != 0:
@@ -68,7 +77,14 @@ def _contained(command: Sequence[str]) -> list[str]:
     return [*parent_watch, *namespaces, *command]
 
 
-def _follow(process: "subprocess.Popen[bytes]", progress: ProgressLog, log_file: IO[str]) -> "deque[str]":
+def _with_tmpfs(command: Sequence[str], directory: Path, size_mib: int) -> list[str]:
+    script = f'mount -t tmpfs -o size={size_mib}m,mode=755 build "$0" && exec "$@"'
+    return ["sh", "-c", script, str(directory), *command]
+
+
+def _follow(
+    process: "subprocess.Popen[bytes]", progress: ProgressLog, log_file: IO[str], secrets: Sequence[str]
+) -> "deque[str]":
     lines: deque[str] = deque(maxlen=OUTPUT_LINES_KEPT)
     assert process.stdout is not None
     os.set_blocking(process.stdout.fileno(), False)
@@ -82,15 +98,25 @@ def _follow(process: "subprocess.Popen[bytes]", progress: ProgressLog, log_file:
             chunk = os.read(process.stdout.fileno(), 65536).decode(errors="replace")
             if not chunk:
                 break
-            log_file.write(chunk)
+            # Only complete lines are logged: a read may end in the middle of a secret.
             *complete, rest = (rest + chunk).replace("\r", "\n").split("\n")
+            complete = [_redacted(line, secrets) for line in complete]
+            log_file.writelines(f"{line}\n" for line in complete)
+            log_file.flush()
             lines.extend(line for line in complete if line.strip())
             progress.tick(_readable(lines[-1]) if lines else None)
     if rest.strip():
-        lines.append(rest)
+        lines.append(_redacted(rest, secrets))
+        log_file.write(lines[-1] + "\n")
     process.wait()
     progress.note("")
     return lines
+
+
+def _redacted(line: str, secrets: Sequence[str]) -> str:
+    for secret in sorted(secrets, key=len, reverse=True):
+        line = line.replace(secret, "[secret]")
+    return line
 
 
 def _readable(line: str) -> str:

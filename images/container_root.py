@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from images.catalog import CONTAINERS_DIRECTORY, Catalog, Image
+from images.catalog import CONTAINERS_DIRECTORY, SANDBOXES_DIRECTORY, Catalog, Image
 from images.errors import BuildFailed, ImageCorrupt
 from images.manifest import file_digest
 
@@ -41,19 +41,27 @@ def container_root(catalog: Catalog, image: Image) -> Path:
         ImageCorrupt: the archive is damaged, or what was unpacked is not what the archive holds any more.
         BuildFailed: it cannot be unpacked.
     """
-    place = catalog.directory / CONTAINERS_DIRECTORY / image.image_id
+    return _root(catalog, image, catalog.directory / CONTAINERS_DIRECTORY / image.image_id, FIRST_USER)
+
+
+def sandbox_root(catalog: Catalog, image: Image) -> Path:
+    """Return the same as `container_root` with the archive's own users, for processes without a user namespace."""
+    return _root(catalog, image, catalog.directory / SANDBOXES_DIRECTORY / image.image_id, 0)
+
+
+def _root(catalog: Catalog, image: Image, place: Path, first_user: int) -> Path:
     root = place / _ROOT
     place.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     with (place.parent / f"{image.image_id}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not place.exists():
             catalog.verify_archive(image)
-            _unpack(image.rootfs_tar, place)
+            _unpack(image, place, first_user)
             return root
         found = fingerprint(root)
         if found != (place / _FINGERPRINT).read_text():
             # Not always damage: a copy of the whole catalog brings the fingerprint of another machine's files along.
-            _compare_with_archive(catalog, image, place)
+            _compare_with_archive(catalog, image, place, first_user)
             (place / _FINGERPRINT).write_text(found)
     return root
 
@@ -70,10 +78,10 @@ def fingerprint(root: Path) -> str:
     return digest.hexdigest()
 
 
-def _compare_with_archive(catalog: Catalog, image: Image, place: Path) -> None:
+def _compare_with_archive(catalog: Catalog, image: Image, place: Path, first_user: int) -> None:
     catalog.verify_archive(image)
     found = _contents(place / _ROOT)
-    with _unpacked(image.rootfs_tar, place) as pristine:
+    with _unpacked(image, place, first_user) as pristine:
         is_same = found == _contents(pristine / _ROOT)
     if not is_same:
         raise ImageCorrupt(
@@ -99,24 +107,28 @@ def _contents(root: Path) -> list[tuple[object, ...]]:
     return found
 
 
-def _unpack(archive: Path, place: Path) -> None:
+def _unpack(image: Image, place: Path, first_user: int) -> None:
     """Unpack into another name, have it on the disk, and rename: a crash leaves nothing that looks complete."""
-    with _unpacked(archive, place) as unfinished:
+    with _unpacked(image, place, first_user) as unfinished:
         (unfinished / _FINGERPRINT).write_text(fingerprint(unfinished / _ROOT))
         _run("sync", "--file-system", str(unfinished))
         unfinished.rename(place)
 
 
 @contextmanager
-def _unpacked(archive: Path, place: Path) -> Iterator[Path]:
+def _unpacked(image: Image, place: Path, first_user: int) -> Iterator[Path]:
     """Unpack beside `place`; what the body does not rename is removed behind it."""
     unfinished = place.with_name(f"{place.name}.new")
     shutil.rmtree(unfinished, ignore_errors=True)
-    root = unfinished / _ROOT
+    root, archive = unfinished / _ROOT, image.rootfs_tar
+    # Other users must reach neither a site's secrets nor programs that are set-user-ID root.
+    is_private = image.manifest.has_generic_adapter or first_user == 0
     try:
-        root.mkdir(parents=True)
+        unfinished.mkdir(mode=0o700 if is_private else 0o777)
+        root.mkdir()
         _run("tar", "--extract", "--file", str(archive), "--directory", str(root), "--numeric-owner", "--same-owner")
-        _shift_owners(root)
+        if first_user:
+            _shift_owners(root)
         yield unfinished
     except OSError as error:
         hint = "Containers need root." if os.geteuid() else ""

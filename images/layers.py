@@ -10,12 +10,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from images.bootstrap import LAYER_FORMAT, Workshop, bootstrap_base, bootstrap_kernel
+from images.bootstrap import LAYER_FORMAT, Workshop, bootstrap_base, bootstrap_kernel, compile_shim
 from images.locking import exclusive
 from images.manifest import file_digest
 from images.recipe import Recipe
 
 _KEY_CHARACTERS: Final = 16
+_COMPILER_PACKAGES: Final = ("gcc", "libc6-dev")
 _DIGEST_SUFFIX: Final = ".sha256"
 
 
@@ -58,10 +59,38 @@ class LayerStore:
 
         return self._get("base", (recipe.release, *recipe.packages), make, workshop)
 
-    def _get(self, kind: str, made_of: tuple[str, ...], make: Callable[[Path], None], workshop: Workshop) -> Path:
+    def shim(self, release: str, source: bytes, workshop: Workshop) -> Path:
+        """Return the shim, compiled from `source` for the C library of `release`.
+
+        Raises:
+            BuildFailed: it cannot be made.
+            DiskFull: no space left.
+        """
+
+        def make(target: Path) -> None:
+            compile_shim(self.compiler(release, workshop), source, target, workshop)
+
+        return self._get("shim", (release, hashlib.sha256(source).hexdigest()), make, workshop, suffix=".so")
+
+    def compiler(self, release: str, workshop: Workshop) -> Path:
+        """Return a root file system with the C compiler of `release`; errors as for `shim`."""
+
+        def make(target: Path) -> None:
+            bootstrap_base(release, _COMPILER_PACKAGES, target, workshop)
+
+        return self._get("compiler", (release, *_COMPILER_PACKAGES), make, workshop)
+
+    def _get(
+        self,
+        kind: str,
+        made_of: tuple[str, ...],
+        make: Callable[[Path], None],
+        workshop: Workshop,
+        suffix: str = ".tar",
+    ) -> Path:
         key_text = "\n".join((str(LAYER_FORMAT), str(workshop.source_date_epoch), kind, *made_of))
         key = hashlib.sha256(key_text.encode()).hexdigest()[:_KEY_CHARACTERS]
-        layer = self._directory / f"{kind}-{key}.tar"
+        layer = self._directory / f"{kind}-{key}{suffix}"
         with exclusive(self._directory / f"{kind}-{key}.lock", workshop.progress, f"the {kind} layer"):
             if self._is_refresh or not _is_intact(layer):
                 fresh = workshop.directory / layer.name

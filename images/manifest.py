@@ -6,7 +6,7 @@ It holds nothing that differs between two builds of the same inputs: no time, no
 
 import hashlib
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -69,6 +69,13 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Paths whose bytes differ between two builds of the same inputs, with the reason."""
     project_packages: dict[str, Sha256] = {}
     """This project's own packages: SHA-256 over the files of each, by name."""
+    adapter: Literal["generic"] | msgspec.UnsetType = msgspec.UNSET
+    """Present in images that were built from a service description."""
+
+    @property
+    def has_generic_adapter(self) -> bool:
+        """Whether the image wraps an unmodified service.  Such an image holds the site's secrets."""
+        return self.adapter == "generic"
 
 
 def encode_manifest(manifest: Manifest) -> bytes:

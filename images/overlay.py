@@ -13,6 +13,7 @@ import msgspec
 
 from images.errors import RecipeInvalid
 from images.recipe import ImageDefinition, Recipe, RecipeFile, canonical_recipe
+from images.services.schema import SECRETS_DIRECTORY
 
 BUILD_FORMAT: Final = 3
 """Counts up whenever the builder makes something else of the same inputs."""
@@ -64,6 +65,7 @@ def collect_inputs(definition: ImageDefinition, project_root: Path = PROJECT_ROO
         *_guest_files(recipe),
         *(file for package in packages.values() for file in package),
         *(_recipe_file(item, definition.directory) for item in recipe.files),
+        *_secret_files(definition),
     )
     requirements = None
     if recipe.requirements is not None:
@@ -140,6 +142,12 @@ def _is_source(path: PurePosixPath) -> bool:
 def _recipe_file(item: RecipeFile, directory: Path) -> OverlayFile:
     content = (item.content or "").encode() if item.source is None else (directory / item.source).read_bytes()
     return OverlayFile(item.path, content, int(item.mode, 8))
+
+
+def _secret_files(definition: ImageDefinition) -> Iterator[OverlayFile]:
+    if definition.service is not None:
+        for name, value in definition.service.secrets.items():
+            yield OverlayFile(f"{SECRETS_DIRECTORY}/{name}", value, 0o600)
 
 
 def _digest_inputs(definition: ImageDefinition, files: Iterable[OverlayFile], requirements: bytes | None) -> str:

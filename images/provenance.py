@@ -66,6 +66,7 @@ def describe_image(
         data_set=data_set,
         not_reproducible=recipe.not_reproducible,
         project_packages=dict(inputs.project_packages),
+        adapter=msgspec.UNSET if definition.service is None else "generic",
     )
 
 

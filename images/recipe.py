@@ -5,7 +5,7 @@ and what the guest starts.  A `[variant.NAME]` table adds to it.  `docs/images.m
 """
 
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -101,6 +101,16 @@ class Recipe(
     variants: dict[str, RecipeVariant] = {}
 
 
+class WrappedService(msgspec.Struct, frozen=True):
+    """What an image of the generic adapter needs besides its recipe."""
+
+    secrets: Mapping[str, bytes]
+    """By name.  They are in no recipe, manifest or log."""
+
+    def __repr__(self) -> str:
+        return f"WrappedService(secrets={sorted(self.secrets)})"
+
+
 class ImageDefinition(msgspec.Struct, frozen=True):
     """A recipe with one of its variants, or none, applied: what is built."""
 
@@ -111,6 +121,8 @@ class ImageDefinition(msgspec.Struct, frozen=True):
     fault_injection: bool
     directory: Path
     """Where `source` and `requirements` are looked up."""
+    service: WrappedService | None = None
+    """Set if the recipe was compiled from a service description."""
 
 
 def recipe_names(directory: Path = RECIPES) -> tuple[str, ...]:

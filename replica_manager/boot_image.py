@@ -36,13 +36,18 @@ def boot_image(config: Config, server: int, wanted: str) -> "Image":
     return approved_image(catalog, wanted, ledger, server, is_fault_injection_allowed=may_misbehave)
 
 
+def runs_command(config: Config) -> bool:
+    """Return whether domains run `[service] command` on this machine's software instead of booting an image."""
+    return config.hypervisor.driver == "subprocess" and bool(config.service.command)
+
+
 def image_name(config: Config, server: int, wanted: str) -> str:
     """Return the name, `NAME-DIGEST`, of what `server` boots or runs; of a program image the files are compared.
 
     Raises:
         ImageError: as `boot_image`; or there is no such program image, or it has changed.
     """
-    if config.hypervisor.driver != "subprocess":
+    if not runs_command(config):
         return boot_image(config, server, wanted).image_id
     return program_image(config, wanted).image_id
 
@@ -69,7 +74,7 @@ def image_of_disk(config: Config, server: int, disk: Path) -> "Image":
     Raises:
         ImageError: as `boot_image`; also if the disk stands on no image.
     """
-    base = base_of_container_disk(disk) if config.hypervisor.driver == "lxc" else backing_file(disk)
+    base = backing_file(disk) if config.hypervisor.driver == "libvirt" else base_of_container_disk(disk)
     catalog = open_catalog(config)
     image = catalog.resolve(base.parent.name if base else "", is_fault_injection_allowed=config.fault_injection)
     if config.approval.public_key:

@@ -13,6 +13,7 @@ from replica_manager.config_decode import decode
 from replica_manager.config_defaults import complete
 from replica_manager.config_environment import ImageProblem, check_environment
 from replica_manager.config_findings import ConfigError, Finding, Report
+from replica_manager.config_image_defaults import with_image_defaults
 from replica_manager.config_member_rules import check_members
 from replica_manager.config_positions import find_positions
 from replica_manager.config_sizes import check_request_size, derive_sizes
@@ -58,7 +59,7 @@ def _examine(path: Path) -> tuple[Config, Report]:
         broken_keys=parsed.broken_keys,
         is_partial=bool(parsed.findings),
     )
-    config = complete(decode(parsed.values, report), path)
+    config = with_image_defaults(complete(decode(parsed.values, report), path), report)
     config = derive_sizes(config, report)
     rules: tuple[Callable[[Config, Report], None], ...] = (check_values, check_request_size, check_members)
     for rule in rules:

@@ -7,6 +7,7 @@ A wrong or missing value is replaced by a stand-in and tainted in the report, so
 import types
 import typing
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
@@ -19,8 +20,6 @@ from replica_manager.config_positions import KeyPath
 
 Section = TypeVar("Section", bound=msgspec.Struct)
 
-_NOT_IN_FILE = frozenset({"path"})
-"""Fields of `Config` that the loader sets."""
 _STAND_INS: Mapping[type, Any] = {str: "unnamed", int: -1}
 _VALUE_CHARACTERS_MAX = 60
 READABLE_BOUND = 1 << 53
@@ -39,18 +38,21 @@ def decode_as(document: type[Section], values: Mapping[str, Any], report: Report
 
 
 def section_fields(section: type[msgspec.Struct]) -> Sequence[FieldInfo]:
-    """Return the fields of `section` that a file may have."""
-    return [field for field in msgspec.structs.fields(section) if field.name not in _NOT_IN_FILE]
+    """Return the fields of `section` that a file may have: all but its own `Path`, which the loader sets."""
+    return [field for field in msgspec.structs.fields(section) if field.type is not Path]
 
 
 def section_type(field: FieldInfo) -> tuple[type[msgspec.Struct] | None, bool]:
     """Return the section that `field` holds, if it holds one, and whether it is a list of them."""
     if isinstance(field.type, type) and issubclass(field.type, msgspec.Struct):
         return field.type, False
-    if typing.get_origin(field.type) is list:
-        (element,) = typing.get_args(field.type)
-        if issubclass(element, msgspec.Struct):
-            return element, True
+    origin, arguments = typing.get_origin(field.type), typing.get_args(field.type)
+    if (
+        origin in (list, types.UnionType)
+        and isinstance(arguments[0], type)
+        and issubclass(arguments[0], msgspec.Struct)
+    ):
+        return arguments[0], origin is list
     return None, False
 
 
@@ -61,7 +63,9 @@ def describe_type(wanted: Any) -> str:
         return "one of " + ", ".join(f"`{choice}`" for choice in typing.get_args(base))
     if typing.get_origin(base) is list:
         return "a list of texts"
-    if isinstance(base, types.UnionType):
+    if typing.get_origin(base) is dict:
+        return "a table"
+    if typing.get_origin(base) in (types.UnionType, typing.Union):
         return describe_type(typing.get_args(base)[0])
     words = {int: "a whole number", float: "a number", str: "a text", bool: "true or false"}[base]
     if meta is None:
@@ -104,9 +108,26 @@ def _decode_field(field: FieldInfo, values: Mapping[str, Any], path: KeyPath, re
     try:
         return msgspec.convert(value, field.type, strict=True)
     except msgspec.ValidationError:
-        report.error(path, f"expected {describe_type(field.type)}, found {_show(value)}", _suggest(field.type, value))
+        _report_wrong(field.type, value, path, report)
         report.taint(path)
         return _stand_in(field)
+
+
+def _report_wrong(wanted: Any, value: Any, path: KeyPath, report: Report) -> None:
+    """Report a wrong value; of a table, or of a list of texts with a required form, each wrong element."""
+    origin, arguments = typing.get_origin(wanted), typing.get_args(wanted)
+    if origin is dict and isinstance(value, dict):
+        elements = [(key, *pair) for key, item in value.items() for pair in zip(arguments, (key, item), strict=True)]
+    elif origin is list and isinstance(value, list) and arguments[0] is not str:
+        elements = [(index, arguments[0], item) for index, item in enumerate(value)]
+    else:
+        report.error(path, f"expected {describe_type(wanted)}, found {_show(value)}", _suggest(wanted, value))
+        return
+    for key, element_type, element in elements:
+        try:
+            msgspec.convert(element, element_type, strict=True)
+        except msgspec.ValidationError:
+            _report_wrong(element_type, element, (*path, key), report)
 
 
 def _decode_list(section: type[Section], value: Any, path: KeyPath, report: Report) -> list[Section]:
@@ -137,7 +158,7 @@ def _stand_in(field: FieldInfo) -> Any:
     wanted, _ = _strip_meta(field.type)
     if typing.get_origin(wanted) is typing.Literal:
         return typing.get_args(wanted)[0]
-    return _STAND_INS[wanted]
+    return [] if typing.get_origin(wanted) is list else _STAND_INS[wanted]
 
 
 def _report_unknown(values: Mapping[str, Any], known: Sequence[str], path: KeyPath, report: Report) -> None:
@@ -197,4 +218,5 @@ def _show(value: Any) -> str:
     if isinstance(value, dict):
         return "a section"
     text = f'"{value}"' if isinstance(value, str) else str(value)
+    text = "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
     return text if len(text) <= _VALUE_CHARACTERS_MAX else text[:_VALUE_CHARACTERS_MAX] + "…"

@@ -86,6 +86,9 @@ def _check_privileges(config: Config, report: Report) -> None:
         )
     if config.hypervisor.driver == "lxc" and any(_is_here(config, server.host) for server in config.server):
         _check_containers(report)
+    is_sandboxed = config.hypervisor.driver == "subprocess" and config.service.image and not config.service.command
+    if is_sandboxed and os.geteuid() != 0:
+        report.error(("service", "image"), "child processes need root to run an image", "run as root")
     if config.cell.state_disk_mib and os.geteuid() != 0:
         report.error(("cell", "state_disk_mib"), "mounting disks needs root", "run as root, or leave it out")
 

@@ -119,14 +119,18 @@ def _check_subprocess(config: Config, report: Report) -> None:
             'say isolation = "none" if that is meant; for development and benchmarks only',
             uses=(DRIVER,),
         )
-    if not config.service.command and not report.is_partial:
+    if not config.service.command and not all(server.image for server in config.server) and not report.is_partial:
         report.error(
             ("service", "command"),
-            'driver = "subprocess" needs the command of the wrapper',
+            'driver = "subprocess" needs the command of the wrapper, or an image',
             'like command = ["python3", "-m", "exec_wrapper", "--link", "unix:{channel}", "my_service"]',
             uses=(DRIVER,),
         )
-    elif config.service.image and not any("{program}" in word for word in config.service.command):
+    elif (
+        config.service.command
+        and config.service.image
+        and not any("{program}" in word for word in config.service.command)
+    ):
         report.error(
             ("service", "image"),
             "no word of the command has {program}, the directory of the program image",

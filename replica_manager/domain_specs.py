@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from replica_manager.boot_image import boot_image, image_of_disk, open_catalog, program_image
+from replica_manager.boot_image import boot_image, image_of_disk, open_catalog, program_image, runs_command
 from replica_manager.cell_paths import CellPaths
 from replica_manager.config import Config, ServerSection
 from replica_manager.domain_storage import disk_name
@@ -44,7 +44,7 @@ class DomainSpecs:
         storage = Path(self._server.storage[storage_index])
         channel = runtime / f"{domain}.sock"
         console = self._paths.console(domain)
-        if self._config.hypervisor.driver == "subprocess":
+        if runs_command(self._config):
             program = self._program(image)
             return DomainSpec(
                 domain_id=domain,
@@ -75,6 +75,10 @@ class DomainSpecs:
             from images.container_root import container_root
 
             base: Path = container_root(catalog, image)
+        elif self._config.hypervisor.driver == "subprocess":
+            from images.container_root import sandbox_root
+
+            base = sandbox_root(catalog, image)
         else:
             catalog.verify_boot_files(image)
             base = image.disk

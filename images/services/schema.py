@@ -32,6 +32,8 @@ Socket = Annotated[str, _text(rf"(?:/{_SEGMENT})+|127\.0\.0\.1:\d{{1,5}}", "the 
 VariableName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_]*", "the form of a variable name")]
 Mode = Annotated[str, _text(r"0[0-7]{3}", "four octal digits, such as 0644")]
 Line = Annotated[str, _text(r"[^\0\r\n]+", "one line")]
+Setting = Line | int | bool
+SettingName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_.-]*", "the form of a setting's name")]
 Script = Annotated[str, _text(r"\s*[^\0\s][^\0]*", "shell commands")]
 
 
@@ -46,7 +48,7 @@ class Php(Struct, frozen=True):
     """Regular expressions; nginx answers 403 to a path that matches one."""
     static: dict[UrlPrefix, GuestPath] = {}
     """Directories outside the root, by URL prefix.  Scripts in them are not executed."""
-    ini: dict[Line, Line] = {}
+    ini: dict[SettingName, Setting] = {}
     """Settings of `php.ini`."""
     nginx: str = ""
     """More directives for nginx's `server` block."""
@@ -68,7 +70,7 @@ class Database(Struct, frozen=True):
     """Preset: a database server on its default Unix socket.  `SERVICE_USER` logs in without a password."""
 
     database: Identifier
-    settings: dict[VariableName, Line] = {}
+    settings: dict[SettingName, Setting] = {}
     """More settings of the server."""
 
 
@@ -152,7 +154,7 @@ class ServiceDescription(Struct, frozen=True):
     secrets: list[Identifier] = []
     """Generated once for each site.  Steps see `admin_password` as `$ADMIN_PASSWORD`; see `SECRETS_DIRECTORY`."""
     refuse: list[Line] = []
-    """Regular expressions; a request whose `METHOD TARGET` contains a match gets 403 and is not executed."""
+    """`REGEX` or `METHOD REGEX`: a request whose path and query contain a match gets 403 and is not executed."""
     warm_up: list[Target] = []
     """GET requests that fill the caches of a new domain's processes.  Their changes are discarded."""
     request_timeout_s: Annotated[int, Meta(ge=1, le=3600)] = 30

@@ -22,7 +22,8 @@ class DomainState(enum.Enum):
 class DomainSpec:
     """Everything needed to create one domain.
 
-    A virtual machine uses `kernel`, `initrd`, `disk_base`; a child process uses `command`.
+    A virtual machine uses `kernel`, `initrd`, `disk_base`; a child process uses `command`, or without one the unpacked
+    image `disk_base`.
     """
 
     domain_id: DomainId

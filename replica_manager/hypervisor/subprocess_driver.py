@@ -1,6 +1,7 @@
 """Domains as child processes of the replica manager: no isolation, for development and micro-benchmarks.
 
 A domain may read and write whatever the manager may, so nothing that SPARE promises about misbehaving domains holds.
+It is either a command of this machine, or the entry of an image in a `sandbox`.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from replica_manager.hypervisor.console import cut_console, last_words
+from replica_manager.hypervisor.container_disk import create_container_disk
 from replica_manager.hypervisor.domain_process import (
     NOTHING_USED,
     ProcessUsage,
@@ -33,13 +35,26 @@ from replica_manager.hypervisor.hypervisor import (
     HypervisorError,
     UnknownDomain,
 )
+from replica_manager.hypervisor.process_tree import (
+    Children,
+    has_ended,
+    read_children,
+    signal_all,
+    stop_tree,
+    tree_of,
+    tree_usage,
+)
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
+from replica_manager.hypervisor.sandbox import INIT, listen_on, sandbox_command
 from replica_manager.identifiers import DomainId
 
 START_TIMEOUT_S: Final = 60.0
 """Until the process listens on its channel, where no cell says how long a boot may take."""
 SIGNAL_TIMEOUT_S: Final = 5.0
 """Until a signal has had its effect; a process in an uninterruptible system call takes it late."""
+SANDBOX_END_TIMEOUT_S: Final = 120.0
+"""The last process of a sandbox unmounts its overlay, which syncs the file system below."""
+_CHANNEL_DESCRIPTOR: Final = 3
 _POLL_INTERVAL_S: Final = 0.001
 _LISTENING_POLL_INTERVAL_S: Final = 0.01
 _LISTENING_FLAG: Final = 0x10000
@@ -63,7 +78,13 @@ class _Child:
     end_reason: str = ""
     weight: float = 1.0
     usage: ProcessUsage = NOTHING_USED
+    stopped: list[int] = field(default_factory=list)
+    """The processes of a suspended sandbox.  Servers start sessions of their own, which a group's signal misses."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @property
+    def is_sandbox(self) -> bool:
+        return not self.spec.command
 
 
 class SubprocessHypervisor:
@@ -101,18 +122,20 @@ class SubprocessHypervisor:
         self._watch.close()
 
     async def define(self, spec: DomainSpec) -> None:
-        """See `Hypervisor.define`; the disk is the working directory."""
+        """See `Hypervisor.define`; the disk is a command's working directory, or an image's overlay."""
         known = self._children.get(spec.domain_id)
         if known is not None and known.spec != spec:
             raise DomainRefused(f"Domain {spec.domain_id} is already defined with another specification.")
         check_channel_path(spec)
-        if not spec.command:
+        if not spec.command and (spec.disk_base is None or not spec.disk_base.is_dir()):
             raise DomainRefused(f"Domain {spec.domain_id} has no command to run as a child process.")
         if known is not None:
             return
         child = self._children[spec.domain_id] = _Child(spec)
         async with child.lock:
-            if not spec.reuse_disk:
+            if child.is_sandbox:
+                await self._make_overlay(spec)
+            elif not spec.reuse_disk:
                 await asyncio.to_thread(shutil.rmtree, spec.disk_path, ignore_errors=True)
             for directory in (spec.disk_path, spec.channel_path.parent, spec.console_path.parent):
                 directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -143,8 +166,13 @@ class SubprocessHypervisor:
         child.is_ending = True  # a start that holds the lock waits no longer
         async with child.lock:
             if child.pid is not None:
+                inside = tree_of(child.pid, read_children())[1:] if child.is_sandbox else []
                 os.killpg(child.pid, signal.SIGKILL)
-                await _until(lambda: child.pid is None, SIGNAL_TIMEOUT_S, f"Domain {domain_id} did not end")
+                await _until(
+                    lambda: child.pid is None and all(map(has_ended, inside)),
+                    SANDBOX_END_TIMEOUT_S if inside else SIGNAL_TIMEOUT_S,
+                    f"Domain {domain_id} did not end",
+                )
             child.spec.channel_path.unlink(missing_ok=True)
             if not keep_disk:
                 await asyncio.to_thread(shutil.rmtree, child.spec.disk_path, ignore_errors=True)
@@ -161,7 +189,16 @@ class SubprocessHypervisor:
         """See `Hypervisor.observe`."""
         for child in self._children.values():
             cut_console(child.spec.console_path)
-        return {domain_id: _observation(domain_id, child) for domain_id, child in self._children.items()}
+        children = read_children()
+        return {domain_id: _observation(domain_id, child, children) for domain_id, child in self._children.items()}
+
+    async def _make_overlay(self, spec: DomainSpec) -> None:
+        assert spec.disk_base is not None
+        try:
+            await asyncio.to_thread(create_container_disk, spec.disk_base, spec.disk_path, reuse=spec.reuse_disk)
+        except HypervisorError:
+            del self._children[spec.domain_id]
+            raise
 
     def _known(self, domain_id: DomainId) -> _Child:
         child = self._children.get(domain_id)
@@ -172,25 +209,29 @@ class SubprocessHypervisor:
     def _spawn(self, child: _Child) -> None:
         spec = child.spec
         spec.channel_path.unlink(missing_ok=True)
-        command = ("env", f"--chdir={spec.disk_path}", *_LAUNCHER, *_filled_in(spec))
+        program = _sandboxed(spec) if child.is_sandbox else _filled_in(spec)
+        command = ("env", f"--chdir={spec.disk_path}", *_LAUNCHER, *program)
         append = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         try:
-            child.pid = os.posix_spawnp(
-                command[0],
-                command,
-                {**os.environ, **spec.environment},
-                file_actions=[
-                    (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-                    (os.POSIX_SPAWN_OPEN, 1, str(spec.console_path), append, 0o600),
-                    (os.POSIX_SPAWN_DUP2, 1, 2),
-                ],
-                setsid=True,
-                # Python ignores these two, and a child would inherit that.
-                setsigdef=[signal.SIGPIPE, signal.SIGXFSZ],
-            )
+            with listen_on(spec.channel_path) if child.is_sandbox else contextlib.nullcontext() as listener:
+                child.pid = os.posix_spawnp(
+                    command[0],
+                    command,
+                    {**os.environ, **spec.environment},
+                    file_actions=[
+                        (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
+                        (os.POSIX_SPAWN_OPEN, 1, str(spec.console_path), append, 0o600),
+                        (os.POSIX_SPAWN_DUP2, 1, 2),
+                        *([(os.POSIX_SPAWN_DUP2, listener.fileno(), _CHANNEL_DESCRIPTOR)] if listener else []),
+                    ],
+                    setsid=True,
+                    # Python ignores these two, and a child would inherit that.
+                    setsigdef=[signal.SIGPIPE, signal.SIGXFSZ],
+                )
         except OSError as error:
             raise HypervisorError(f"Domain {spec.domain_id} cannot be started: {error}.") from error
         child.was_started = True
+        child.usage = NOTHING_USED
         self._watch.watch(child.pid, lambda end: self._on_process_end(child, end), leads_group=True)
         self._report(child, DomainState.RUNNING, "started")
         if child.weight != 1.0:
@@ -217,11 +258,16 @@ class SubprocessHypervisor:
         child = self._known(domain_id)
         async with child.lock:
             if child.pid is None:
-                state = _observation(domain_id, child).state
+                state = _observation(domain_id, child, {}).state
                 raise DomainNotRunning(f"Domain {domain_id} is {state.value}, not running.")
-            os.killpg(child.pid, number)
+            if child.is_sandbox and number is signal.SIGSTOP:
+                child.stopped = stop_tree(child.pid)
+            else:
+                signal_all(reversed(child.stopped), number)
+                child.stopped = []
+                os.killpg(child.pid, number)
             await _until(
-                lambda: child.pid is None or _observation(domain_id, child).state is wanted,
+                lambda: child.pid is None or _state_of(child.pid) is wanted,
                 SIGNAL_TIMEOUT_S,
                 f"Domain {domain_id} did not take {number.name}",
             )
@@ -231,9 +277,10 @@ class SubprocessHypervisor:
 
     def _on_process_end(self, child: _Child, end: ProcessEnd) -> None:
         child.pid = None
+        child.stopped = []
         child.end_reason = end.reason
         if end.usage is not None:
-            child.usage = replace(end.usage, memory_bytes=0)
+            child.usage = _never_less(replace(end.usage, memory_bytes=0), child.usage)
         self._report(child, DomainState.STOPPED, "destroyed" if child.is_ending else end.reason)
 
     def _report(self, child: _Child, state: DomainState, reason: str) -> None:
@@ -271,12 +318,30 @@ def _filled_in(spec: DomainSpec) -> Iterable[str]:
         yield word
 
 
-def _observation(domain_id: DomainId, child: _Child) -> DomainObservation:
-    usage = process_usage(child.pid) if child.pid is not None else None
+def _sandboxed(spec: DomainSpec) -> Iterable[str]:
+    told = {"SPARE_IMAGE": spec.image, "SPARE_DOMAIN": spec.domain_id, "SPARE_LINK": f"fd:{_CHANNEL_DESCRIPTOR}"}
+    return sandbox_command(spec.disk_path, INIT, {**told, **spec.environment})
+
+
+def _state_of(pid: int) -> DomainState:
+    usage = process_usage(pid)
+    if usage is None or usage.state == "Z":
+        return DomainState.STOPPED
+    return DomainState.SUSPENDED if usage.state == "T" else DomainState.RUNNING
+
+
+def _never_less(usage: ProcessUsage, earlier: ProcessUsage) -> ProcessUsage:
+    """Keep the counters from falling when a process of the domain ends."""
+    written = None if usage.written_bytes is None else max(usage.written_bytes, earlier.written_bytes or 0)
+    return replace(usage, cpu_seconds=max(usage.cpu_seconds, earlier.cpu_seconds), written_bytes=written)
+
+
+def _observation(domain_id: DomainId, child: _Child, children: Children) -> DomainObservation:
+    usage = tree_usage(child.pid, children) if child.pid is not None else None
     if usage is None or usage.state == "Z":
         state = DomainState.STOPPED if child.was_started else DomainState.DEFINED
         return DomainObservation(domain_id, state, child.usage.cpu_seconds, 0, child.usage.written_bytes)
-    child.usage = usage
+    usage = child.usage = _never_less(usage, child.usage)
     state = DomainState.SUSPENDED if usage.state == "T" else DomainState.RUNNING
     return DomainObservation(domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes)
 
@@ -286,6 +351,9 @@ def _apply_weight(child: _Child) -> None:
         return
     try:
         set_niceness(child.pid, niceness_of(child.weight))
+        for pid in tree_of(child.pid, read_children())[1:] if child.is_sandbox else ():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError, BlockingIOError):
+                set_niceness(pid, niceness_of(child.weight))
     except OSError as error:
         raise HypervisorError(f"The priority of domain {child.spec.domain_id} cannot be set: {error}.") from error
 

@@ -254,7 +254,7 @@ def with_cell(extra: str) -> str:
         (SMALLEST + '[hypervisor]\nisolation = "none"\n', (6, "hypervisor.isolation"), "subprocess"),
         (SMALLEST + '[hypervisor]\ndriver = "subprocess"\n', (6, "hypervisor.isolation"), "not isolated"),
         (
-            SMALLEST + '[hypervisor]\ndriver = "subprocess"\nisolation = "none"',
+            SMALLEST.replace("image =", "#") + '[hypervisor]\ndriver = "subprocess"\nisolation = "none"',
             (6, "service.command"),
             "needs the command",
         ),

@@ -47,14 +47,29 @@ for _command in (keygen, approve, revoke, history, roll, add):
 def build(
     settings: Settings, recipe: str | None, variant: str | None, refresh: bool, directory: Path | None, output: str
 ) -> int:
-    """Build the image of RECIPE, unless the catalog has it; without RECIPE, say which there are."""
+    """Build the image of RECIPE, unless the catalog has it; without RECIPE, say which there are.
+
+    RECIPE is a service description (a TOML file, or a directory with service.toml), or the name of a recipe or of an
+    example service. Write ./NAME for a directory that has the name of a recipe.
+    """
     from images.build import build as build_image
     from images.recipe import recipe_names
+    from images.services.templates import template_names
 
     if recipe is None:
         click.echo("recipes: " + ", ".join(recipe_names()))
+        click.echo("services: " + ", ".join(template_names()))
         return ExitCode.OK
-    built = build_image(recipe, _catalog(settings, directory), ProgressLine().show, variant, is_refresh=refresh)
+    place = _service_place(recipe)
+    if place is None:
+        built = build_image(recipe, _catalog(settings, directory), ProgressLine().show, variant, is_refresh=refresh)
+    elif variant is not None:
+        raise click.UsageError("A service description has no variants.")
+    else:
+        from replica_manager.services.site import open_site
+
+        catalog = site_catalog(settings, directory, place)
+        built = open_site(place, catalog).build(catalog, ProgressLine().show, is_refresh=refresh)
     if output == "json":
         print_json({"image": _document(built)})
     else:
@@ -126,6 +141,31 @@ class ProgressLine:
         width = shutil.get_terminal_size().columns - 1
         is_last = progress.phase == "finished" and progress.step_index == progress.step_count
         click.echo(f"\r{line[:width]:<{width}}", err=True, nl=is_last)
+
+
+def _service_place(word: str) -> Path | str | None:
+    """Return the description that `word` means, or the name of an example; None: it means a recipe."""
+    from images.recipe import VARIANT_SEPARATOR, recipe_names
+    from images.services.schema import DESCRIPTION_FILE
+    from images.services.templates import template_names
+
+    if word.partition(VARIANT_SEPARATOR)[0] in recipe_names():
+        return None
+    if "/" in word or word in (".", "..") or word.endswith(".toml") or Path(word, DESCRIPTION_FILE).exists():
+        return Path(word)
+    return word if word in template_names() else None
+
+
+def site_catalog(settings: Settings, directory: Path | None, place: Path | str) -> "Catalog":
+    """Return the catalog for a site: unless the options name one, that of the cell file beside its description."""
+    from images.catalog import Catalog
+    from replica_manager.config_check import load
+
+    if isinstance(place, Path) and directory is None and settings.config_path is None:
+        cell_file = (place if place.is_dir() else place.parent) / DEFAULT_FILE
+        if cell_file.is_file():
+            return Catalog(Path(load(cell_file).hypervisor.image_dir))
+    return _catalog(settings, directory)
 
 
 def _catalog(settings: Settings, directory: Path | None) -> "Catalog":

@@ -79,9 +79,10 @@ def add(settings: Settings, name: str, directory: Path, output: str) -> int:
     `{program}` in the command of such a cell stands for the copy.  Nothing that runs changes: see spare image roll.
     """
     from images.programs import add_program
+    from replica_manager.boot_image import runs_command
 
     config = settings.load()
-    if config.hypervisor.driver != "subprocess":
+    if not runs_command(config):
         raise click.UsageError("virtual machines boot images that are built: spare image build")
     catalog = Path(config.hypervisor.image_dir)
     catalog.mkdir(parents=True, exist_ok=True)

@@ -44,6 +44,7 @@ COMMANDS: Mapping[str, _Lazy] = {
     "state": _Lazy("state", "state", "Write the agreed state to a file; start a new cell with one."),
     "proxy": _Lazy("proxy", "proxy", "Serve HTTP clients, and repeat their requests when a server dies."),
     "image": _Lazy("image", "image", "Build, check and approve images of domains."),
+    "service": _Lazy("service", "service", "Describe and check an unmodified HTTP service."),
     "keys": _Lazy("keys", "keys", "Make and renew keys and certificates."),
     "bench": _Lazy("bench", "bench", "Measure, and write a report."),
     "chaos": _Lazy("chaos", "chaos", "Run faults on a schedule under load, and check the outcome."),

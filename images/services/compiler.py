@@ -1,0 +1,213 @@
+"""Compiles a checked service description into an image recipe and the adapter's `/etc/spare/service.json`."""
+
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from exec_wrapper.adapters import description as guest
+from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
+from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
+from images.services.schema import SECRETS_DIRECTORY, SERVICE_USER, Database, File, Periodic, ServiceDescription, Step
+from images.services.secrets import SALT, ensure_secrets
+from images.services.web_presets import setting_text, socket_address, web_tier
+
+_BASE_PACKAGES: Final = ("busybox-static", "python3")
+_DATABASE_PACKAGES: Final = {
+    "mariadb": ("mariadb-server", "python3-pymysql"),
+    "postgresql": ("postgresql", "python3-psycopg2"),
+}
+_SERVERS: Final = {"mariadb": mariadb_server, "postgresql": postgresql_server}
+_SKIPPED_SOURCES: Final = frozenset({".git", "__pycache__"})
+_ENTRY: Final = 'exec python3 -m exec_wrapper.adapters serve --link "$SPARE_LINK" --image "$SPARE_IMAGE"'
+
+# Packages create databases and a key pair of their own.  They are unused, large and random.
+_CLEAN_UP: Final = f"""\
+rm -rf /var/lib/mysql /var/lib/postgresql/* /etc/postgresql/*
+rm -f /etc/ssl/private/ssl-cert-snakeoil.key /etc/ssl/certs/ssl-cert-snakeoil.pem
+rm {SECRETS_DIRECTORY}/{SALT}
+chown -R root:{SERVICE_USER} {SECRETS_DIRECTORY}
+chmod -R u=rwX,g=rX,o= {SECRETS_DIRECTORY}
+"""
+# Like a domain, the steps have only a loopback interface: installers call home and request their own site.
+_SET_UP: Final = (
+    "unshare --net --ipc --uts sh -ec "
+    "'busybox ip link set lo up; busybox hostname spare; exec python3 -m exec_wrapper.adapters setup'"
+)
+_OWN_STATE: Final = f"""\
+for directory in {{directories}}; do
+  if [ -L "$directory" ]; then
+    echo "E: the state directory $directory is a symbolic link; name its target, $(readlink -m "$directory")"
+    exit 1
+  fi
+  mkdir -p "$directory"
+  chown -R {SERVICE_USER}:{SERVICE_USER} "$directory"
+done
+"""
+
+
+def define_service(service: ServiceDescription, directory: Path, secrets_directory: Path) -> ImageDefinition:
+    """Return what the image builder needs for a checked description.  Missing secrets are generated.
+
+    Args:
+        service: the description.
+        directory: where its `source` files and `requirements` are.
+        secrets_directory: holds the secrets of this site.
+
+    Raises:
+        RecipeInvalid: a secret is unusable.
+        OSError: a source cannot be read, or a secret cannot be written.
+    """
+    secrets = ensure_secrets(secrets_directory, service.secrets)
+    recipe = compile_recipe(service, directory)
+    return ImageDefinition(service.name, recipe, None, False, directory, WrappedService(secrets))
+
+
+def compile_recipe(service: ServiceDescription, directory: Path) -> Recipe:
+    """Return the image recipe of a checked description."""
+    web = web_tier(service)
+    database_packages = (package for kind in _databases(service) for package in _DATABASE_PACKAGES[kind])
+    generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service).to_json()}
+    return Recipe(
+        name=service.name,
+        summary=service.summary,
+        release=service.release,
+        entry=_ENTRY,
+        memory_mib=service.memory_mib,
+        disk_mib=service.disk_mib,
+        # Sorted, because the list is the key of the package layer.
+        packages=tuple(sorted({*_BASE_PACKAGES, *web.packages, *database_packages, *service.packages})),
+        kernel_package="linux-image-cloud-amd64",
+        modules=("virtio_pci", "virtio_blk", "virtio_console", "virtio_rng", "ext4"),
+        # The hypervisor confines the guest; see docs/decisions/0011-image-format.md.
+        cmdline="mitigations=off apparmor=0 audit=0 cryptomgr.notests no_timer_check",
+        project_packages=("exec_wrapper",),
+        requirements=service.requirements,
+        files=(
+            *(RecipeFile(path, content) for path, content in generated.items()),
+            *(compiled for file in service.file for compiled in _recipe_files(file, directory)),
+        ),
+        steps=(RecipeStep("preparing the root file system", _CLEAN_UP), RecipeStep("setting the service up", _SET_UP)),
+        not_reproducible=("/* # set-up steps use the real time, random values and the site's secrets",),
+    )
+
+
+def compile_description(service: ServiceDescription) -> guest.Description:
+    """Return what the generic adapter needs to know about a checked description."""
+    web = web_tier(service)
+    databases = [database_server(kind, database) for kind, database in _databases(service).items()]
+    directories = state_directories(service)
+    own_state = guest.Step("preparing the state directories", _OWN_STATE.format(directories=shlex.join(directories)))
+    steps_before = [_step(service, step) for step in service.step if step.before_start]
+    steps_after = [_step(service, step) for step in service.step if not step.before_start]
+    return guest.Description(
+        name=service.name,
+        http_address=web.address,
+        host=urlsplit(service.url).netloc,
+        environment={"SITE_URL": service.url, "PYTHONDONTWRITEBYTECODE": "1", **service.environment},
+        processes=[*(server for server, _ in databases), *_own_processes(service), *web.processes],
+        barrier=web.barrier,
+        request_timeout_ms=service.request_timeout_s * 1000,
+        stores=[*(store for _, store in databases), *map(_file_store, directories)],
+        refusals=[_refusal(rule) for rule in service.refuse],
+        warm_up=[_request(service, path) for path in service.warm_up],
+        periodic=[_periodic(service, periodic) for periodic in service.periodic],
+        commands=[
+            guest.Command(one.name, one.command, one.user, {}, one.directory or "/", one.timeout_s * 1000)
+            for one in service.command
+        ],
+        steps_before_start=[own_state, *steps_before, own_state],
+        steps_after_start=[*steps_after, own_state],
+    )
+
+
+def database_server(kind: str, database: Database) -> tuple[guest.Process, guest.StoreSpec]:
+    """Return the process and the store of the preset `kind`.
+
+    Raises:
+        UsageError: the name or a setting is not allowed.
+    """
+    settings = {name: setting_text(value) for name, value in database.settings.items()}
+    return _SERVERS[kind](database.database, SERVICE_USER, settings)
+
+
+def state_directories(service: ServiceDescription) -> list[str]:
+    """Return the directories that are stores: the description's, and those of presets that lie in none of them."""
+    presets = (path for path in web_tier(service).state if not any(map(Path(path).is_relative_to, service.state)))
+    return [*service.state, *presets]
+
+
+def split_refusal(rule: str) -> tuple[str, str]:
+    """Return the method of a `refuse` rule (empty: any) and its regular expression."""
+    method, blank, pattern = rule.partition(" ")
+    return (method, pattern) if blank and method.isalpha() and method.isupper() else ("", rule)
+
+
+def source_files(source: Path) -> Iterator[Path]:
+    """Yield what a source directory contains besides directories, in a fixed order."""
+    for entry in sorted(source.iterdir()):
+        if entry.name in _SKIPPED_SOURCES:
+            continue
+        if entry.is_dir() and not entry.is_symlink():
+            yield from source_files(entry)
+        else:
+            yield entry
+
+
+def _databases(service: ServiceDescription) -> dict[str, Database]:
+    given = {"mariadb": service.mariadb, "postgresql": service.postgresql}
+    return {kind: database for kind, database in given.items() if database is not None}
+
+
+def _recipe_files(file: File, directory: Path) -> Iterator[RecipeFile]:
+    if file.source is None:
+        yield RecipeFile(file.path, file.content, mode=file.mode or "0644")
+        return
+    source = directory / file.source
+    for path in source_files(source) if source.is_dir() else (source,):
+        mode = file.mode or ("0755" if path.stat().st_mode & 0o100 else "0644")
+        target = Path(file.path) / path.relative_to(source)
+        yield RecipeFile(str(target), source=os.fspath(Path(file.source) / path.relative_to(source)), mode=mode)
+
+
+def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
+    for process in service.process:
+        has_unix_socket = process.ready.startswith("/")
+        yield guest.Process(
+            name=process.name,
+            command=process.command,
+            user=process.user,
+            working_directory=process.directory or "/",
+            directories=[guest.Directory(os.path.dirname(process.ready), process.user)] if has_unix_socket else [],
+            prepare_command=["rm", "-f", process.ready] if has_unix_socket else [],
+            ready_address=socket_address(process.ready),
+            restart_on_rewind=True,
+        )
+
+
+def _step(service: ServiceDescription, step: Step) -> guest.Step:
+    names = service.secrets if step.user in ("root", SERVICE_USER) else []
+    # On one line with the script's first, so that the shell's line numbers are those of the script.
+    exports = "".join(f'export {name.upper()}="$(cat {SECRETS_DIRECTORY}/{name})"; ' for name in names)
+    return guest.Step(step.name, exports + step.run, step.user)
+
+
+def _file_store(path: str) -> guest.StoreSpec:
+    # The name is part of every state and update.  It depends on the path alone, so the list may be reordered.
+    return guest.StoreSpec("files", path.strip("/").replace("/", "-"), {"path": path})
+
+
+def _refusal(rule: str) -> guest.Refusal:
+    method, pattern = split_refusal(rule)
+    return guest.Refusal(method=method, target=pattern)
+
+
+def _request(service: ServiceDescription, path: str) -> guest.Request:
+    return guest.Request(path, headers={"X-Forwarded-Proto": urlsplit(service.url).scheme})
+
+
+def _periodic(service: ServiceDescription, periodic: Periodic) -> guest.Periodic:
+    request = None if periodic.path is None else _request(service, periodic.path)
+    return guest.Periodic(periodic.path or shlex.join(periodic.command), periodic.every_s, request, periodic.command)

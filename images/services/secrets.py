@@ -1,0 +1,66 @@
+"""The secrets of one site: a directory with one file for each, closed to other users.
+
+A secret is generated once and never replaced, because the state of a cell depends on it (password hashes, signed
+cookies).  The operator may write a file before the first build to choose the value.
+"""
+
+import os
+import secrets
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from images.errors import RecipeInvalid
+
+SECRETS_DIRECTORY_NAME: Final = "secrets"
+SALT: Final = ".salt"
+"""Goes into the image's input digest, so that the manifest does not allow guessing a weak password."""
+_SECRET_BYTES: Final = 32
+
+
+def ensure_secrets(directory: Path, names: Iterable[str]) -> dict[str, bytes]:
+    """Return the secrets `names` and the salt, by name; generate those that do not exist yet.
+
+    Raises:
+        RecipeInvalid: a secret is empty.
+        OSError: the directory cannot be written.
+    """
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.chmod(0o700)
+    _create(directory / ".gitignore", "*\n")
+    found = {}
+    for name in (*names, SALT):
+        _create(directory / name, secrets.token_hex(_SECRET_BYTES) + "\n")
+        found[name] = read_secret(directory, name).encode()
+    return found
+
+
+def read_secret(directory: Path, name: str) -> str:
+    """Return one secret, without the newline that ends its file.
+
+    Raises:
+        RecipeInvalid: it is empty, or not one line of text.
+        OSError: it does not exist or cannot be read.
+    """
+    path = directory / name
+    value = path.read_text(encoding="utf-8", errors="replace").rstrip("\r\n")
+    if not value or not value.isprintable() or "\N{REPLACEMENT CHARACTER}" in value:
+        raise RecipeInvalid(
+            f"The secret {path} must be one non-empty line of text.", "Correct it, or delete it to have one generated."
+        )
+    return value
+
+
+def _create(path: Path, content: str) -> None:
+    """Create `path` with mode 0600, complete or not at all, unless it exists."""
+    if path.exists():
+        return
+    with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=".new-") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+        try:
+            os.link(file.name, path)
+        except FileExistsError:
+            return  # a concurrent build created it

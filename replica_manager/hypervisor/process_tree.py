@@ -1,0 +1,85 @@
+"""A process together with its descendants: finding them, stopping them, and adding up what they use.
+
+Source: proc(5).
+"""
+
+import contextlib
+import os
+import re
+import signal
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from replica_manager.hypervisor.domain_process import ProcessUsage, parent_of, process_usage
+
+_PROPORTIONAL_SIZE: Final = re.compile(rb"^Pss: +(\d+) kB", re.MULTILINE)
+
+Children = Mapping[int, Sequence[int]]
+
+
+def read_children() -> Children:
+    """Return the children of every process of this machine."""
+    children = defaultdict(list)
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        parent = parent_of(pid)
+        if parent is not None:
+            children[parent].append(pid)
+    return dict(children)
+
+
+def tree_of(pid: int, children: Children) -> list[int]:
+    """Return `pid` and its descendants, parents first."""
+    tree = [pid]
+    for member in tree:
+        tree.extend(child for child in children.get(member, ()) if child not in tree)
+    return tree
+
+
+def signal_all(pids: Iterable[int], number: signal.Signals) -> None:
+    """Send a signal to those of `pids` that still exist."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def stop_tree(pid: int) -> list[int]:
+    """Stop `pid` and its descendants, also those that are being created meanwhile; return them, parents first."""
+    stopped: list[int] = []
+    while new := [member for member in tree_of(pid, read_children()) if member not in stopped]:
+        signal_all(new, signal.SIGSTOP)
+        stopped += new
+    return stopped
+
+
+def has_ended(pid: int) -> bool:
+    """Return whether a process is gone, or only waits to be reaped."""
+    usage = process_usage(pid)
+    return usage is None or usage.state == "Z"
+
+
+def tree_usage(pid: int, children: Children) -> ProcessUsage | None:
+    """Return the use of `pid` and its living descendants, with the state of `pid`; `None`: it does not exist.
+
+    Several processes share much of their memory, so each counts with its proportional share of every page.
+    """
+    leader = process_usage(pid)
+    if leader is None or pid not in children:
+        return leader
+    usages = {member: usage for member in tree_of(pid, children) if (usage := process_usage(member)) is not None}
+    return replace(
+        leader,
+        cpu_seconds=sum(usage.cpu_seconds for usage in usages.values()),
+        memory_bytes=sum(_proportional_bytes(member) or usage.memory_bytes for member, usage in usages.items()),
+        written_bytes=sum(usage.written_bytes or 0 for usage in usages.values()),
+    )
+
+
+def _proportional_bytes(pid: int) -> int:
+    try:
+        found = _PROPORTIONAL_SIZE.search(Path(f"/proc/{pid}/smaps_rollup").read_bytes())
+    except OSError:
+        return 0
+    return int(found[1]) * 1024 if found else 0

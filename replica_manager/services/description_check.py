@@ -1,0 +1,206 @@
+"""Reads a service description and finds every mistake in it at once, each with its line.
+
+Syntax and single values are checked as for a cell's configuration.  The rules here span several keys, or look at the
+files beside the description.
+"""
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from exec_wrapper.errors import UsageError
+from images.services.compiler import database_server, source_files, split_refusal
+from images.services.schema import Database, File, ServiceDescription
+from images.services.secrets import SECRETS_DIRECTORY_NAME
+from replica_manager.config_check import read_text
+from replica_manager.config_decode import decode_as
+from replica_manager.config_findings import ConfigError, Finding, Report, did_you_mean
+from replica_manager.config_positions import KeyPath, find_positions
+from replica_manager.config_syntax import parse
+
+_WEB_SECTIONS: Final = ("php", "gunicorn", "http")
+_PRESET_PROCESSES: Final = ("nginx", "gunicorn", "mariadb", "postgresql")
+_VOLATILE: Final = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/var/tmp")  # noqa: S108 - in the guest
+"""Empty whenever a domain starts."""
+_NOT_STATE: Final = (
+    *("/etc/spare", "/opt/spare", "/usr/bin", "/usr/lib", "/var/lib/nginx"),
+    *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
+)
+_DATABASE_FILES: Final = {"/var/lib/mysql": "mariadb", "/var/lib/postgresql": "postgresql"}
+_ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")
+_SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "USER", *_ADAPTER_VARIABLES)
+
+
+def check_description(path: Path) -> list[Finding]:
+    """Return everything that is wrong or doubtful in the description `path`, in the order of its lines."""
+    return _examine(path)[1]
+
+
+def load_description(path: Path) -> ServiceDescription:
+    """Return the description in the file `path`.
+
+    Raises:
+        ConfigError: the file cannot be read or has mistakes; all of them are in `findings`.
+    """
+    service, findings = _examine(path)
+    if service is None or any(finding.severity == "error" for finding in findings):
+        raise ConfigError(str(path), findings)
+    return service
+
+
+def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
+    if not path.exists():
+        return None, [Finding("error", 0, "", "there is no such file", "`spare service new` writes one")]
+    text = read_text(path)
+    if isinstance(text, Finding):
+        return None, [text]
+    parsed = parse(text.removeprefix("\N{BYTE ORDER MARK}"))
+    report = Report(find_positions(parsed.text), list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
+    service = decode_as(ServiceDescription, parsed.values, report)
+    for rule in (_check_web, _check_databases, _check_state, _check_patterns, _check_names, _check_work):
+        rule(service, report)
+    _check_files(service, path.parent, report)
+    return service, report.in_file_order()
+
+
+def _check_web(service: ServiceDescription, report: Report) -> None:
+    given = [name for name in _WEB_SECTIONS if getattr(service, name) is not None]
+    if not given and not report.is_partial:
+        report.error((), "nothing answers HTTP requests", "add [php], [gunicorn], or [http] with a [[process]]")
+    for name in given[1:]:
+        report.error((name,), f"[{given[0]}] already answers HTTP requests", "keep one of the two sections")
+    if given == ["http"] and not service.process and not report.is_partial:
+        report.error(("http",), "no process listens on this socket", "add a [[process]]", uses=(("process",),))
+    port = service.url.rpartition(":")[2]
+    if port.isdigit() and not 0 < int(port) < 65536:
+        report.error(("url",), f"the port {port} is not between 1 and 65535")
+
+
+def _check_databases(service: ServiceDescription, report: Report) -> None:
+    for kind, database in (("mariadb", service.mariadb), ("postgresql", service.postgresql)):
+        if database is None:
+            continue
+        trials: dict[KeyPath, Database] = {(kind, "database"): Database(database.database)}
+        trials |= {(kind, "settings", key): Database("site", {key: value}) for key, value in database.settings.items()}
+        for path, trial in trials.items():
+            try:
+                database_server(kind, trial)
+            except UsageError as error:
+                report.error(path, str(error))
+        if service.release != "bookworm":
+            report.error((kind,), f"this preset needs the release `bookworm`, not `{service.release}`")
+
+
+def _check_state(service: ServiceDescription, report: Report) -> None:
+    for index, directory in enumerate(service.state):
+        path: KeyPath = ("state", index)
+        if other := _overlap(directory, service.state[:index]):
+            report.error(path, f"{directory} overlaps {other}", "keep the outer directory only")
+        elif other := _overlap(directory, _VOLATILE + _NOT_STATE):
+            report.error(path, f"{directory} overlaps {other}, which cannot be state", "name the service's own data")
+        elif other := _overlap(directory, _DATABASE_FILES):
+            report.error(path, "a database server's files cannot be state", f"use [{_DATABASE_FILES[other]}]")
+        elif directory.replace("/", "-") in (one.replace("/", "-") for one in service.state[:index]):
+            report.error(path, f"{directory} gives the same store name as an earlier directory", "rename one")
+    has_store = service.state or service.mariadb is not None or service.postgresql is not None
+    if not has_store and not report.is_partial and not report.findings:
+        report.warning(("state",), "the service has no state directory and no database", "what it writes is lost")
+
+
+def _overlap(directory: str, others: Iterable[str]) -> str | None:
+    path = PurePosixPath(directory)
+    return next((one for one in others if path.is_relative_to(one) or PurePosixPath(one).is_relative_to(path)), None)
+
+
+def _check_patterns(service: ServiceDescription, report: Report) -> None:
+    patterns: dict[KeyPath, str] = {("refuse", at): split_refusal(rule)[1] for at, rule in enumerate(service.refuse)}
+    for name, preset in (("php", service.php), ("gunicorn", service.gunicorn)):
+        if preset is not None:
+            patterns |= {(name, "deny", index): pattern for index, pattern in enumerate(preset.deny)}
+    for path, pattern in patterns.items():
+        try:
+            compiled = re.compile(pattern)
+        except (re.error, OverflowError, RecursionError) as error:
+            report.error(path, f"not a regular expression: {error}")
+            continue
+        if path[0] == "refuse" and re.match(r"\^\(?[A-Z]{3}", compiled.pattern):
+            report.error(path, "the expression is matched against the path", "write the method first: 'POST ^/path'")
+
+
+def _check_names(service: ServiceDescription, report: Report) -> None:
+    lists: dict[str, list[str]] = {
+        "secrets": service.secrets,
+        "process": [process.name for process in service.process],
+        "command": [command.name for command in service.command],
+    }
+    for key, names in lists.items():
+        for index in _repeated(names):
+            report.error((key, index) if key == "secrets" else (key, index, "name"), f"`{names[index]}` is used twice")
+    for index, process in enumerate(service.process):
+        is_preset = service.http is None if process.name == "nginx" else getattr(service, process.name, None)
+        if process.name in _PRESET_PROCESSES and is_preset:
+            report.error(("process", index, "name"), f"a preset has a process `{process.name}`", "choose another name")
+    for index, name in enumerate(service.secrets):
+        if name.upper() in (*_SHELL_VARIABLES, *service.environment):
+            report.error(("secrets", index), f"steps already have a variable {name.upper()}", "choose another name")
+    for name, value in service.environment.items():
+        if name in _ADAPTER_VARIABLES:
+            report.error(("environment", name), "the adapter sets this variable")
+        if "\0" in value:
+            report.error(("environment", name), "a variable cannot contain a NUL character")
+
+
+def _repeated(names: list[str]) -> Iterator[int]:
+    return (index for index, name in enumerate(names) if name in names[:index])
+
+
+def _check_work(service: ServiceDescription, report: Report) -> None:
+    commands = [command.name for command in service.command]
+    for key, sections in (("process", service.process), ("command", service.command)):
+        for index, section in enumerate(sections):
+            if not section.command:
+                report.error((key, index, "command"), "the command is empty", 'write ["PROGRAM", "ARGUMENT"]')
+    for index, periodic in enumerate(service.periodic):
+        path: KeyPath = ("periodic", index)
+        if (periodic.path is None) == (not periodic.command):
+            report.error(path, "needs either `path` or `command`", uses=((*path, "path"), (*path, "command")))
+        elif periodic.command and periodic.command[0] not in commands and not report.is_partial:
+            name = periodic.command[0]
+            report.error((*path, "command"), f"there is no [[command]] `{name}`", did_you_mean(name, commands))
+
+
+def _check_files(service: ServiceDescription, directory: Path, report: Report) -> None:
+    if service.requirements is not None and not os.path.isfile(directory / service.requirements):
+        report.error(("requirements",), f"there is no file {directory / service.requirements}")
+    for index in _repeated([file.path for file in service.file]):
+        report.error(("file", index, "path"), f"{service.file[index].path} is used twice")
+    for index, file in enumerate(service.file):
+        _check_file(file, ("file", index), directory, report)
+
+
+def _check_file(file: File, path: KeyPath, directory: Path, report: Report) -> None:
+    if any(map(PurePosixPath(file.path).is_relative_to, _VOLATILE)):
+        report.error((*path, "path"), f"{file.path} is in a directory that is empty when a domain starts")
+    if (file.content is None) == (file.source is None):
+        report.error(path, "needs either `content` or `source`", uses=((*path, "content"), (*path, "source")))
+    elif file.source is not None:
+        try:
+            problem = _source_problem(directory / file.source, directory)
+        except OSError as error:
+            problem = f"{error.filename} cannot be read: {error.strerror}"
+        if problem:
+            report.error((*path, "source"), problem)
+
+
+def _source_problem(source: Path, directory: Path) -> str:
+    if not source.exists():
+        return f"there is no file or directory {source}"
+    if (directory / SECRETS_DIRECTORY_NAME).resolve().is_relative_to(source.resolve()):
+        return f"{source} contains the site's secrets; move the code into a subdirectory"
+    files = list(source_files(source)) if source.is_dir() else [source]
+    if not files:
+        return f"the directory {source} has no files"
+    other = next((file for file in files if not file.is_file()), None)
+    return f"{other} is not a regular file; create links to directories in a [[step]]" if other else ""

@@ -1,0 +1,89 @@
+"""Creates the files of a new site from a shipped description."""
+
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from images.services.compiler import source_files
+from images.services.schema import DESCRIPTION_FILE
+from images.services.secrets import SECRETS_DIRECTORY_NAME, ensure_secrets
+from images.services.templates import TEMPLATES
+from replica_manager.services.description_check import load_description
+from replica_manager.services.errors import ServiceError
+
+CELL_FILE: Final = "spare.toml"
+_CELL_NAME_CHARACTERS_MAX: Final = 24
+
+_CELL: Final = """\
+# A cell on this machine: two servers and a witness, which tolerate one fault.
+# docs/configuration.md lists every key; `spare cell check` finds mistakes.
+[cell]
+name = "{cell}"
+
+[service]
+# Built from service.toml by `spare image build .`
+image = "{image}"
+listen = "http"
+
+[hypervisor]
+# "libvirt": virtual machines.  "lxc": containers, faster and less isolated.
+driver = "{driver}"
+{isolation}
+[limits]
+# The largest upload: 64 MiB.
+request_bytes_max = 67108864
+
+[timeouts]
+# A replica that is this much slower than another one is suspected.
+stall_start_ms = 2000
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class NewSite:
+    """What was created, and how clients will reach it."""
+
+    files: tuple[Path, ...]
+    url: str
+
+    @property
+    def proxy_command(self) -> str:
+        """The command that serves the cell at `url`."""
+        return f"spare proxy --listen {urlsplit(self.url).netloc}"
+
+
+def create_site(directory: Path, template: str, driver: str) -> NewSite:
+    """Write the shipped description `template`, its files, a cell file and secrets into `directory`.
+
+    Raises:
+        ServiceError: one of these files exists; nothing was written.
+        OSError: the directory cannot be written.
+    """
+    source = TEMPLATES / template
+    service = load_description(source / DESCRIPTION_FILE)
+    isolation = 'isolation = "none"\n' if driver == "subprocess" else ""
+    cell = _CELL.format(cell=_cell_name(directory, template), image=service.name, driver=driver, isolation=isolation)
+    contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
+    contents[directory / CELL_FILE] = cell.encode()
+    existing = [str(path) for path in contents if os.path.lexists(path)]
+    if existing:
+        verb = "exists" if len(existing) == 1 else "exist"
+        raise ServiceError(f"{', '.join(existing)} already {verb}; nothing was written.", "Name another directory.")
+    for path in contents:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    for path, content in contents.items():
+        with path.open("xb") as file:
+            file.write(content)
+    secrets = directory / SECRETS_DIRECTORY_NAME
+    generated = [secrets / name for name in service.secrets if not (secrets / name).exists()]
+    ensure_secrets(secrets, service.secrets)
+    return NewSite((*contents, *generated), service.url)
+
+
+def _cell_name(directory: Path, fallback: str) -> str:
+    """Name the cell after its directory, so that two sites on one machine have different cells."""
+    name = re.sub(r"[^a-z0-9]+", "-", directory.resolve().name.lower()).lstrip("-0123456789")
+    return name[:_CELL_NAME_CHARACTERS_MAX].rstrip("-") or fallback

@@ -1,0 +1,126 @@
+"""A synchronous client of the wrapper protocol, for tools that drive one instance without a cell."""
+
+import secrets
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, TypeVar
+
+from exec_wrapper import wire
+from exec_wrapper.framing import decode_from_wrapper, encode_frame
+from replica_manager.services.errors import InstanceFailed
+
+FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
+PART_BYTES_MAX: Final = 256 * 1024
+"""As in a cell with default limits, so that the parts of a state are the same."""
+_READ_BYTES: Final = 1024 * 1024
+
+Answer = TypeVar("Answer")
+
+
+class WrapperClient:
+    """One connection to a wrapper.  Every method waits for its answer, and raises `InstanceFailed` without one.
+
+    Attributes:
+        hello: what the wrapper said about itself.
+        cursor: the first sequence number that the wrapper has not been given.
+    """
+
+    def __init__(
+        self,
+        connection: socket.socket,
+        *,
+        frame_bytes_max: int = FRAME_BYTES_MAX,
+        part_bytes_max: int = PART_BYTES_MAX,
+        diagnose: Callable[[], str] = str,
+    ) -> None:
+        """Greet the wrapper on `connection`, whose timeout applies to every answer.  `diagnose` gives errors a hint."""
+        self._connection = connection
+        self._diagnose = diagnose
+        self._decoder = decode_from_wrapper(frame_bytes_max)
+        self._inbox: deque[wire.FromWrapper] = deque()
+        self.send(wire.Hello(secrets.token_bytes(wire.EPOCH_BYTES), frame_bytes_max, part_bytes_max))
+        self.hello = self.receive(wire.WrapperHello)
+        self.cursor = self.hello.cursor
+
+    def execute(
+        self, payload: bytes, timestamp_us: int | None = None, seed: bytes | None = None, sequence: int | None = None
+    ) -> wire.Executed:
+        """Execute a request; by default at the present time, with a random seed, and as number `cursor`."""
+        timestamp_us = time.time_ns() // 1000 if timestamp_us is None else timestamp_us
+        seed = seed or secrets.token_bytes(wire.SEED_BYTES)
+        self.send(wire.Execute(self.cursor - 1, sequence or self.cursor, timestamp_us, seed, payload))
+        executed = self.receive(wire.Executed)
+        self.cursor = executed.sequence + 1
+        return executed
+
+    def apply(self, updates: Sequence[tuple[int, bytes]], up_to: int | None = None) -> None:
+        """Apply pairs of sequence number and update as a passive replica does; `up_to` defaults to the last number."""
+        last = updates[-1][0] if updates else self.cursor - 1
+        changes = tuple((sequence, update) for sequence, update in updates if update)
+        self.send(wire.ApplyUpdates(self.cursor - 1, last if up_to is None else up_to, changes))
+        self.cursor = self.receive(wire.Applied).up_to + 1
+
+    def take_state(self) -> Iterator[bytes]:
+        """Yield the parts of the state at `cursor`.  Read them all before the next call."""
+        self.send(wire.TakeState(self.cursor - 1, self.cursor, self.hello.state_format))
+        while True:
+            self.send(wire.NextPart(1))
+            part = self.receive(wire.StatePart)
+            yield part.data
+            if part.is_last:
+                return
+
+    def set_state(self, point: int, parts: Iterable[bytes], state_format: int | None = None) -> None:
+        """Replace the whole state; afterwards `cursor == point`."""
+        self.send(wire.SetState(point, self.hello.state_format if state_format is None else state_format))
+        remaining = iter(parts)
+        index, part = 0, next(remaining, b"")
+        for following in remaining:
+            self.send(wire.SetPart(index, False, part))
+            index, part = index + 1, following
+        self.send(wire.SetPart(index, True, part))
+        self.cursor = self.receive(wire.StateSet).point
+
+    def sync(self) -> int:
+        """Make the state durable; return the durable cursor."""
+        self.send(wire.Sync())
+        return self.receive(wire.Synced).cursor
+
+    def send(self, message: wire.ToWrapper) -> None:
+        """Send any frame."""
+        try:
+            self._connection.sendall(encode_frame(message))
+        except OSError as error:
+            raise self._failure(error) from error
+
+    def receive(self, kind: type[Answer]) -> Answer:
+        """Return the next frame, which must be a `kind`."""
+        while not self._inbox:
+            try:
+                data = self._connection.recv(_READ_BYTES)
+                self._inbox.extend(self._decoder.feed(data))
+            except (OSError, wire.WireError) as error:
+                raise self._failure(error) from error
+            if not data:
+                raise InstanceFailed("The service has ended.", self._diagnose())
+        message = self._inbox.popleft()
+        if isinstance(message, kind):
+            return message
+        if isinstance(message, wire.Failed):
+            raise InstanceFailed(f"The service failed: {message.text}", self._diagnose())
+        raise InstanceFailed(f"The wrapper sent {type(message).__name__} instead of {kind.__name__}.")
+
+    def close(self) -> None:
+        """End the connection; the wrapper waits for the next one."""
+        self._connection.close()
+
+    def _failure(self, error: Exception) -> InstanceFailed:
+        if isinstance(error, TimeoutError):
+            text = f"The service did not answer within {self._connection.gettimeout():.0f} s."
+        elif isinstance(error, ConnectionError):
+            text = "The service has ended."
+        else:
+            text = f"The connection to the service failed: {error}."
+        return InstanceFailed(text, self._diagnose())
