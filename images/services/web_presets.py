@@ -212,7 +212,7 @@ def _php_tier(service: ServiceDescription, php: Php) -> WebTier:
         command=[f"/usr/sbin/php-fpm{version}", "--force-stderr", "--fpm-config", "/etc/spare/php-fpm.conf"],
         directories=[_SOCKETS],
         ready_address=f"unix:{_WORKER_SOCKET}",
-        restart_on_rewind=True,
+        replace_workers=True,
     )
     return WebTier(
         address=f"unix:{_HTTP_SOCKET}",
