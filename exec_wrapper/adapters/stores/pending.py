@@ -88,4 +88,7 @@ class PendingChanges:
         os.ftruncate(self._file.fileno(), self._end)
 
     def _read(self, offset: int, size: int) -> bytes:
-        return os.pread(self._file.fileno(), size, offset)
+        try:
+            return os.pread(self._file.fileno(), size, offset)
+        except OSError as error:
+            raise StoreError("cannot read an update in %s: %s" % (self._directory, error.strerror)) from error

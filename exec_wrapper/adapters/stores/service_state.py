@@ -364,9 +364,12 @@ class ServiceState:
     def _undo_pending(self, cursor: int) -> None:
         changes = self._open_pending.since(cursor)
         self._unknown.update(*(change.without_undo for change in changes))
-        for change in reversed(changes):
-            for name, undo in split_update(self._open_pending.undo(change), self._names).items():
-                self._undo(name, undo)
+        try:
+            for change in reversed(changes):
+                for name, undo in split_update(self._open_pending.undo(change), self._names).items():
+                    self._undo(name, undo)
+        except StoreError:  # The undo data is unreadable.
+            self._unknown.update(self._names)
         self._open_pending.drop_from(cursor)
         self._cursor = cursor
         if self._next_journal is not None and self._next_journal.cursor > cursor:

@@ -1,0 +1,263 @@
+"""Reads and writes one directory tree, and never follows a symbolic link in it."""
+
+import errno
+import fnmatch
+import os
+import re
+import shutil
+import stat
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Iterable, Iterator, List, Sequence, Set, Tuple
+
+from exec_wrapper.adapters.stores.file_edits import (
+    ABSENT,
+    DIRECTORY,
+    FILE,
+    NO_ENTRY,
+    PATH_BYTES_MAX,
+    SYMLINK,
+    UNSUPPORTED,
+    Edit,
+    Entry,
+    display,
+    join,
+    parent_of,
+)
+from exec_wrapper.adapters.stores.journal import write_all
+from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
+
+RECORD_BYTES = 1 << 20
+"""Content in one record of a state."""
+WAL_SUFFIX = b"-wal"
+_WAL_STARTS = (b"", b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")
+"""An empty log, or its magic number.  Source: SQLite, "Database File Format", 4.1."""
+_OPEN_WAL = (
+    b"is the write-ahead log of an SQLite database that is still open; "
+    b"close the connection after each request, or use journal_mode=DELETE"
+)
+_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+_FILE_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+
+
+class Exclusions:
+    """Shell patterns.  One with a slash is matched against the whole path, one without against each name."""
+
+    def __init__(self, patterns: Sequence[str]) -> None:
+        stripped = [pattern.rstrip("/") for pattern in patterns]
+        self._paths = _compile([pattern.lstrip("/") for pattern in stripped if "/" in pattern])
+        self._names = _compile([pattern for pattern in stripped if "/" not in pattern])
+
+    def matches(self, path: bytes) -> bool:
+        """Whether a path is excluded, given that its directory is not."""
+        if not (self._names.match(path.rpartition(b"/")[2]) or self._paths.match(path)):
+            return False
+        # Excluding only the log of an SQLite database would hide committed changes.
+        return not path.endswith(WAL_SUFFIX) or self.matches(path[: -len(WAL_SUFFIX)])
+
+    def covers(self, path: bytes) -> bool:
+        """Whether a path or one of its directories is excluded."""
+        while path and not self.matches(path):
+            path = parent_of(path)
+        return bool(path)
+
+
+class FileTree:
+    """A directory without its excluded paths.  Methods raise `OSError`."""
+
+    def __init__(self, root: Path, exclusions: Exclusions, is_import: bool = False) -> None:
+        """With `is_import`, hard links and SQLite logs read as plain files, and extended attributes are ignored."""
+        self.root = root
+        self.exclusions = exclusions
+        self._prefix = os.fsencode(root) + b"/"
+        self._is_import = is_import
+
+    # ── reading: the caller knows that the directories of `path` are no symbolic links ──
+
+    def absolute(self, path: bytes) -> bytes:
+        """Return the path for system calls."""
+        return self._prefix + path
+
+    def children(self, directory: bytes) -> List[bytes]:
+        """Return the paths in a directory, sorted."""
+        paths = (join(directory, name) for name in sorted(os.listdir(self._prefix + directory)))
+        return [path for path in paths if not self.exclusions.matches(path)]
+
+    def entry(self, path: bytes) -> Entry:
+        """Return what is at a path now."""
+        try:
+            status = os.lstat(self._prefix + path)
+        except FileNotFoundError:
+            return NO_ENTRY
+        reason = self._unsupported_reason(path, status)
+        if reason:
+            return Entry(UNSUPPORTED, target=reason)
+        mode, uid, gid = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid
+        if stat.S_ISREG(status.st_mode):
+            return Entry(FILE, mode, uid, gid, status.st_mtime_ns, status.st_size)
+        if stat.S_ISDIR(status.st_mode):
+            return Entry(DIRECTORY, mode, uid, gid)
+        return Entry(SYMLINK, 0, uid, gid, target=os.readlink(self._prefix + path))
+
+    def _unsupported_reason(self, path: bytes, status: os.stat_result) -> bytes:
+        if len(path) > PATH_BYTES_MAX:
+            return b"has a path of more than %d bytes" % PATH_BYTES_MAX
+        if stat.S_IFMT(status.st_mode) not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
+            return b"is a socket, a pipe or a device; exclude it from the store"
+        if self._is_import:
+            return b""
+        if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
+            return b"has several hard links; use a copy or a symbolic link"
+        if _attributes(self._prefix + path):
+            return b"has extended attributes or an access control list; use its mode and owner instead"
+        if path.endswith(WAL_SUFFIX) and stat.S_ISREG(status.st_mode) and self.head(path, 4) in _WAL_STARTS:
+            return _OPEN_WAL
+        return b""
+
+    def open_file(self, path: bytes) -> int:
+        """Return a descriptor for reading."""
+        return os.open(self._prefix + path, os.O_RDONLY | _FILE_FLAGS)
+
+    def head(self, path: bytes, size: int) -> bytes:
+        """Return the first bytes of a file."""
+        with closing_descriptor(self.open_file(path)) as descriptor:
+            return os.read(descriptor, size)
+
+    def walk(self) -> Iterator[Tuple[bytes, Entry]]:
+        """Yield every path and its entry, depth first and sorted by name."""
+        stack = self.children(b"")[::-1]
+        while stack:
+            path = stack.pop()
+            entry = self.entry(path)
+            yield path, entry
+            if entry.kind == DIRECTORY:
+                stack += self.children(path)[::-1]
+
+    def read_edits(self) -> Iterator[Edit]:
+        """Yield the edits that turn an empty directory into this one."""
+        for path, entry in self.walk():
+            if entry.kind == UNSUPPORTED:
+                raise UnsupportedChange(self.describe_unsupported(path, entry))
+            if entry.kind == FILE:
+                yield from content_edits(path, entry, self.open_file(path))
+            elif entry.kind != ABSENT:
+                yield Edit(path, entry)
+
+    def describe_unsupported(self, path: bytes, entry: Entry) -> str:
+        """Return the message for an `UNSUPPORTED` entry."""
+        return "%s %s" % (display(self._prefix + path), entry.target.decode())
+
+    # ── writing: paths come from other domains, so every directory on the way is checked ──
+
+    def write(self, edit: Edit, is_fresh: bool = False) -> None:
+        """Apply an edit without a `source`.  Unless `is_fresh`, an existing file is changed in place."""
+        name, entry = edit.path.rpartition(b"/")[2], edit.entry
+        with closing_descriptor(self._open_parent(edit.path)) as parent:
+            is_kept = self._keep_or_remove(parent, name, edit, is_fresh)
+            if entry.kind == FILE:
+                _write_file(parent, name, edit)
+            elif entry.kind == DIRECTORY:
+                if not is_kept:
+                    os.mkdir(name, 0o700, dir_fd=parent)
+                with closing_descriptor(os.open(name, _DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=parent)) as descriptor:
+                    _set_permissions(descriptor, entry)
+                    for attribute in _attributes(self._prefix + edit.path):
+                        os.removexattr(descriptor, attribute)
+            elif entry.kind == SYMLINK:
+                os.symlink(entry.target, name, dir_fd=parent)
+                os.chown(name, entry.uid, entry.gid, dir_fd=parent, follow_symlinks=False)
+
+    def replace(self, edits: Iterable[Edit]) -> None:
+        """Make the tree equal to a state.  Excluded paths stay, unless their directory is removed."""
+        written: Set[bytes] = set()
+        directories = [b""]
+        for edit in edits:
+            if not self.exclusions.covers(edit.path):
+                self.write(edit, is_fresh=edit.path not in written)
+                written.add(edit.path)
+                if edit.entry.kind == DIRECTORY:
+                    directories.append(edit.path)
+        for directory in directories:
+            for path in self.children(directory):
+                if path not in written:
+                    self.write(Edit(path, NO_ENTRY))
+
+    def _open_parent(self, path: bytes) -> int:
+        descriptor = os.open(self._prefix, _DIRECTORY_FLAGS)
+        for name in path.split(b"/")[:-1]:
+            with closing_descriptor(descriptor) as outer:
+                try:
+                    descriptor = os.open(name, _DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=outer)
+                except (FileNotFoundError, NotADirectoryError) as error:
+                    raise StoreError("%s is not inside a directory of %s" % (display(path), self.root)) from error
+        return descriptor
+
+    def _keep_or_remove(self, parent: int, name: bytes, edit: Edit, is_fresh: bool) -> bool:
+        """Remove what is at the path, unless the edit changes it in place; return whether it is kept."""
+        try:
+            status = os.lstat(name, dir_fd=parent)
+        except FileNotFoundError:
+            return False
+        if stat.S_ISDIR(status.st_mode):
+            if edit.entry.kind == DIRECTORY:
+                return True
+            shutil.rmtree(os.fsdecode(self._prefix + edit.path))
+        elif stat.S_ISREG(status.st_mode) and edit.entry.kind == FILE and not is_fresh:
+            if status.st_nlink > 1:
+                raise StoreError("%s has several hard links" % display(self._prefix + edit.path))
+            return True
+        else:
+            os.unlink(name, dir_fd=parent)
+        return False
+
+
+def content_edits(path: bytes, entry: Entry, descriptor: int) -> Iterator[Edit]:
+    """Yield the edits that write a whole file, at least one.  Closes the descriptor."""
+    with closing_descriptor(descriptor):
+        for offset in range(0, entry.size or 1, RECORD_BYTES):
+            data = os.pread(descriptor, min(RECORD_BYTES, entry.size - offset), offset)
+            yield Edit(path, entry, [(offset, data)] if data else [])
+
+
+def write_content(descriptor: int, edit: Edit) -> None:
+    """Give an open file the size and the extents of an edit."""
+    for offset, data in edit.extents:
+        write_all(descriptor, memoryview(data), offset)
+    if os.fstat(descriptor).st_size != edit.entry.size:
+        os.ftruncate(descriptor, edit.entry.size)
+
+
+@contextmanager
+def closing_descriptor(descriptor: int) -> Iterator[int]:
+    """Close a file descriptor at the end of the block."""
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _write_file(parent: int, name: bytes, edit: Edit) -> None:
+    with closing_descriptor(os.open(name, os.O_WRONLY | os.O_CREAT | _FILE_FLAGS, 0o600, dir_fd=parent)) as descriptor:
+        write_content(descriptor, edit)
+        _set_permissions(descriptor, edit.entry)
+        os.utime(descriptor, ns=(edit.entry.mtime_ns, edit.entry.mtime_ns))
+
+
+def _set_permissions(descriptor: int, entry: Entry) -> None:
+    os.fchown(descriptor, entry.uid, entry.gid)  # First, because it clears the set-user-ID bit.
+    os.fchmod(descriptor, entry.mode)
+
+
+def _attributes(path: bytes) -> List[str]:
+    """Return the extended attributes that a service can set.  Security labels belong to the host."""
+    try:
+        names = os.listxattr(path, follow_symlinks=False)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return []
+    return [name for name in names if name.startswith(("user.", "system.posix_acl"))]
+
+
+def _compile(patterns: Sequence[str]) -> "re.Pattern[bytes]":
+    return re.compile(os.fsencode("|".join(map(fnmatch.translate, patterns)) or "(?!)"))
