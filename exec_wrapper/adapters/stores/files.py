@@ -81,6 +81,7 @@ class FileStore:
         if root == shadow or root in shadow.parents or shadow in root.parents:
             raise StoreError("store %r: %s overlaps the wrapper's own directory %s" % (self.name, root, shadow))
         with self._reporting():
+            self._tree.root.mkdir(parents=True, exist_ok=True)  # A power cut may have taken it.
             empty_shadow = Shadow(self._shadow_directory)
             self._opened = (FileWatch(self._tree), empty_shadow)
             self._doubts = {}

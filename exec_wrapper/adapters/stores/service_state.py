@@ -1,7 +1,8 @@
 """Moves all stores of a service together, and makes them durable.
 
-The live stores are scratch.  The durable state is the journal file: a snapshot and the settled updates since.  Changes
-between the journal's cursor and `cursor()` are pending: they are kept with their undo data, and a crash loses them.
+The live stores are scratch, and every start rebuilds them.  The durable state is the journal file: a snapshot and the
+settled updates since.  Changes between the journal's cursor and `cursor()` are pending: they are kept with their undo
+data, and a stop loses them.
 
 Invariant: every store that is not in `_unknown` holds the snapshot, the journal's updates and the pending updates.  A
 store is in `_unknown` while it is being changed, and stays there if the change fails.  Until it is rebuilt, nothing is
@@ -10,9 +11,8 @@ captured from it and no state is read from it.
 Source: docs/decisions/0033-snapshot-and-journal.md.
 """
 
-import ctypes
 import importlib
-import os
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Sequence, Set, Tuple
@@ -37,7 +37,7 @@ __all__ = ["STATE_FORMAT", "STORE_KINDS", "ServiceState", "make_store"]
 STORE_KINDS = ("files", "mariadb", "postgresql")
 COMPACTION_BYTES_MIN = 8 << 20
 """A journal with fewer bytes of updates is not compacted, however small its snapshot is."""
-_JOURNAL, _NEXT_JOURNAL, _CLEAN_MARK = "journal", "journal.next", "clean"
+_JOURNAL, _NEXT_JOURNAL = "journal", "journal.next"
 
 
 def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) -> Store:
@@ -57,11 +57,7 @@ def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) 
 
 
 class ServiceState:
-    """The stores of one service, and their cursor.  Calls come one at a time, while the service is idle.
-
-    Start: `prepare`, start the database servers, `open`, start the application.
-    Stop: stop the application, `close`, stop the database servers, `mark_clean`.
-    """
+    """The stores of one service, and their cursor.  Calls come one at a time, while the service is idle."""
 
     def __init__(
         self, directory: Path, stores: Sequence[Store], compaction_bytes_min: int = COMPACTION_BYTES_MIN
@@ -81,73 +77,56 @@ class ServiceState:
         self._rejected: Dict[str, Change] = {}
         """Changes that were read from their stores but belong to no request; `discard` undoes them."""
         self._cursor = 0
-        self._closed_cleanly = False
 
     # ── start and stop ──
 
-    def prepare(self) -> bool:
-        """Read the journal and durably remove the clean mark.  Call it before anything writes to a store.
+    def prepare(self) -> None:
+        """Read the journal.  `open` does so too; calling this first reports a damaged journal sooner."""
+        if self._pending is not None:
+            return
+        try:
+            self._directory.mkdir(parents=True, exist_ok=True)
+            sync_directory(self._directory.parent)
+            (self._directory / _NEXT_JOURNAL).unlink(missing_ok=True)
+            if (self._directory / _JOURNAL).exists():
+                self._journal = Journal.recover(self._directory / _JOURNAL)
+                self._cursor = self._journal.cursor
+            self._pending = PendingChanges(self._directory)
+        except OSError as error:
+            raise JournalError("cannot use %s: %s" % (self._directory, error.strerror)) from error
 
-        Returns:
-            Whether the live stores are intact.  If not, the caller resets their files, those of databases included, to
-            the content of the image: a power cut may have damaged them.
-        """
-        self._directory.mkdir(parents=True, exist_ok=True)
-        sync_directory(self._directory.parent)
-        (self._directory / _NEXT_JOURNAL).unlink(missing_ok=True)
-        if (self._directory / _JOURNAL).exists():
-            self._journal = Journal.recover(self._directory / _JOURNAL)
-            self._cursor = self._journal.cursor
-        mark = self._directory / _CLEAN_MARK
-        is_intact = self._journal is not None and mark.exists() and mark.read_bytes() == b"%d\n" % self._cursor
-        mark.unlink(missing_ok=True)
-        sync_directory(self._directory)
-        self._unknown = set() if is_intact else set(self._names)
-        self._pending = PendingChanges(self._directory)
-        self._closed_cleanly = False
-        return is_intact
-
-    def open(self, rebuild: bool = False) -> None:
-        """Open the stores and bring them to the durable state.  At the first start, their content is that of cursor 1.
-
-        Args:
-            rebuild: rebuild the stores even if `prepare` found them intact.
-        """
-        if self._pending is None:
-            self.prepare()
+    def open(self, rebuild: bool = True) -> None:
+        """Open the stores and rebuild them from the journal.  Without a journal, their content is that of cursor 1."""
+        self.prepare()
+        if self._journal is not None:
+            self.reopen()
+            return
         for store in self.stores.values():
             store.open()
-        if rebuild:
-            self._unknown.update(self._names)
-        if self._journal is None:
-            self.adopt(1)
+        self.adopt(1)
+
+    def reopen(self) -> None:
+        """Open the stores again and rebuild them at `cursor()`, for example after a database server was restarted."""
+        self._unknown.update(self._names)
+        self._rejected = {}
+        self._close_stores()
+        for store in self.stores.values():
+            store.open()
         self._rebuild()
 
     def close(self) -> None:
-        """Undo the pending changes if that needs no rebuild, and release stores and files."""
-        if self._pending is None:
-            return
-        try:
-            if self._journal is not None and not self._unknown:
-                self._undo_uncaptured()
-                self._undo_pending(self._journal.cursor)
-                self._closed_cleanly = not self._unknown
-        except StoreError:
-            pass  # The next start rebuilds the stores.
-        finally:
-            self._drop_next_journal()
-            for resource in (self._journal, self._pending, *self.stores.values()):
-                if resource is not None:
-                    resource.close()
-            self._journal = self._pending = None
+        """Release stores and files.  Pending changes are lost, as in a crash."""
+        self._drop_next_journal()
+        for resource in (self._journal, self._pending):
+            if resource is not None:
+                resource.close()
+        self._journal = self._pending = None
+        self._close_stores()
 
-    def mark_clean(self, live_directories: Iterable[Path]) -> None:
-        """Sync the live stores and save the next start their rebuild.  Does nothing unless `close` left them intact."""
-        if self._closed_cleanly:
-            for directory in live_directories:
-                _sync_file_system(directory)
-            (self._directory / _CLEAN_MARK).write_bytes(b"%d\n" % self._cursor)
-            _sync_file_system(self._directory)
+    def _close_stores(self) -> None:
+        for store in self.stores.values():
+            with suppress(StoreError):  # Its server may have ended.
+                store.close()
 
     # ── requests ──
 
@@ -430,12 +409,3 @@ class ServiceState:
         if self._next_journal is not None:
             self._next_journal.delete()
             self._next_journal = None
-
-
-def _sync_file_system(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
-            raise StoreError("cannot sync %s: %s" % (directory, os.strerror(ctypes.get_errno())))
-    finally:
-        os.close(descriptor)

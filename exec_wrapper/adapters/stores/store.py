@@ -1,6 +1,6 @@
 """The interface of one store.
 
-A store is the live copy that the service reads and writes.  It is not durable by itself: after an unclean stop,
+A store is the live copy that the service reads and writes.  It is not durable by itself: at every start,
 `service_state` rebuilds it from a snapshot and a journal of settled updates.
 """
 

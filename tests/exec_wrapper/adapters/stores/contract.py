@@ -191,7 +191,9 @@ class StoreContract:
         state = start(subject, directory)
         states, durable = {1: parts_of(state)}, 1
         for _ in range(40):
-            step = source.choice(["execute"] * 5 + ["sync", "sync", "rewind", "apply", "discard", "restart", "fill"])
+            step = source.choice(
+                ["execute"] * 5 + ["sync", "sync", "rewind", "apply", "discard", "restart", "fill", "reopen"]
+            )
             cursor = state.cursor()
             if step in ("execute", "apply"):
                 update = execute(state, subject, source.randrange(1000))
@@ -209,13 +211,14 @@ class StoreContract:
             elif step == "discard":
                 subject.change(source.randrange(1000))
                 assert state.discard()
+            elif step == "reopen":
+                subject.change(source.randrange(1000))
+                state.reopen()
             elif step == "fill":
                 cursor = durable = source.randint(1, cursor)
                 state.set_state(cursor, iter(states[cursor]))
             else:
                 state.close()
-                if source.random() < 0.5:
-                    state.mark_clean([])
                 state, cursor = start(subject, directory), durable
             assert (state.cursor(), parts_of(state)) == (cursor, states[cursor]), step
 
@@ -230,7 +233,7 @@ class StoreContract:
             state.close()
             power_on(disk)
             state = start(subject, disk / "state")
-            assert state.cursor() in (durable, asked)
+            assert state.cursor() in range(durable, asked + 1)
             assert parts_of(state) == states[state.cursor()]
         assert state.cursor() > 10
 
@@ -248,10 +251,12 @@ def run_until_power_cut(
     """Execute and sync, with one request always tentative, and record the `states`.
 
     Returns:
-        The last cursor that was reported durable, and the last one that was asked for.
+        The last cursor that was reported durable before the cut, and the last one that was asked for.  A process does
+        not outlive a real power cut, and ext4 may report success for an fsync that overlaps its shutdown.
     """
     durable = asked = state.cursor()
-    power_cut = threading.Timer(source.random() * 0.01, cut_off, [disk])
+    is_cut = threading.Event()
+    power_cut = threading.Timer(source.random() * 0.01, lambda: (is_cut.set(), cut_off(disk)))
     for count in range(10_000):
         try:
             execute(state, subject, source.randrange(1000))
@@ -259,7 +264,8 @@ def run_until_power_cut(
             if count == 3:
                 power_cut.start()
             asked = state.cursor() - 1
-            durable = state.sync_before(asked)
+            reported = state.sync_before(asked)
+            durable = durable if is_cut.is_set() else reported
         except (StoreError, OSError):
             if count < 3:
                 raise

@@ -22,23 +22,13 @@ class Service:
     """Two stores that every request changes."""
 
     def __init__(self, live: Path, durable: Path, compaction_bytes_min: int = 1 << 30) -> None:
-        self.live, self.journal = live, durable / "journal"
+        self.journal = durable / "journal"
         self.pages, self.media = FileSubject(live / "pages", "pages"), FileSubject(live / "media", "media")
         self.state = ServiceState(durable, [self.pages.store, self.media.store], compaction_bytes_min)
 
-    def start(self) -> bool:
-        """Start as the adapter does; return whether the live stores were intact."""
-        is_intact = self.state.prepare()
-        if not is_intact:
-            for subject in (self.pages, self.media):
-                shutil.rmtree(subject.root, ignore_errors=True)
-                subject.root.mkdir(parents=True)
-        self.state.open()
-        return is_intact
-
-    def restart(self) -> bool:
+    def restart(self) -> None:
         self.state.close()
-        return self.start()
+        self.state.open()
 
     def change(self, seed: int) -> None:
         self.pages.change(seed)
@@ -69,7 +59,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         def make(name: str = "first", durable: Path | None = None, live: Path | None = None, **options) -> Service:
             service = Service(live or tmp_path / name, durable or tmp_path / name / "state", **options)
             stack.callback(service.state.close)
-            service.start()
+            service.state.open()
             return service
 
         yield make
@@ -124,17 +114,13 @@ def test_a_falsified_file_stops_a_passive_replica_and_a_restart_repairs_it(start
     assert passive.position == active.position
 
 
-def test_a_clean_stop_drops_tentative_changes_and_saves_one_rebuild(start: Start) -> None:
+def test_a_stop_drops_tentative_changes(start: Start) -> None:
     service = start()
     service.execute(2)
     synced = service.position
     service.execute(2)
     service.state.sync_before(3)
-    service.state.close()
-    service.state.mark_clean([service.live])
-    assert service.start()
-    assert service.position == synced
-    assert not service.restart()
+    service.restart()
     assert service.position == synced
 
 
@@ -206,7 +192,7 @@ def test_a_journal_that_is_cut_or_damaged_anywhere_gives_a_state_that_was_synced
         service.state.close()
         rest = source.choice([b"", bytes([whole[end] ^ 1]) + whole[end + 1 :]])
         service.journal.write_bytes(whole[:end] + rest)
-        service.start()
+        service.state.open()
         assert service.position == [position for size, position in positions if size <= end][-1]
 
 
@@ -216,7 +202,7 @@ def test_a_damaged_snapshot_is_an_error_and_stays_on_disk(start: Start) -> None:
     damaged = service.journal.read_bytes().replace(b"pages", b"pagez")
     service.journal.write_bytes(damaged)
     with pytest.raises(JournalError, match=r"snapshot .* is damaged"):
-        service.start()
+        service.state.open()
     assert service.journal.read_bytes() == damaged
 
 
@@ -269,7 +255,7 @@ def test_a_full_disk_loses_nothing_and_the_sync_can_be_repeated(disk: Path, star
     cut_off(disk)
     service.state.close()
     power_on(disk)
-    service.start()
+    service.state.open()
     assert service.position == expected
 
 
@@ -286,27 +272,21 @@ def test_a_sync_succeeds_without_space_for_a_second_snapshot(disk: Path, start: 
 
 
 @pytest.mark.disk
-def test_power_cuts_that_also_hit_the_live_stores(disk: Path, start: Start) -> None:
-    """Each round begins with a clean stop or a new state, whose durability the cut tests too."""
+def test_power_cuts_that_also_hit_the_live_stores_or_follow_a_new_state(disk: Path, start: Start) -> None:
     service, source = start(live=disk / "live", durable=disk / "state", compaction_bytes_min=0), random.Random(2)
     states = {1: parts_of(service.state)}
 
-    def cut_and_start() -> bool:
+    def start_again() -> None:
         service.state.close()
         power_on(disk)
-        return service.start()
+        service.state.open()
 
-    for number in range(4):
-        if number % 2:
-            service.state.set_state(2, iter(states[2]))
-        else:
-            service.state.close()
-            service.state.mark_clean([service.live])
-        cursor = service.state.cursor()
-        cut_off(disk)
-        assert cut_and_start() == (number % 2 == 0)
-        assert service.position == (cursor, states[cursor])
-        cursors = run_until_power_cut(service.state, service, disk, states, source)
-        assert not cut_and_start()
-        assert service.state.cursor() in cursors
+    for _ in range(3):
+        durable, asked = run_until_power_cut(service.state, service, disk, states, source)
+        start_again()
+        assert durable <= service.state.cursor() <= asked
         assert parts_of(service.state) == states[service.state.cursor()]
+    service.state.set_state(2, iter(states[2]))
+    cut_off(disk)
+    start_again()
+    assert service.position == (2, states[2])
