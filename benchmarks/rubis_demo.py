@@ -1,8 +1,10 @@
-"""`spare demo`: RUBiS on a one-machine cell of virtual machines or containers, under emulated users.
+"""`spare demo`: a site on a one-machine cell of virtual machines or containers, under emulated users.
 
 Builds the image if it is not there, starts the cell (f = 1: two servers, a witness, four domains), has
 emulated users browse, bid and sell, compares the databases of all domains at one agreed position before and after,
 stops everything, and writes `report.json` and `summary.txt`.
+
+The site is RUBiS, or one of the example services, whose users are in `benchmarks.sites`.
 """
 
 import json
@@ -17,18 +19,23 @@ from benchmarks.image_building import build_image
 from benchmarks.machine_traces import left_behind, machine_traces
 from benchmarks.run_directory import alone_in, replace_cell
 from benchmarks.session_window import Moment, look_now, window_figures
+from benchmarks.sites import demo_site
+from benchmarks.sites.users import UserSettings, run_users
 from replica_manager.config import Config
 from replica_manager.config_addresses import parse_address
+from replica_manager.control.alarms import alarm_of
 from replica_manager.control.cell_down import take_down_whole
 from replica_manager.control.cell_network import network_of
 from replica_manager.control.cell_up import bring_up
 from replica_manager.control.checkpoint import take_checkpoint
+from replica_manager.control.event_reader import EventQuery, read_events
 from replica_manager.event_loop import run as run_event_loop
 from replica_manager.network import namespaces
 from replica_manager.network.address_plan import namespace_name
 from rubis_adapter.client_emulator.emulation import run_emulation
 from rubis_adapter.client_emulator.settings import EmulatorSettings, Phase, Progress
 
+RUBIS = "rubis"
 IMAGE = "rubis-mariadb"
 DATA_SET_START_US = 1_700_000_000_000_000
 """When the image's data set begins: auctions end one to seven days later."""
@@ -41,17 +48,15 @@ DOMAINS = {"libvirt": "virtual machines", "lxc": "containers"}
 """What the drivers make, in words."""
 Report = Callable[[str], None]
 
-CELL_FILE = f"""# Made by `spare demo`; `spare cell down -c` this file removes everything after a crash of the command.
+_CELL_FILE = """# Made by `spare demo`; `spare cell down -c` this file removes everything after a crash of the command.
 [cell]
 name = "%(name)s"
 f = 1
 state_dir = "cell"
 
 [service]
-image = "{IMAGE}"
 listen = "http"
-clock_start_us = {DATA_SET_START_US}
-
+%(service)s
 [hypervisor]
 driver = "%(driver)s"
 image_dir = "%(images)s"
@@ -65,6 +70,7 @@ id = 0
 [[server]]
 id = 1
 """
+CELL_FILE = _CELL_FILE.replace("%(service)s", f'image = "{IMAGE}"\nclock_start_us = {DATA_SET_START_US}\n')
 
 
 class DemoFailed(Exception):
@@ -90,6 +96,8 @@ class DemoSettings:
     """`address:port` of this machine where a browser finds the site while the demo runs."""
     cell_name: str = "demo"
     """Cells with different names and directories do not get in each other's way."""
+    service: str = RUBIS
+    """Or an example service, a key of `demo_site.TITLES`; its users have no up-ramp."""
 
 
 def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
@@ -102,12 +110,15 @@ def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
     with alone_in(settings.directory):
-        build_image(IMAGE, settings.images, report)
-        return _conclude(settings, _run(settings, report))
+        image = build_image(IMAGE if settings.service == RUBIS else settings.service, settings.images, report)
+        if settings.publish and settings.service != RUBIS:
+            secrets = demo_site.secrets_directory(settings.images, settings.service)
+            report(f"the password of the user admin is in {secrets / demo_site.PASSWORD_SECRET}")
+        return _conclude(settings, _run(settings, image, report))
 
 
-def _run(settings: DemoSettings, report: Report) -> dict[str, Any]:
-    config = replace_cell(settings.directory, _cell_text(settings), report)
+def _run(settings: DemoSettings, image: str, report: Report) -> dict[str, Any]:
+    config = replace_cell(settings.directory, _cell_text(settings, image), report)
     network = network_of(config)
     traces = machine_traces(str(settings.directory), settings.cell_name)
     try:
@@ -120,7 +131,7 @@ def _run(settings: DemoSettings, report: Report) -> dict[str, Any]:
     return document
 
 
-def _cell_text(settings: DemoSettings) -> str:
+def _cell_text(settings: DemoSettings, image: str) -> str:
     publish = f'publish = "{settings.publish}"\n' if settings.publish else ""
     values = {
         "name": settings.cell_name,
@@ -129,7 +140,9 @@ def _cell_text(settings: DemoSettings) -> str:
         "refresh_updates_max": settings.refresh_updates_max,
         "publish": publish,
     }
-    return CELL_FILE % values
+    if settings.service == RUBIS:
+        return CELL_FILE % values
+    return _CELL_FILE % {**values, "service": f'image = "{image}"\n'} + demo_site.CELL_SECTIONS
 
 
 # -- under load ------------------------------------------------------------------------------------------------
@@ -146,6 +159,8 @@ def _serve(settings: DemoSettings, config: Config, report: Report) -> dict[str, 
         **before,
         **emulation,
         **window,
+        "service": settings.service,
+        "convictions": _convictions(config),
         "replica_state_digests": dict(last.digests),
         "replica_state_digests_at_start": dict(first.digests),
         "checkpoints": [first.point, last.point],
@@ -153,6 +168,12 @@ def _serve(settings: DemoSettings, config: Config, report: Report) -> dict[str, 
         "domains": DOMAINS[settings.driver],
         "load_average_after": environment()["load_average"],
     }
+
+
+def _convictions(config: Config) -> list[str]:
+    """Return the domains that were proven faulty since the cell started."""
+    events = read_events(config, [server.id for server in config.server], EventQuery(1000, ["role_changed"]))
+    return sorted({event["data"]["domain"] for event in events if alarm_of(event["kind"], event["data"])})
 
 
 class _Abandoned(Exception):
@@ -190,21 +211,11 @@ class _Phases:
 def _run_load(settings: DemoSettings, config: Config, report: Report) -> tuple[dict[str, Any], dict[str, Any]]:
     phases = _Phases(report)
     outcome: dict[str, Any] = {}
-    emulator = EmulatorSettings(
-        addresses=tuple(parse_address(server.public_address) for server in config.server),
-        clients=settings.clients,
-        think_time_scale=settings.think_time_scale,
-        up_ramp_s=settings.up_ramp_s,
-        session_s=settings.session_s,
-        down_ramp_s=5.0,
-        seed=settings.seed,
-    )
 
     def emulate() -> None:
         try:
             place = namespace_name(config.cell.name, "clients")
-            result = namespaces.call_in(place, lambda: run_event_loop(run_emulation(emulator, phases.hear)))
-            outcome["report"] = result.to_json()
+            outcome["report"] = namespaces.call_in(place, lambda: _emulate(settings, config, phases.hear))
         except _Abandoned:
             pass
         finally:
@@ -226,6 +237,25 @@ def _run_load(settings: DemoSettings, config: Config, report: Report) -> tuple[d
     if "report" not in outcome:
         raise DemoFailed("the client emulator ended without a report; see the lines above")
     return outcome["report"], window_figures(began, ended)
+
+
+def _emulate(settings: DemoSettings, config: Config, hear: Callable[[Progress], None]) -> dict[str, Any]:
+    addresses = tuple(parse_address(server.public_address) for server in config.server)
+    if settings.service != RUBIS:
+        users = UserSettings(
+            settings.service, addresses, settings.clients, settings.session_s, settings.think_time_scale, settings.seed
+        )
+        return run_users(users, demo_site.administrator_password(settings.images, settings.service), hear)
+    emulator = EmulatorSettings(
+        addresses=addresses,
+        clients=settings.clients,
+        think_time_scale=settings.think_time_scale,
+        up_ramp_s=settings.up_ramp_s,
+        session_s=settings.session_s,
+        down_ramp_s=5.0,
+        seed=settings.seed,
+    )
+    return run_event_loop(run_emulation(emulator, hear)).to_json()
 
 
 def _look_after(event: threading.Event, config: Config) -> Moment:
@@ -260,9 +290,12 @@ def _problems(document: dict[str, Any]) -> "list[str]":
             document["replica_state_digests"]
         )
         == 4,
+        f"convicted: {', '.join(document['convictions'])}": not document["convictions"],
         f"left behind: {document['left_behind']}": not document["left_behind"],
     }
-    if document["settings"]["session_s"] >= FULL_SESSION_S:
+    if document["service"] != RUBIS:
+        checks |= demo_site.checks(document)
+    elif document["settings"]["session_s"] >= FULL_SESSION_S:
         checks |= _load_checks(document)
     return [problem for problem, is_good in checks.items() if not is_good]
 
@@ -280,19 +313,27 @@ def _load_checks(document: dict[str, Any]) -> dict[str, bool]:
     }
 
 
-def _summary_lines(document: dict[str, Any]) -> "list[str]":
-    latency, session_s = document["latency_ms"], document["settings"]["session_s"]
-    digests = sorted(set(document["replica_state_digests"].values()))
-    equality = f"all equal: {digests[0][:16]}" if len(digests) == 1 else "DIFFERENT"
-    rate = f"{document['requests']} in {session_s:.0f} s ({document['throughput_rps']:.1f}/s)"
+def _rubis_lines(document: dict[str, Any]) -> "list[str]":
+    rate = f"{document['requests']} in {document['settings']['session_s']:.0f} s ({document['throughput_rps']:.1f}/s)"
     counts = f"{document['failed_requests']} failed, {document['modifying_requests']} changed the database"
-    percentiles = ", ".join(f"{name} {latency[name]:.0f} ms" for name in ("p50", "p90", "p99"))
-    lines = [
-        f"RUBiS on a cell of 2 servers, 1 witness and 4 {document['domains']}, {document['settings']['clients']} users",
+    return [
         f"  requests            {rate}, {counts}",
         f"  nothing found       {100 * document['sorry_share']:.1f} % of the pages",
+    ]
+
+
+def _summary_lines(document: dict[str, Any]) -> "list[str]":
+    is_rubis, users = document["service"] == RUBIS, document["settings"]["clients"]
+    title = "RUBiS" if is_rubis else demo_site.TITLES[document["service"]]
+    digests = sorted(set(document["replica_state_digests"].values()))
+    equality = f"all equal: {digests[0][:16]}" if len(digests) == 1 else "DIFFERENT"
+    percentiles = ", ".join(f"{name} {document['latency_ms'][name]:.0f} ms" for name in ("p50", "p90", "p99"))
+    lines = [
+        f"{title} on a cell of 2 servers, 1 witness and 4 {document['domains']}, {users} users",
+        *(_rubis_lines(document) if is_rubis else demo_site.summary_lines(document)),
         f"  latency             {percentiles}",
-        f"  databases           {len(document['replica_state_digests'])} domains, {equality}",
+        f"  {'databases' if is_rubis else 'states':<20}{len(document['replica_state_digests'])} domains, {equality}",
+        f"  convictions         {len(document['convictions'])}",
         f"  passive domains     {100 * document['passive_cpu_share']:.1f} % of the active ones' CPU time",
     ]
     for name, role in sorted(document["roles"].items()):

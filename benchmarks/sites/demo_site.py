@@ -1,0 +1,50 @@
+"""The part of `spare demo --service NAME` that differs from the RUBiS demo: the cell, the checks, the summary."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from images.services.secrets import read_secret
+
+TITLES: Final = {"wordpress": "WordPress", "mediawiki": "MediaWiki", "dokuwiki": "DokuWiki", "django": "Django"}
+CLIENTS: Final = 4
+"""One worker executes the requests of a site, each in about 0.1 s, or in seconds on an emulated machine."""
+PASSWORD_SECRET: Final = "admin_password"  # noqa: S105 - the name of the file
+
+CELL_SECTIONS: Final = """
+[limits]
+request_bytes_max = 16_777_216
+
+# Four domains share this machine's processors, which may be emulated.
+[timeouts]
+boot_ms = 1_200_000
+stall_start_ms = 30_000
+stall_max_ms = 120_000
+"""
+
+
+def secrets_directory(images: Path, service: str) -> Path:
+    """Return where the secrets of an example are, once its image is built in the catalog `images`."""
+    return images / ".secrets" / service
+
+
+def administrator_password(images: Path, service: str) -> str:
+    """Return the password that was generated for the example's image."""
+    return read_secret(secrets_directory(images, service), PASSWORD_SECRET)
+
+
+def checks(document: dict[str, Any]) -> dict[str, bool]:
+    """Return, for each possible problem of a session, whether it is absent."""
+    users, uploads = document["settings"]["clients"], document["large_uploads"]
+    return {f"only {uploads} of {users} users completed their first visit": uploads == users}
+
+
+def summary_lines(document: dict[str, Any]) -> Iterator[str]:
+    """Yield the lines of the summary that are about the users."""
+    rate = f"{document['requests']} in {document['elapsed_s']:.0f} s ({document['throughput_rps']:.1f}/s)"
+    counts = f"{document['failed_requests']} failed, {document['modifying_requests']} were POST requests"
+    yield f"  requests            {rate}, {counts}"
+    for failure in document["failures"].values():
+        yield from (f"    {sample}" for sample in failure["samples"])
+    steps = ", ".join(document["interactions"])
+    yield f"  visits              {document['visits']} ({steps}), {document['large_uploads']} with an upload of 5 MB"
