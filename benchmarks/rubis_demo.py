@@ -40,6 +40,7 @@ IMAGE = "rubis-mariadb"
 DATA_SET_START_US = 1_700_000_000_000_000
 """When the image's data set begins: auctions end one to seven days later."""
 CHECKPOINT_TIMEOUT_S = 600.0
+EVENTS_MAX = 1000
 POLL_S = 0.2
 USERS_PATIENCE_S = 5.0
 """For the users to go when the demo is interrupted; they look up once a second."""
@@ -160,7 +161,7 @@ def _serve(settings: DemoSettings, config: Config, report: Report) -> dict[str, 
         **emulation,
         **window,
         "service": settings.service,
-        "convictions": _convictions(config),
+        **_faults(config),
         "replica_state_digests": dict(last.digests),
         "replica_state_digests_at_start": dict(first.digests),
         "checkpoints": [first.point, last.point],
@@ -170,10 +171,15 @@ def _serve(settings: DemoSettings, config: Config, report: Report) -> dict[str, 
     }
 
 
-def _convictions(config: Config) -> list[str]:
-    """Return the domains that were proven faulty since the cell started."""
-    events = read_events(config, [server.id for server in config.server], EventQuery(1000, ["role_changed"]))
-    return sorted({event["data"]["domain"] for event in events if alarm_of(event["kind"], event["data"])})
+def _faults(config: Config) -> dict[str, list[str]]:
+    """Return the domains that were proven faulty, and the requests on which replicas disagreed."""
+    servers = [server.id for server in config.server]
+    changes = read_events(config, servers, EventQuery(EVENTS_MAX, ["role_changed"]))
+    disputes = read_events(config, servers, EventQuery(EVENTS_MAX, ["request_disputed"]))
+    return {
+        "convictions": sorted({event["data"]["domain"] for event in changes if alarm_of(event["kind"], event["data"])}),
+        "disputed_requests": list({event["data"]["sequence"]: event["text"] for event in disputes}.values()),
+    }
 
 
 class _Abandoned(Exception):
@@ -291,6 +297,7 @@ def _problems(document: dict[str, Any]) -> "list[str]":
         )
         == 4,
         f"convicted: {', '.join(document['convictions'])}": not document["convictions"],
+        f"replicas disagreed: {document['disputed_requests'][:3]}": not document["disputed_requests"],
         f"left behind: {document['left_behind']}": not document["left_behind"],
     }
     if document["service"] != RUBIS:
@@ -334,6 +341,7 @@ def _summary_lines(document: dict[str, Any]) -> "list[str]":
         f"  latency             {percentiles}",
         f"  {'databases' if is_rubis else 'states':<20}{len(document['replica_state_digests'])} domains, {equality}",
         f"  convictions         {len(document['convictions'])}",
+        f"  disputed requests   {len(document['disputed_requests'])}",
         f"  passive domains     {100 * document['passive_cpu_share']:.1f} % of the active ones' CPU time",
     ]
     for name, role in sorted(document["roles"].items()):

@@ -1,0 +1,47 @@
+"""`spare demo --service`: the example services run in a cell, from Debian's unmodified files."""
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from benchmarks.sites.flows import STEPS
+from images.catalog import Catalog
+from tests.vm.vm_cell import spare_command
+
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+
+@pytest.mark.parametrize(
+    ("service", "driver"),
+    [
+        ("dokuwiki", "lxc"),
+        pytest.param("wordpress", "lxc", marks=pytest.mark.long),
+        pytest.param("mediawiki", "lxc", marks=pytest.mark.long),
+        pytest.param("django", "lxc", marks=pytest.mark.long),
+        pytest.param("wordpress", "libvirt", marks=pytest.mark.long),
+    ],
+)
+def test_users_are_served_and_all_states_are_equal(
+    directory: Path, catalog: Catalog, service: str, driver: str
+) -> None:
+    place = directory / f"{service}-{driver}"
+    command = spare_command(
+        *("demo", "--service", service, "--driver", driver, "--cell-name", "t-site"),
+        *("--directory", str(place), "--images", str(catalog.directory)),
+        *("--clients", "2", "--session-s", "10", "--think-time-scale", "0.1"),
+    )
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+    report = json.loads((place / "report.json").read_text())
+    assert (report["service"], report["problems"], report["left_behind"]) == (service, [], {})
+    assert (report["failed_requests"], report["convictions"], report["disputed_requests"]) == (0, [], [])
+    assert set(report["interactions"]) == set(STEPS)
+    assert report["large_uploads"] == 2
+    start, end = report["replica_state_digests_at_start"], report["replica_state_digests"]
+    assert set(start) == set(end) == {"s0.g1", "s0.g2", "s1.g1", "s1.g2"}
+    assert len(set(start.values())) == len(set(end.values())) == 1
+    assert start != end
+    assert (place / "summary.txt").read_text() in done.stdout

@@ -1,0 +1,184 @@
+"""Chromium uses a WordPress cell over HTTPS while one replica's database is falsified and a recovery runs."""
+
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, Page, Response, expect, sync_playwright
+
+from benchmarks.image_building import build_image
+from benchmarks.loopback_ports import free_ports
+from benchmarks.sites import demo_site
+from benchmarks.sites.article import PICTURE_SIZE, Article
+from images.catalog import Catalog
+from replica_manager.control.checkpoint import take_checkpoint
+from tests.vm.vm_cell import OperatedCell, VmCell, running
+from tests.vm.waiting import BOOT_PATIENCE_S, PATIENCE_S, until
+
+pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
+
+SCREENSHOTS = Path(__file__).parents[2] / "var" / "screenshots"
+SITE_NAME = "WordPress in a cell"
+TITLE = "Served by four replicas"
+TEXT = "This post was published while one replica had a falsified database."
+COMMENT = "A visitor sees only the page that the replicas agree on."
+FORGERY = "FORGED"
+CHROMIUM_ARGUMENTS = [
+    "--no-sandbox",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
+SECTIONS = """
+[service]
+image = "{image}"
+listen = "http"
+
+[limits]
+request_bytes_max = 16_777_216
+
+[http]
+tls_certificate = "certificate.pem"
+tls_key = "key.pem"
+
+[[server]]
+id = 0
+publish = "127.0.0.1:{port}"
+
+[[server]]
+id = 1
+"""
+
+
+@pytest.fixture
+def cell(directory: Path, catalog: Catalog) -> Iterator[OperatedCell]:
+    image = build_image("wordpress", catalog.directory, lambda line: None)
+    request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=127.0.0.1 -keyout key.pem -out certificate.pem"
+    subprocess.run(["openssl", *request.split()], cwd=directory, check=True, capture_output=True)
+    sections = SECTIONS.format(image=image, port=free_ports(1)[0])
+    with running(VmCell(directory, "t-wordpress", catalog.directory, sections, driver="lxc")) as started:
+        yield started
+
+
+@pytest.fixture
+def browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        launched = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=CHROMIUM_ARGUMENTS)
+        yield launched
+        launched.close()
+
+
+def test_the_browser_shows_only_right_pages(cell: OperatedCell, catalog: Catalog, browser: Browser) -> None:
+    wrong: list[str] = []
+    author, visitor = _open(browser, cell, wrong), _open(browser, cell, wrong)
+    first_active = set(cell.domains("active"))
+
+    _falsify(cell, "s0.g1", f"UPDATE wp_options SET option_value = '{FORGERY}' WHERE option_name = 'blogname'")
+    _log_in(author, demo_site.administrator_password(catalog.directory, "wordpress"))
+    disputes = until(lambda: cell.events("request_disputed"), "the falsified replica is outvoted")
+    assert disputes[0]["data"]["dissenters"] == ["s0.g1"]
+    until(lambda: cell.is_whole() and "s0.g1" not in _in_use(cell), "the falsified replica is replaced")
+
+    with ThreadPoolExecutor(1) as pool:
+        recovery = pool.submit(cell.spare, "recover")
+        until(lambda: cell.status(0)["recoveries"]["begun"] or recovery.done(), "the recovery begins")
+        address = _publish(author)
+        _comment(visitor, address)
+        while not recovery.done():
+            _require_post(visitor, address)
+        recovery.result()
+    _require_post(visitor, address)
+    visitor.screenshot(path=SCREENSHOTS / "wordpress-post.png", full_page=True)
+
+    assert wrong == []
+    assert {domain for event in cell.events("request_disputed") for domain in event["data"]["dissenters"]} == {"s0.g1"}
+    until(cell.is_whole, "the cell is whole")
+    assert not first_active & set(cell.domains("active"))
+    checkpoint = take_checkpoint(cell.config, BOOT_PATIENCE_S)
+    assert (checkpoint.is_equal, len(checkpoint.digests)) == (True, 4)
+
+
+def _in_use(cell: OperatedCell) -> set[str]:
+    return {*cell.domains("active"), *cell.domains("passive")}
+
+
+def _falsify(cell: OperatedCell, domain: str, statement: str) -> None:
+    """Change a row in a container's database, unseen by capture, as an intruder would."""
+    enter = ["nsenter", "--all", "--root", "--wd", "--target", str(cell.machine_of(domain).pid)]
+    script = f"SET sql_log_bin = 0; {statement}; SELECT ROW_COUNT()"
+    assert subprocess.check_output([*enter, "mariadb", "-N", "wordpress", "-e", script], text=True).split() == ["1"]
+
+
+def _open(browser: Browser, cell: OperatedCell, wrong: list[str]) -> Page:
+    """Return a page with cookies of its own; `wrong` collects its errors and falsified pages."""
+    origin = f"https://{cell.config.server[0].publish}"
+    page = browser.new_page(base_url=origin, ignore_https_errors=True, viewport={"width": 1100, "height": 800})
+    page.set_default_timeout(1000 * PATIENCE_S)
+    expect.set_options(timeout=1000 * PATIENCE_S)
+
+    def check_status(response: Response) -> None:
+        if response.status >= 400 or not response.url.removeprefix("blob:").startswith(origin):
+            wrong.append(f"{response.status} {response.url}")
+
+    def check_content(loaded: Page) -> None:
+        if FORGERY in loaded.content():
+            wrong.append(f"falsified: {loaded.url}")
+
+    page.on("response", check_status)
+    page.on("domcontentloaded", check_content)
+    return page
+
+
+def _log_in(page: Page, password: str) -> None:
+    page.goto("/wp-login.php")
+    assert SITE_NAME in page.title()
+    # The page clears the password field when it moves the focus, shortly after loading.
+    expect(page.locator("#user_login")).to_be_focused()
+    page.fill("#user_login", "admin")
+    page.fill("#user_pass", password)
+    page.click("#wp-submit")
+    expect(page.locator("#wp-admin-bar-site-name > a")).to_have_text(SITE_NAME)
+    page.screenshot(path=SCREENSHOTS / "wordpress-dashboard.png")
+
+
+def _publish(page: Page) -> str:
+    """Write a post with a picture in the block editor; return its address."""
+    page.goto("/wp-admin/post-new.php")
+    page.get_by_role("button", name="Close dialog").click()
+    page.get_by_role("textbox", name="Add title").fill(TITLE)
+    page.keyboard.press("Enter")
+    page.keyboard.insert_text(TEXT)
+    page.keyboard.press("Enter")
+    page.keyboard.type("/image")
+    page.get_by_role("option", name="Image", exact=True).click()
+    name, content_type, content = Article.of("browser").picture
+    page.set_input_files(
+        ".wp-block-image input[type=file]", {"name": name, "mimeType": content_type, "buffer": content}
+    )
+    expect(page.locator(".wp-block-image img[src*='/wp-content/uploads/']")).to_be_visible()
+    page.click(".editor-post-publish-panel__toggle")
+    page.click(".editor-post-publish-panel .editor-post-publish-button")
+    address = page.locator(".post-publish-panel__postpublish-header a").get_attribute("href")
+    page.screenshot(path=SCREENSHOTS / "wordpress-editor.png")
+    assert address is not None
+    return address
+
+
+def _comment(page: Page, address: str) -> None:
+    _require_post(page, address)
+    page.fill("#comment", COMMENT)
+    page.fill("#author", "A visitor")
+    page.fill("#email", "visitor@example.org")
+    page.check("#wp-comment-cookies-consent")
+    page.click("#submit")
+    expect(page.locator(".wp-block-comment-content")).to_contain_text(COMMENT)
+
+
+def _require_post(page: Page, address: str) -> None:
+    page.goto(address)
+    assert page.url.startswith("https://")
+    assert page.title() == f"{TITLE} \N{EN DASH} {SITE_NAME}"
+    assert TEXT in page.inner_text("main")
+    page.wait_for_function(f"document.querySelector('.wp-block-image img').naturalWidth == {PICTURE_SIZE[0]}")
