@@ -45,7 +45,7 @@ POLL_S = 0.2
 USERS_PATIENCE_S = 5.0
 """For the users to go when the demo is interrupted; they look up once a second."""
 FULL_SESSION_S = 120
-DOMAINS = {"libvirt": "virtual machines", "lxc": "containers"}
+DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "groups of child processes"}
 """What the drivers make, in words."""
 Report = Callable[[str], None]
 
@@ -91,8 +91,8 @@ class DemoSettings:
     seed: int = 1
     refresh_updates_max: int = 20
     """Updates per refresh of a passive domain."""
-    driver: Literal["libvirt", "lxc"] = "libvirt"
-    """Virtual machines, or containers at the host's speed."""
+    driver: Literal["libvirt", "lxc", "subprocess"] = "libvirt"
+    """Virtual machines, containers at the host's speed, or child processes without isolation."""
     publish: str = ""
     """`address:port` of this machine where a browser finds the site while the demo runs."""
     cell_name: str = "demo"
@@ -111,10 +111,10 @@ def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
     with alone_in(settings.directory):
-        image = build_image(IMAGE if settings.service == RUBIS else settings.service, settings.images, report)
-        if settings.publish and settings.service != RUBIS:
-            secrets = demo_site.secrets_directory(settings.images, settings.service)
-            report(f"the password of the user admin is in {secrets / demo_site.PASSWORD_SECRET}")
+        if settings.service == RUBIS:
+            image = build_image(IMAGE, settings.images, report)
+        else:
+            image = demo_site.build_example(settings.service, settings.images, report)
         return _conclude(settings, _run(settings, image, report))
 
 
@@ -142,8 +142,12 @@ def _cell_text(settings: DemoSettings, image: str) -> str:
         "publish": publish,
     }
     if settings.service == RUBIS:
-        return CELL_FILE % values
-    return _CELL_FILE % {**values, "service": f'image = "{image}"\n'} + demo_site.CELL_SECTIONS
+        text = CELL_FILE % values
+    else:
+        text = _CELL_FILE % {**values, "service": f'image = "{image}"\n'} + demo_site.CELL_SECTIONS
+    if settings.driver == "subprocess":
+        return text.replace("[hypervisor]\n", '[hypervisor]\nisolation = "none"\n')
+    return text
 
 
 # -- under load ------------------------------------------------------------------------------------------------
@@ -251,7 +255,7 @@ def _emulate(settings: DemoSettings, config: Config, hear: Callable[[Progress], 
         users = UserSettings(
             settings.service, addresses, settings.clients, settings.session_s, settings.think_time_scale, settings.seed
         )
-        return run_users(users, demo_site.administrator_password(settings.images, settings.service), hear)
+        return run_users(users, demo_site.administrator_password(settings.service, settings.images), hear)
     emulator = EmulatorSettings(
         addresses=addresses,
         clients=settings.clients,

@@ -1,10 +1,12 @@
 """The part of `spare demo --service NAME` that differs from the RUBiS demo: the cell, the checks, the summary."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from images.services.secrets import read_secret
+from images.catalog import Catalog
+from replica_manager.control.cli.image import ProgressLine
+from replica_manager.services.site import open_site
 
 TITLES: Final = {"wordpress": "WordPress", "mediawiki": "MediaWiki", "dokuwiki": "DokuWiki", "django": "Django"}
 CLIENTS: Final = 4
@@ -23,14 +25,23 @@ stall_max_ms = 120_000
 """
 
 
-def secrets_directory(images: Path, service: str) -> Path:
-    """Return where the secrets of an example are, once its image is built in the catalog `images`."""
-    return images / ".secrets" / service
+def build_example(service: str, images: Path, report: Callable[[str], None]) -> str:
+    """Build the example's image unless the catalog `images` has it; return its full name.
+
+    Raises:
+        ImageError: it cannot be built.
+    """
+    catalog = Catalog(images)
+    site = open_site(service, catalog)
+    report(f"image {service}: building what is missing")
+    image_id = site.build(catalog, ProgressLine().show).image_id
+    report(f"image {image_id}; the password of the user admin is in {site.secrets_directory / PASSWORD_SECRET}")
+    return image_id
 
 
-def administrator_password(images: Path, service: str) -> str:
+def administrator_password(service: str, images: Path) -> str:
     """Return the password that was generated for the example's image."""
-    return read_secret(secrets_directory(images, service), PASSWORD_SECRET)
+    return open_site(service, Catalog(images)).secret(PASSWORD_SECRET)
 
 
 def checks(document: dict[str, Any]) -> dict[str, bool]:

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.sites.flows import STEPS
+from benchmarks.sites.flows import FLOWS, STEPS
 from images.catalog import Catalog
+from replica_manager.services.instance import Instance
+from replica_manager.services.site import open_site
 from tests.vm.vm_cell import spare_command
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -20,6 +22,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
         pytest.param("wordpress", "lxc", marks=pytest.mark.long),
         pytest.param("mediawiki", "lxc", marks=pytest.mark.long),
         pytest.param("django", "lxc", marks=pytest.mark.long),
+        pytest.param("django", "subprocess", marks=pytest.mark.long),
         pytest.param("wordpress", "libvirt", marks=pytest.mark.long),
     ],
 )
@@ -45,3 +48,13 @@ def test_users_are_served_and_all_states_are_equal(
     assert len(set(start.values())) == len(set(end.values())) == 1
     assert start != end
     assert (place / "summary.txt").read_text() in done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("service", FLOWS)
+def test_no_file_of_a_package_is_patched(catalog: Catalog, service: str) -> None:
+    with Instance(catalog, open_site(service, catalog).build(catalog)) as instance:
+        findings = instance.run(["dpkg", "--verify"], check=False).stdout.decode().splitlines()
+    # Images leave out manuals and translations, which also shows that dpkg has checked the files.
+    assert any(line.startswith("missing") for line in findings)
+    assert [line for line in findings if not line.startswith("missing")] == []

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, Response, expect, sync_playwright
 
-from benchmarks.image_building import build_image
-from benchmarks.loopback_ports import free_ports
+from benchmarks.loopback_ports import free_port
 from benchmarks.sites import demo_site
 from benchmarks.sites.article import PICTURE_SIZE, Article
 from images.catalog import Catalog
@@ -54,10 +53,10 @@ id = 1
 
 @pytest.fixture
 def cell(directory: Path, catalog: Catalog) -> Iterator[OperatedCell]:
-    image = build_image("wordpress", catalog.directory, lambda line: None)
+    image = demo_site.build_example("wordpress", catalog.directory, lambda line: None)
     request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=127.0.0.1 -keyout key.pem -out certificate.pem"
     subprocess.run(["openssl", *request.split()], cwd=directory, check=True, capture_output=True)
-    sections = SECTIONS.format(image=image, port=free_ports(1)[0])
+    sections = SECTIONS.format(image=image, port=free_port())
     with running(VmCell(directory, "t-wordpress", catalog.directory, sections, driver="lxc")) as started:
         yield started
 
@@ -76,7 +75,7 @@ def test_the_browser_shows_only_right_pages(cell: OperatedCell, catalog: Catalog
     first_active = set(cell.domains("active"))
 
     _falsify(cell, "s0.g1", f"UPDATE wp_options SET option_value = '{FORGERY}' WHERE option_name = 'blogname'")
-    _log_in(author, demo_site.administrator_password(catalog.directory, "wordpress"))
+    _log_in(author, demo_site.administrator_password("wordpress", catalog.directory))
     disputes = until(lambda: cell.events("request_disputed"), "the falsified replica is outvoted")
     assert disputes[0]["data"]["dissenters"] == ["s0.g1"]
     until(lambda: cell.is_whole() and "s0.g1" not in _in_use(cell), "the falsified replica is replaced")

@@ -32,10 +32,10 @@ from replica_manager.control.cli.output import print_json, progress
 )
 @click.option(
     "--driver",
-    type=click.Choice(["libvirt", "lxc"]),
+    type=click.Choice(["libvirt", "lxc", "subprocess"]),
     default="libvirt",
     show_default=True,
-    help="Virtual machines, or containers: at the host's speed, less isolated.",
+    help="Virtual machines; containers: at the host's speed, less isolated; or child processes: not isolated.",
 )
 @click.option("--publish", default="", metavar="ADDRESS:PORT", help="Also serve the site here, for a browser.")
 def demo(
@@ -47,7 +47,7 @@ def demo(
     think_time_scale: float,
     seed: int,
     cell_name: str,
-    driver: Literal["libvirt", "lxc"],
+    driver: Literal["libvirt", "lxc", "subprocess"],
     publish: str,
     output: str,
 ) -> None:
