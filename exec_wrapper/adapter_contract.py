@@ -3,7 +3,7 @@
 `check_adapter(make_adapter, requests)` runs them all; each can be run alone.  They need no cell and no virtual machine.
 A cell notices most of what they find too, but late, and as a domain that seems faulty.
 
-Source: design "Service adapter"; `docs/wrap-your-service.md` shows the use.
+Source: design "Service adapter"; `docs/write-an-adapter.md` shows the use.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""Services wrapped as examples; `docs/wrap-your-service.md` walks through `key_value`.
+"""Services wrapped as examples; `docs/write-an-adapter.md` walks through `key_value`.
 
 In:     requests, updates and state parts through the `ServiceAdapter` border.
 Out:    outcomes, state parts.

@@ -1,6 +1,6 @@
 """A key-value store behind a `ServiceAdapter`: the example to copy from.
 
-`docs/wrap-your-service.md` explains it step by step; `key_value_commands` is what clients speak.
+`docs/write-an-adapter.md` explains it step by step; `key_value_commands` is what clients speak.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """The next version of the key-value store: the same to its clients, with its states in another format.
 
-The example of a change that `spare image roll` brings into a running cell: `docs/wrap-your-service.md`, "Another state
+The example of a change that `spare image roll` brings into a running cell: `docs/write-an-adapter.md`, "Another state
 format".  Format 2 begins with a line that names it, and has the entries in the order of their values' lengths, longest
 first.  Format 1 is that of `key_value`, to the byte.
 """

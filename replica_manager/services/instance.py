@@ -22,7 +22,7 @@ from typing import Any, Final, Self
 
 from images.catalog import Catalog, Image
 from images.container_root import sandbox_root
-from replica_manager.hypervisor.container_disk import WORK, create_container_disk
+from replica_manager.hypervisor.container_disk import UPPER, WORK, create_container_disk
 from replica_manager.hypervisor.process_tree import read_children, signal_all
 from replica_manager.hypervisor.sandbox import GUEST_ENVIRONMENT, INIT, listen_on, sandbox_command
 from replica_manager.services.errors import InstanceFailed
@@ -168,6 +168,12 @@ class Instance:
                         return pid
             time.sleep(_POLL_S)
         raise InstanceFailed("The service is not running.", self._console_tail())
+
+    def written_files(self) -> list[str]:
+        """Return the guest paths of the files that the instance has created, changed or deleted on its overlay."""
+        upper = self._disk / UPPER
+        paths = (Path(directory, name) for directory, _, names in os.walk(upper) for name in names)
+        return sorted(f"/{path.relative_to(upper)}" for path in paths)
 
     def console(self) -> str:
         """Return what the commands of `start` have printed."""

@@ -1,4 +1,4 @@
-"""`docs/wrap-your-service.md` is followed to the letter: its files pass its checks and run in a cell."""
+"""`docs/write-an-adapter.md` is followed to the letter: its files pass its checks and run in a cell."""
 
 import os
 import re
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).parents[2]
-DOCUMENT = (PROJECT / "docs" / "wrap-your-service.md").read_text()
+DOCUMENT = (PROJECT / "docs" / "write-an-adapter.md").read_text()
 FILES = dict(re.findall(r"^```\w+ file=(\S+)\n(.*?)^```$", DOCUMENT, re.MULTILINE | re.DOTALL))
 SPARE = Path(sys.executable).parent / "spare"
 PATIENCE_S = 240.0

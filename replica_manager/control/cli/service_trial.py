@@ -1,0 +1,115 @@
+"""`spare service get|shell`: look at a service in a throw-away instance while its description is being written."""
+
+import contextlib
+import re
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, urlsplit
+
+import click
+
+from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.control.cli.image import ProgressLine, directory_option, site_catalog
+from replica_manager.control.cli.options import Settings, config_option
+
+if TYPE_CHECKING:
+    from replica_manager.services.instance import Instance
+    from replica_manager.services.site import Site
+
+_SCRATCH: Final = (
+    *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
+    *("/var/lib/nginx", "/var/log", "/var/tmp"),  # noqa: S108 - in the guest
+)
+"""Directories outside the stores whose content does not reach replies."""
+_LISTED_FILES_MAX: Final = 20
+_CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+site_option = click.option(
+    "--site",
+    "place",
+    type=click.Path(path_type=Path),
+    default=".",
+    help="The description, or its directory.  [default: .]",
+)
+
+
+@click.command()
+@click.argument("path", default="/")
+@site_option
+@directory_option
+@config_option
+@click.pass_obj
+def get(settings: Settings, path: str, place: Path, directory: Path | None) -> int:
+    """Request one page from a throw-away copy of the service.
+
+    The body goes to standard output. The headers, the service's log and the files that were written outside the stores
+    go to standard error. The exit code is 1 if the status is 400 or more. The image is built if necessary.
+    """
+    if not path.startswith("/"):
+        raise click.UsageError(f"PATH must start with a slash, as in /{path}")
+    with _instance(settings, place, directory) as (site, instance):
+        wrapper = instance.start().connect()
+        head, _, body = wrapper.execute(_request(path, site.description.url)).reply.partition(b"\r\n\r\n")
+        _tell(head.decode(errors="replace") + "\n")
+        click.echo(body, nl=False)
+        _tell("\nLog:\n" + "".join(f"  {line}\n" for line in instance.console().splitlines()))
+        _tell_stray_files(site, instance)
+    return ExitCode.OK if int(head.split()[1]) < 400 else ExitCode.ERROR
+
+
+@click.command(context_settings={"allow_interspersed_args": False})
+@click.argument("command", nargs=-1)
+@click.option("--no-start", is_flag=True, help="Do not start the service.")
+@site_option
+@directory_option
+@config_option
+@click.pass_obj
+def shell(settings: Settings, command: tuple[str, ...], no_start: bool, place: Path, directory: Path | None) -> int:
+    """Open a root shell in a throw-away copy of the service.
+
+    With COMMAND, run that instead. Nothing that it changes reaches the image or a cell. The image is built if
+    necessary.
+    """
+    with _instance(settings, place, directory) as (_, instance):
+        if not no_start:
+            instance.start().connect()
+        done = instance.run(command or ["bash"], check=False, timeout_s=None, stdin=None, stdout=None, stderr=None)
+    return done.returncode
+
+
+@contextlib.contextmanager
+def _instance(settings: Settings, place: Path, directory: Path | None) -> Iterator[tuple["Site", "Instance"]]:
+    from replica_manager.services.instance import Instance
+    from replica_manager.services.site import open_site
+
+    catalog = site_catalog(settings, directory, place)
+    site = open_site(place, catalog)
+    with Instance(catalog, site.build(catalog, ProgressLine().show)) as instance:
+        yield site, instance
+
+
+def _request(path: str, url: str) -> bytes:
+    site = urlsplit(url)
+    target = quote(path, safe="!$%&'()*+,/:;=?@[]")
+    return f"GET {target} HTTP/1.1\r\nHost: {site.netloc}\r\nX-Forwarded-Proto: {site.scheme}\r\n\r\n".encode()
+
+
+def _tell_stray_files(site: "Site", instance: "Instance") -> None:
+    from images.services.compiler import state_directories
+
+    expected = (*_SCRATCH, *state_directories(site.description))
+    stray = [path for path in instance.written_files() if not any(map(PurePosixPath(path).is_relative_to, expected))]
+    if not stray:
+        _tell("No file was written outside the stores.")
+        return
+    _tell("Written outside the stores; add their directories to `state`:")
+    for path in stray[:_LISTED_FILES_MAX]:
+        _tell(f"  {path}")
+    if len(stray) > _LISTED_FILES_MAX:
+        _tell(f"  and {len(stray) - _LISTED_FILES_MAX} more")
+
+
+def _tell(text: str) -> None:
+    """Print text of the service on standard error, without its control characters."""
+    click.echo(_CONTROL_CHARACTERS.sub("", text), err=True)
