@@ -183,7 +183,8 @@ def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
             directories=[guest.Directory(os.path.dirname(process.ready), process.user)] if has_unix_socket else [],
             prepare_command=["rm", "-f", process.ready] if has_unix_socket else [],
             ready_address=socket_address(process.ready),
-            restart_on_rewind=True,
+            restart_on_rewind=process.restart_on_rewind,
+            replace_workers=process.replace_workers,
         )
 
 

@@ -64,6 +64,8 @@ class Gunicorn(Struct, frozen=True):
     deny: list[Line] = []
     static: dict[UrlPrefix, GuestPath] = {}
     nginx: str = ""
+    restart_on_rewind: bool = False
+    """The application caches state in memory: restart it after a rewind, and when a passive replica is activated."""
 
 
 class Database(Struct, frozen=True):
@@ -91,6 +93,10 @@ class Process(Struct, frozen=True):
     """The process is ready when this socket accepts connections."""
     user: UserName = SERVICE_USER
     directory: GuestPath | None = None
+    restart_on_rewind: bool = False
+    """As in `Gunicorn`."""
+    replace_workers: bool = False
+    """On the same occasions, kill only its child processes, which it then replaces."""
 
 
 class File(Struct, frozen=True):

@@ -253,7 +253,7 @@ def _gunicorn_tier(service: ServiceDescription, gunicorn: Gunicorn) -> WebTier:
         working_directory=gunicorn.directory,
         directories=[_SOCKETS],
         ready_address=f"unix:{_WORKER_SOCKET}",
-        restart_on_rewind=True,
+        restart_on_rewind=gunicorn.restart_on_rewind,
     )
     return WebTier(
         address=f"unix:{_HTTP_SOCKET}",
