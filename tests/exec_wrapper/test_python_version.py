@@ -14,6 +14,8 @@ from images.recipe import RECIPES
 OLDEST = (3, 9)
 FAULT_INJECTION = RECIPES / "fault_injection"
 FILES = sorted(file for root in (Path(exec_wrapper.__file__).parent, FAULT_INJECTION) for file in root.rglob("*.py"))
+DATABASE_DRIVERS = {"mariadb": "pymysql", "postgresql": "psycopg2"}
+"""The modules of a database's store import its driver, which the image installs together with the server."""
 NEWER_NAMES = {
     "ExceptionGroup": "3.11",
     "TaskGroup": "3.11",
@@ -78,7 +80,8 @@ def test_it_imports_the_standard_library_alone(path: Path) -> None:
             continue
         for module in modules:
             root = module.partition(".")[0]
-            assert root == "exec_wrapper" or root in sys.stdlib_module_names, f"{path}: {module}"
+            driver = DATABASE_DRIVERS.get(path.stem.partition("_")[0]) if path.parent.name == "stores" else None
+            assert root in ("exec_wrapper", driver) or root in sys.stdlib_module_names, f"{path}: {module}"
 
 
 def test_there_is_something_to_check() -> None:

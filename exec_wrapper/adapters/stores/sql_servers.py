@@ -45,7 +45,10 @@ MARIADB_DEFAULTS = {
     "innodb-stats-persistent": "off",
     "debug-no-sync": "on",
 }
+_RAND_SEED = "CAST(CONV(HEX(RANDOM_BYTES(4)), 16, 10) AS UNSIGNED) % 1073741823"
 MARIADB_REQUIRED = {
+    # Seeds RAND() from the random stream of the request that opens the connection.
+    "init-connect": "SET rand_seed1 = {0}, rand_seed2 = {0}".format(_RAND_SEED),
     "skip-networking": "on",
     "event-scheduler": "off",
     "query-cache-type": "0",
@@ -60,6 +63,8 @@ MARIADB_REQUIRED = {
     "binlog-annotate-row-events": "off",
     "max-binlog-size": "8M",
 }
+_MARIADB_LASTING = ("--innodb-", "--character-set-", "--collation-", "--lower-case-", "--debug-no-sync")
+"""The options that matter when a data directory is initialized."""
 POSTGRESQL_DEFAULTS = {
     "max_connections": "24",
     "shared_buffers": "32MB",
@@ -126,7 +131,8 @@ def mariadb_server(
         "GRANT ALL ON `%s`.* TO %s;" % (database, account),
         "REVOKE EVENT ON `%s`.* FROM %s;" % (database, account),
     ]
-    common = ["--no-defaults", "--datadir=%s/new" % directory, *options, "--skip-log-bin", "--innodb-fast-shutdown=1"]
+    lasting = [option for option in options if option.startswith(_MARIADB_LASTING)]
+    common = ["--no-defaults", "--datadir=%s/new" % directory, *lasting, "--innodb-fast-shutdown=1"]
     initialize = "%s >/dev/null\n  %s" % (
         shlex.join(["mariadb-install-db", *common, "--skip-test-db", "--skip-name-resolve"]),
         _piped(statements, ["/usr/sbin/mariadbd", *common, "--bootstrap"]),

@@ -1,0 +1,241 @@
+"""MariaDB's binary log in row format: reading its events, splitting row images, and building events to apply.
+
+The server writes no checksums and full row images (see `sql_servers`).
+
+Source: the MariaDB manual, "Replication Protocol" (event header, TABLE_MAP_EVENT, ROWS_EVENT_V1, QUERY_EVENT).
+"""
+
+import os
+import re
+import struct
+import time
+from pathlib import Path
+from typing import Dict, Iterator, List, NamedTuple, Optional, Tuple, Union
+
+from exec_wrapper.adapters.stores.sql_records import text
+from exec_wrapper.adapters.stores.store import UnsupportedChange
+
+WRITE, UPDATE, DELETE = 23, 24, 25
+_QUERY, _ROTATE, _XID, _TABLE_MAP, _INCIDENT, _XA_PREPARE = 2, 4, 16, 19, 26, 38
+_HEADER = struct.Struct("<IBIIIH")
+"""Time, type, server id, length, next position, flags."""
+_FIRST_EVENT_OFFSET = 4
+_TABLE_ID = (1).to_bytes(6, "little")
+_STATEMENT_END, _NO_FOREIGN_KEY_CHECKS = 1, 2
+
+_INTEGER_BYTES = {1: 1, 2: 2, 3: 4, 8: 8, 9: 3}
+_FIXED_BYTES = {**_INTEGER_BYTES, 4: 4, 5: 8, 6: 0, 7: 4, 10: 3, 11: 3, 12: 8, 13: 1, 14: 3}
+_TIMESTAMP, _DATETIME, _TIME = 17, 18, 19
+_TEMPORAL_BYTES = {_TIMESTAMP: 4, _DATETIME: 5, _TIME: 3}
+_BIT, _DECIMAL, _ENUM, _SET, _STRING = 16, 246, 247, 248, 254
+_VARCHARS, _BLOBS = (15, 141), (140, 252, 255)
+_METADATA_BYTES = {
+    **dict.fromkeys((4, 5, *_TEMPORAL_BYTES, *_BLOBS), 1),
+    **dict.fromkeys((_BIT, _DECIMAL, _STRING, *_VARCHARS), 2),
+}
+_DECIMAL_DIGIT_BYTES = (0, 1, 1, 2, 2, 3, 3, 4, 4)
+
+
+class Column(NamedTuple):
+    """How a value is stored in a row image: `size` bytes, or a length of `prefix` bytes followed by the data."""
+
+    type: int
+    size: int = 0
+    prefix: int = 0
+
+
+class Rows(NamedTuple):
+    """One row event."""
+
+    table: bytes
+    layout: bytes
+    """The column types: the table map without its table id and names."""
+    kind: int
+    checks_foreign_keys: bool
+    images: List[bytes]
+    """For `UPDATE`, the old and the new image of each row in turn."""
+
+
+Event = Union[Rows, bytes]
+"""Rows, or the text of a statement that is not logged as rows."""
+
+
+class BinlogReader:
+    """Follows the log from a position, across its files."""
+
+    def __init__(self, path: Path, offset: int, database: bytes) -> None:
+        self.path = path
+        self._offset = offset
+        self._database = database
+        with path.open("rb") as file:
+            header = file.read(_FIRST_EVENT_OFFSET + _HEADER.size)[_FIRST_EVENT_OFFSET:]
+            self.format_description = header + file.read(_HEADER.unpack(header)[3] - _HEADER.size)
+
+    def read(self) -> List[Event]:
+        """Return what was committed since the last call."""
+        if os.stat(self.path).st_size == self._offset:
+            return []
+        committed: List[Event] = []
+        pending: List[Event] = []
+        savepoints: Dict[bytes, int] = {}
+        tables: Dict[bytes, Tuple[bytes, bytes, bytes]] = {}
+        for kind, body in list(self._events()):
+            if kind == _TABLE_MAP:
+                tables[body[:6]] = _parse_table_map(body)
+            elif kind in (WRITE, UPDATE, DELETE):
+                database, table, layout = tables[body[:6]]
+                if database == self._database:
+                    pending.append(_parse_rows(table, layout, kind, body))
+            elif kind in (_INCIDENT, _XA_PREPARE):
+                raise UnsupportedChange("MariaDB logged an XA transaction or an incident; neither can be replicated")
+            elif kind in (_XID, _QUERY):
+                statement = _parse_query(body) if kind == _QUERY else b"COMMIT"
+                _follow_statement(statement, committed, pending, savepoints)
+        return committed + pending
+
+    def _events(self) -> Iterator[Tuple[int, bytes]]:
+        with self.path.open("rb") as file:
+            file.seek(self._offset)
+            data = file.read()
+        start = 0
+        while start + _HEADER.size <= len(data):
+            _, kind, _, length, _, _ = _HEADER.unpack_from(data, start)
+            if start + length > len(data):
+                return
+            body = data[start + _HEADER.size : start + length]
+            if kind == _ROTATE:
+                self.path, self._offset = self.path.with_name(os.path.basename(text(body[8:]))), _FIRST_EVENT_OFFSET
+                yield from self._events()
+                return
+            start += length
+            self._offset += length
+            yield kind, body
+
+
+def _follow_statement(statement: bytes, committed: List[Event], pending: List[Event], marks: Dict[bytes, int]) -> None:
+    """Rolled-back rows are logged, followed by the rollback, if the transaction also changed a MyISAM table."""
+    savepoint = re.fullmatch(rb"(SAVEPOINT|ROLLBACK TO) [`\"]?(.*?)[`\"]?", statement)
+    if savepoint and savepoint[1] == b"SAVEPOINT":
+        marks[savepoint[2].lower()] = len(pending)
+    elif savepoint:
+        del pending[marks.get(savepoint[2].lower(), 0) :]
+    elif statement in (b"COMMIT", b"ROLLBACK"):
+        committed += pending if statement == b"COMMIT" else []
+        pending.clear()
+    elif statement != b"BEGIN":
+        committed.append(statement)
+
+
+def build_events(database: bytes, rows: Rows) -> bytes:
+    """Return a table map and a row event, as the `BINLOG` statement takes them."""
+    names = b"".join(bytes([len(name)]) + name + b"\0" for name in (database, rows.table))
+    count, end = _packed_integer(rows.layout, 0)
+    present = b"\xff" * ((count + 7) // 8) * (2 if rows.kind == UPDATE else 1)
+    flags = _STATEMENT_END | (0 if rows.checks_foreign_keys else _NO_FOREIGN_KEY_CHECKS)
+    bodies = (
+        (_TABLE_MAP, _TABLE_ID + b"\1\0" + names + rows.layout),
+        (rows.kind, b"".join([_TABLE_ID, struct.pack("<H", flags), rows.layout[:end], present, *rows.images])),
+    )
+    return b"".join(_HEADER.pack(1, kind, 1, _HEADER.size + len(body), 0, 0) + body for kind, body in bodies)
+
+
+def parse_columns(layout: bytes) -> List[Column]:
+    """Return the columns of a table map."""
+    count, start = _packed_integer(layout, 0)
+    _, offset = _packed_integer(layout, start + count)
+    columns = []
+    for column_type in layout[start : start + count]:
+        end = offset + _METADATA_BYTES.get(column_type, 0)
+        columns.append(_column(column_type, layout[offset:end]))
+        offset = end
+    return columns
+
+
+def split_image(columns: List[Column], data: bytes, start: int = 0) -> Tuple[List[Optional[bytes]], int]:
+    """Return the values of the row image at `start`, and where it ends."""
+    offset = start + (len(columns) + 7) // 8
+    nulls = int.from_bytes(data[start:offset], "little")
+    values: List[Optional[bytes]] = []
+    for index, (_, size, prefix) in enumerate(columns):
+        if nulls >> index & 1:
+            values.append(None)
+            continue
+        begin = offset + prefix
+        offset = begin + size + int.from_bytes(data[offset:begin], "little")
+        values.append(data[begin:offset])
+    return values, offset
+
+
+def render_value(column: Column, value: Optional[bytes]) -> bytes:
+    """Return a value for people: integers, times and strings as text, the rest in hexadecimal."""
+    if value is None:
+        return b"NULL"
+    if column.prefix:
+        return b"'%s'" % value
+    if column.type in _INTEGER_BYTES:
+        return b"%d" % int.from_bytes(value, "little", signed=True)
+    if column.type == _TIMESTAMP:
+        fields, fraction = tuple(time.gmtime(int.from_bytes(value[:4], "big"))[:6]), value[4:]
+    elif column.type == _DATETIME:
+        bits, fraction = int.from_bytes(value[:5], "big"), value[5:]
+        fields = (*divmod(bits >> 22 & 0x1FFFF, 13), bits >> 17 & 31, bits >> 12 & 31, bits >> 6 & 63, bits & 63)
+    else:
+        return b"0x" + value.hex().encode()
+    suffix = b".%0*d" % (2 * len(fraction), int.from_bytes(fraction, "big")) if fraction else b""
+    return b"'%04d-%02d-%02d %02d:%02d:%02d%s'" % (*fields, suffix)
+
+
+def _column(column_type: int, metadata: bytes) -> Column:
+    if column_type in _FIXED_BYTES:
+        return Column(column_type, _FIXED_BYTES[column_type])
+    if column_type in _TEMPORAL_BYTES:
+        return Column(column_type, _TEMPORAL_BYTES[column_type] + (metadata[0] + 1) // 2)
+    if column_type in _BLOBS:
+        return Column(column_type, prefix=metadata[0])
+    if column_type in _VARCHARS:
+        return Column(column_type, prefix=2 if metadata[1] else 1)
+    if column_type == _BIT:
+        return Column(column_type, metadata[1] + (metadata[0] > 0))
+    if column_type == _DECIMAL:
+        parts = (metadata[0] - metadata[1], metadata[1])
+        return Column(column_type, sum(digits // 9 * 4 + _DECIMAL_DIGIT_BYTES[digits % 9] for digits in parts))
+    if column_type == _STRING and metadata[0] in (_ENUM, _SET):
+        return Column(metadata[0], metadata[1])
+    if column_type == _STRING:
+        # Bits 8 and 9 of the maximum length are stored, inverted, in the type byte.
+        return Column(column_type, prefix=1 if metadata[0] & 0x30 == 0x30 else 2)
+    raise UnsupportedChange("MariaDB logged a column of the unknown type %d" % column_type)
+
+
+def _parse_table_map(body: bytes) -> Tuple[bytes, bytes, bytes]:
+    table_start = 8 + body[8] + 2
+    layout_start = table_start + body[table_start] + 2
+    return body[9 : table_start - 1], body[table_start + 1 : layout_start - 1], body[layout_start:]
+
+
+def _parse_rows(table: bytes, layout: bytes, kind: int, body: bytes) -> Rows:
+    columns = parse_columns(layout)
+    count, offset = _packed_integer(body, 8)
+    all_columns, bitmap_bytes = (1 << count) - 1, (count + 7) // 8
+    for _ in range(2 if kind == UPDATE else 1):
+        if int.from_bytes(body[offset : offset + bitmap_bytes], "little") & all_columns != all_columns:
+            raise UnsupportedChange("table %s was changed with binlog_row_image other than FULL" % text(table))
+        offset += bitmap_bytes
+    images = []
+    while offset < len(body):
+        _, end = split_image(columns, body, offset)
+        images.append(body[offset:end])
+        offset = end
+    return Rows(table, layout, kind, not body[6] & _NO_FOREIGN_KEY_CHECKS, images)
+
+
+def _parse_query(body: bytes) -> bytes:
+    database_bytes, _, status_bytes = struct.unpack_from("<BHH", body, 8)
+    return body[13 + status_bytes + database_bytes + 1 :]
+
+
+def _packed_integer(data: bytes, offset: int) -> Tuple[int, int]:
+    """A table has at most 4096 columns, so three bytes are the longest form."""
+    if data[offset] < 251:
+        return data[offset], offset + 1
+    return int.from_bytes(data[offset + 1 : offset + 3], "little"), offset + 3

@@ -1,0 +1,51 @@
+-- What the PostgreSQL store adds to a database.  None of it is part of a state or a dump.
+-- The store's own session has session_replication_role = replica, in which these triggers do not fire.
+CREATE SCHEMA spare_capture;
+CREATE UNLOGGED TABLE spare_capture.changed_rows (relation oid, is_new boolean, image text);
+CREATE UNLOGGED TABLE spare_capture.schema_changes (command text);
+-- Whatever the database contains already was not created by the store.
+INSERT INTO spare_capture.schema_changes VALUES ('installation');
+
+-- The settings make the text of a row independent of the service's session.
+CREATE FUNCTION spare_capture.log_row() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {text_settings} AS $$
+BEGIN
+    IF TG_OP = 'TRUNCATE' THEN
+        EXECUTE format(
+            'INSERT INTO spare_capture.changed_rows SELECT $1, false, ROW(t.*)::text FROM ONLY %s t', TG_RELID::regclass
+        ) USING TG_RELID;
+    END IF;
+    IF TG_OP IN ('UPDATE', 'DELETE') THEN
+        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, OLD::text);
+    END IF;
+    IF TG_OP IN ('UPDATE', 'INSERT') THEN
+        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, true, NEW::text);
+    END IF;
+    RETURN NULL;
+END $$;
+
+CREATE FUNCTION spare_capture.log_command() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog AS $$
+BEGIN
+    IF TG_EVENT = 'sql_drop' THEN
+        INSERT INTO spare_capture.schema_changes SELECT TG_TAG || ' ' || object_identity
+        FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary;
+    ELSE
+        INSERT INTO spare_capture.schema_changes SELECT concat_ws(' ', command_tag, object_identity)
+        FROM pg_event_trigger_ddl_commands() WHERE schema_name IS DISTINCT FROM 'pg_temp';
+    END IF;
+END $$;
+CREATE EVENT TRIGGER spare_capture_command ON ddl_command_end EXECUTE FUNCTION spare_capture.log_command();
+CREATE EVENT TRIGGER spare_capture_drop ON sql_drop EXECUTE FUNCTION spare_capture.log_command();
+
+-- The built-in generator is seeded once for each connection.  gen_random_uuid() draws from the random stream of the
+-- request, also on a connection that the service keeps.
+DO $$ BEGIN
+    IF to_regproc('random_per_connection') IS NULL THEN
+        ALTER FUNCTION pg_catalog.random() RENAME TO random_per_connection;
+    END IF;
+END $$;
+CREATE OR REPLACE FUNCTION pg_catalog.random() RETURNS double precision LANGUAGE sql VOLATILE
+RETURN ('x' || right(gen_random_uuid()::text, 12))::bit(48)::bigint::double precision / 281474976710656;
+
+-- Large objects have no triggers, so the service gets "permission denied" when it tries to create one.
+REVOKE EXECUTE ON FUNCTION lo_creat(integer), lo_create(oid), lo_from_bytea(oid, bytea) FROM PUBLIC;

@@ -1,0 +1,81 @@
+"""What the two SQL stores share: limits, batches of rows, and the net effect of row changes.
+
+A record is a list of packed fields; the first names its kind.  A state is a series of records, and an update is a
+list of records.
+"""
+
+import tempfile
+from collections import Counter
+from contextlib import contextmanager
+from typing import Dict, Iterable, Iterator, List, Tuple
+
+from exec_wrapper.adapters.stores.store import UnsupportedChange
+
+BATCH_BYTES = 256 * 1024
+"""Rows are grouped into records and statements of about this size."""
+SCHEMA_CHANGE_BYTES_MAX = 8 * 1024 * 1024
+"""A schema change travels with the rows that it may affect; this is half of the default limit for one update."""
+REORDERED_TABLE_BYTES_MAX = 512 * 1024
+"""Tables up to this size are kept in canonical physical order.  Rewriting one takes up to some 20 ms."""
+TRANSACTION_END_TIMEOUT_S = 2.0
+"""The server rolls back the transaction of a closed connection a moment after the service has replied."""
+
+
+def batches(rows: Iterable[bytes]) -> Iterator[List[bytes]]:
+    """Group rows; a group ends with the row that takes it to `BATCH_BYTES`."""
+    batch: List[bytes] = []
+    size = 0
+    for row in rows:
+        batch.append(row)
+        size += len(row) + 4
+        if size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def net_effect(removed: Iterable[bytes], added: Iterable[bytes]) -> Tuple[List[bytes], List[bytes]]:
+    """Return the rows of one table that are gone and those that are new, sorted.
+
+    The result does not depend on the order in which the server visited the rows, which varies with its query plans.
+    """
+    balance = Counter(added)
+    balance.subtract(removed)
+    return sorted((-balance).elements()), sorted((+balance).elements())
+
+
+def limit_schema_change(records: Iterable[bytes], what: str) -> List[bytes]:
+    """Collect the records that represent the schema change `what`, unless they are too large for an update."""
+    collected, size = [], 0
+    for record in records:
+        collected.append(record)
+        size += len(record)
+        if size > SCHEMA_CHANGE_BYTES_MAX:
+            raise UnsupportedChange(
+                "the schema change (%s) affects more than %d MiB of rows; run it with `spare service upgrade`"
+                % (what, SCHEMA_CHANGE_BYTES_MAX >> 20)
+            )
+    return collected
+
+
+@contextmanager
+def spooled(records: Iterable[bytes]) -> Iterator[Iterator[bytes]]:
+    """Read all records into a temporary file, and give them from there."""
+    with tempfile.TemporaryFile() as file:
+        lengths = [file.write(record) for record in records]
+        file.seek(0)
+        yield map(file.read, lengths)
+
+
+def number_repeats(items: Iterable[Tuple[str, bytes]]) -> Iterator[Tuple[str, bytes]]:
+    """Make labels unique; rows are named by their first column, which need not be a key."""
+    seen: Dict[str, int] = {}
+    for label, value in items:
+        count = seen[label] = seen.get(label, 0) + 1
+        yield label if count == 1 else "%s (%d)" % (label, count), value
+
+
+def text(data: bytes) -> str:
+    """Return a name or a value for a message."""
+    return data.decode("utf-8", "replace")
