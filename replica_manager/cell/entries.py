@@ -335,8 +335,8 @@ class Settle(_Entry, frozen=True, tag=29):
     """`T` domains agree on the update of a request, in a cell with best-effort determinism."""
 
     sequence: int
-    is_disputed: bool
-    """Whether fewer than `T` of them agree on the reply; `reply` is empty then."""
+    dispute: str
+    """Empty if `T` of them also agree on the reply.  Else `disagreement` or `timeout`, and `reply` is empty."""
     reply: bytes
     update: bytes
 

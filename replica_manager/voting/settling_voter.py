@@ -117,8 +117,9 @@ class SettlingVoter(Voter):
         elif isinstance(decision, Void):
             self._finish(record, VOID, (b"", b""), decision.cause)
         else:
-            reply_digest = DISPUTED_REPLY if decision.is_disputed else sha256(decision.reply).digest()
-            self._finish(record, reply_digest + sha256(decision.update).digest(), (decision.reply, decision.update))
+            reply_digest = DISPUTED_REPLY if decision.dispute else sha256(decision.reply).digest()
+            result = reply_digest + sha256(decision.update).digest()
+            self._finish(record, result, (decision.reply, decision.update), decision.dispute)
 
     def on_restarted(self) -> None:
         """The cell has restarted: what the log has not settled is void."""
@@ -287,7 +288,8 @@ class SettlingVoter(Voter):
         if result == VOID:
             entry = Void(record.sequence, cause)
         elif self._server in able and value is not None:
-            entry = Settle(record.sequence, is_disputed(result), b"" if is_disputed(result) else value[0], value[1])
+            dispute, reply = (cause, b"") if is_disputed(result) else ("", value[0])
+            entry = Settle(record.sequence, dispute, reply, value[1])
             state.has_proposed_update = is_write(result)
         elif self._is_late(record):
             entry = Void(record.sequence, "timeout")

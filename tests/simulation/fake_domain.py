@@ -98,17 +98,22 @@ class FakeDomain:
 
     def receive(self, frame: ToWrapper) -> list[FromWrapper]:
         """Handle one frame of the manager, and what was held back before it."""
-        if (
-            self.is_blocking
-            and self._parts is not None
-            and isinstance(frame, Execute | ApplyUpdates | TakeState | Sync)
-        ):
+        if self.is_blocking and self._parts is not None and self._is_held_back(frame):
             self._held.append(frame)
             return []
         answers = self._handle(frame)
         while self._held and self._parts is None:
             answers += self._handle(self._held.pop(0))
         return answers
+
+    def _is_held_back(self, frame: ToWrapper) -> bool:
+        return isinstance(frame, Execute | ApplyUpdates | TakeState | Sync)
+
+    def _note_change(self, sequence: int, key: bytes) -> None:
+        """A row is about to change."""
+
+    def _write_behind(self) -> None:
+        self.disk.write(self.cursor, self.rows)
 
     def _handle(self, frame: ToWrapper) -> list[FromWrapper]:
         if isinstance(frame, Execute):
@@ -159,7 +164,7 @@ class FakeDomain:
             return Executed(frame.sequence, old, b"")
         new = value[0] if command == b"set" else old + value[0]
         self.rows[key] = new
-        self.disk.write(self.cursor, self.rows)
+        self._write_behind()
         update = key + b" " + new if self.has_updates else b""
         return Executed(frame.sequence, b"%d:" % frame.timestamp_us + new, update)
 
@@ -167,13 +172,14 @@ class FakeDomain:
         for sequence, update in frame.updates:
             assert self.cursor <= sequence <= frame.up_to, f"{self.name}: update {sequence} out of order"
             key, value = update.split(b" ", 1)
+            self._note_change(sequence, key)
             self.rows[key] = value
             self.applied.append(sequence)
             self.cursor = sequence + 1
         self.cursor = frame.up_to + 1
         self.previous = frame.up_to
         if frame.updates:
-            self.disk.write(self.cursor, self.rows)
+            self._write_behind()
 
     def _mark(self, state_format: int) -> bytes:
         assert 1 <= state_format <= self.newest_format, f"{self.name}: state format {state_format}"

@@ -13,7 +13,7 @@ from replica_manager.cell.modes import Mode
 from replica_manager.faults.laggards import LagSettings
 from replica_manager.manager_core import LAG_FACTOR
 from replica_manager.voting.vote_count import vote_digest
-from tests.simulation.cell.history import History
+from tests.simulation.cell.history import History, Operation
 from tests.simulation.cell.registers import RegisterModel, as_operations
 from tests.simulation.cell.rules import require
 
@@ -54,7 +54,7 @@ class Model:
 
     def __init__(self, history: History, mode: Mode, client_table_entries_max: int) -> None:
         """Replay the longest order."""
-        state = CellState(mode.f, client_table_entries_max, mode=mode.name)
+        state = CellState(mode.f, client_table_entries_max, mode=mode.name, determinism=mode.determinism)
         self._has_updates = mode.has_sleepers
         rows: dict[bytes, bytes] = {}
         self.replies: dict[tuple[bytes, int], tuple[int, bytes]] = {}
@@ -71,9 +71,21 @@ class Model:
             for _, effect in ordered
             if isinstance(effect, RequestResolved) and effect.action == "skip" and not effect.objection
         }
+        self._prepare(history, ordered)
         for sequence, effect in ordered:
             if isinstance(effect, RequestAccepted):
                 self._execute(rows, sequence, effect)
+
+    def _prepare(self, history: History, ordered: list[tuple[int, Effect]]) -> None:
+        """Look at the whole order before any request is executed."""
+
+    def is_right(self, sequence: int, digest: bytes) -> bool:
+        """Whether a server may have this result for a request."""
+        return digest == self.digests.get(sequence)
+
+    def as_deterministic(self, operations: Iterable[Operation]) -> Iterable[Operation]:
+        """Return clients' operations as those of the deterministic service."""
+        return operations
 
     def _execute(self, rows: dict[bytes, bytes], sequence: int, request: RequestAccepted) -> None:
         identity = (bytes(request.client), request.number)
@@ -127,13 +139,14 @@ def check_linearizable(history: History, model: Model) -> None:
         require(sequence > newest, "linearizable", f"{sequence} began after {newest} had ended")
 
 
-def check_client_history(history: History) -> None:
+def check_client_history(history: History, model: Model | None = None) -> None:
     """What clients asked and were told can have been one execution, one request at a time.
 
     Beside `check_linearizable` because it is told nothing of the agreed order: what was ordered may differ from what
     was asked, and the order may hold what nobody asked for.
     """
-    verdict = check(as_operations(history.operations), RegisterModel())
+    operations = history.operations if model is None else model.as_deterministic(history.operations)
+    verdict = check(as_operations(operations), RegisterModel())
     require(verdict.is_proven, "client history", verdict.explain())
 
 
@@ -149,8 +162,7 @@ def check_cell_states(servers: "Iterable[SimulatedServer]") -> None:
 def check_stable(history: History, model: Model) -> None:
     """What a server took for stable, reply and update, is what a correct replica says."""
     for sequence, digests in history.stable.items():
-        right = model.digests.get(sequence)
-        wrong = {server for server, digest in digests if digest != right}
+        wrong = {server for server, digest in digests if not model.is_right(sequence, digest)}
         require(not wrong, "only what is right becomes stable", f"{sequence} on servers {wrong}")
 
 

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 from replica_manager.identifiers import ClientId
 from replica_manager.intake.port import Outcome, Submission
 from tests.simulation.cell.history import History, Operation
+from tests.simulation.cell.nondeterminism import CHOICES
 from tests.simulation.cell.world import World
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ class SimulatedClient:
         self._name = name
         self._left = count
         self._think_us = think_us
+        self.nondeterministic_share = 0.0
         self.is_to_kill = False
         """Whether its next request kills every domain that executes it."""
         self._client: ClientId | None = None
@@ -82,6 +84,8 @@ class SimulatedClient:
         value = b"%s.%d" % (self._name.encode(), self._number)
         kind = draw.random()
         payload = b"get " + key if kind < 0.3 else (b"set " if kind < 0.5 else b"append ") + key + b" " + value
+        if self.nondeterministic_share and draw.random() < self.nondeterministic_share:
+            payload = b" ".join((draw.choice(list(CHOICES)), key, value))
         if self.is_to_kill:
             self.is_to_kill = False
             payload = b"set " + key + b" " + value
@@ -122,6 +126,11 @@ class SimulatedClient:
             return
         if outcome is Outcome.REPLY_LOST and self._has_outlived_all(operation):
             operation.is_lost = True
+            self._finish()
+            return
+        is_forgotten = outcome is Outcome.UNDECIDED and self._has_outlived_all(operation)
+        if self._servers[0].options.is_best_effort and (is_forgotten or outcome in (Outcome.VOID, Outcome.DISPUTED)):
+            operation.failure = outcome
             self._finish()
             return
         assert outcome is Outcome.ANSWERED, f"client {self._name}: request {number} ended as {outcome.name}"

@@ -6,9 +6,11 @@ from typing import TYPE_CHECKING
 from replica_manager.cell.roles import DomainRecord, Role
 from replica_manager.cell.roll_out_entries import UNPROVEN
 from replica_manager.execution.feed import Feed, Power
+from replica_manager.execution.tentative_feed import TentativeFeed
 from replica_manager.identifiers import DomainId, server_of
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.history import KILLED_BY_REQUEST, History
+from tests.simulation.cell.nondeterminism import RewindingDomain
 from tests.simulation.cell.rules import require
 from tests.simulation.fake_domain import FakeDomain
 
@@ -29,7 +31,11 @@ def check_domains(servers: "Iterable[SimulatedServer]", history: History, model:
     for server, domain in _correct(servers, history):
         feed = server.core.feeds.get(DomainId(domain.name))
         if feed is not None and feed.is_filled:
-            require(domain.rows == model.rows_before(domain.cursor), "state", f"{domain.name} at {domain.cursor}")
+            rows, cursor = domain.rows, domain.cursor
+            if isinstance(domain, RewindingDomain):  # what is tentative may differ
+                cursor = min(cursor, feed.confirmed + 1)
+                rows = domain.rows_before(cursor)
+            require(rows == model.rows_before(cursor), "state", f"{domain.name} at {cursor}")
 
 
 def check_only_updates(servers: "Iterable[SimulatedServer]", history: History) -> None:
@@ -59,7 +65,7 @@ def check_no_accusation(history: History) -> None:
             require(domain in history.faulty, "no conviction of a correct domain", f"server {server}: {kind} {data}")
         # Votes that differ, and too many faults, need a liar; too many, more than the bound allows.
         is_allowed = {
-            "vote_diverged": bool(history.faulty),
+            "vote_diverged": bool(history.faulty) or data.get("sequence") in history.nondeterministic,
             "vote_exceeded": history.is_bound_exceeded,
             "state_vote_exceeded": history.is_bound_exceeded,
         }.get(kind, True)
@@ -72,6 +78,8 @@ def check_retirement(servers: "Iterable[SimulatedServer]", history: History) -> 
     for _, kind, data in history.core_events:
         if kind in ("vote_contradicts", "domain_misbehaved"):
             caught.add(data["domain"])
+        elif kind == "request_disputed":
+            caught.update(data["dissenters"])
         elif kind in ("repair_began", "next_booting", "domain_ready"):
             # A name that the cell was never told of may be used again; and what was not ordered before the power went
             # is forgotten, so that a domain boots from its disk once more.
@@ -151,6 +159,8 @@ def check_can_go_on(servers: "Iterable[SimulatedServer]", history: History) -> N
             came_back_at = server.linked_cursors.get(feed.domain, 0)
             for record in core.requests.records(max(core.buffer.prefix + 1, came_back_at)):
                 is_ahead = feed.cursor <= record.sequence or record.sequence in feed.executing
+                if isinstance(feed, TentativeFeed):
+                    is_ahead |= any(one.answer.sequence == record.sequence for one in feed.tentative)
                 is_stable = record.stable_digest is not None
                 can_go_on = is_ahead or is_stable or feed.domain in record.votes
                 require(can_go_on, "every domain can go on", f"{feed.domain} at {record.sequence}")

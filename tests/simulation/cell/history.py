@@ -10,6 +10,7 @@ from replica_manager.cell.effects import RequestResolved
 from replica_manager.cell.entries import Request, decode_entry
 from replica_manager.cell.recoveries import RESILIENT
 from replica_manager.identifiers import DomainId
+from replica_manager.intake.port import Outcome
 from tests.simulation.cell.images import BAD_KINDS
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.named_events import names_of
@@ -32,6 +33,8 @@ class Operation:
     """An operator resolved it so: it has no reply."""
     is_lost: bool = False
     """It was executed before the cell lost power, and its reply is kept nowhere."""
+    failure: Outcome | None = None
+    """What a cell with best-effort determinism said instead of a reply."""
 
 
 @dataclass(slots=True)
@@ -86,6 +89,10 @@ class History:
         """Per server."""
         self.exported: list[tuple[int, dict[bytes, bytes]]] = []
         """Point and rows of every file that became whole."""
+        self.nondeterministic: set[int] = set()
+        """Numbers of requests that have several results."""
+        self.dissenters: dict[int, tuple[int, bool]] = {}
+        """Position at which a dissenter was suspected → when that was first seen, and whether it proved an image."""
         self.manager_messages = 0
         """What managers sent each other, agreement apart."""
         self.leader_clock_us = 0

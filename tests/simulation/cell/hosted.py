@@ -10,6 +10,7 @@ from replica_manager.identifiers import DomainId
 from tests.simulation.cell.history import KILLED_BY_REQUEST
 from tests.simulation.cell.images import check_alone, is_bad, newest_format
 from tests.simulation.cell.misbehaviour import Misbehaviour
+from tests.simulation.cell.nondeterminism import RewindingDomain
 from tests.simulation.cell.rules import require
 from tests.simulation.fake_domain import FakeDisk, FakeDomain
 
@@ -124,7 +125,10 @@ class HostedDomains:
     def _start(self, domain: DomainId, disk: FakeDisk, boot_us: tuple[int, int]) -> None:
         server = self._server
         self.disks[domain] = disk
-        self.running[domain] = replica = FakeDomain(domain, ROWS_PER_PART, disk)
+        replica = FakeDomain(domain, ROWS_PER_PART, disk)
+        if server.options.is_best_effort:
+            replica = RewindingDomain(domain, ROWS_PER_PART, disk, server.world.random)
+        self.running[domain] = replica
         replica.is_blocking = server.options.is_blocking
         replica.newest_format = newest_format(self.images.get(domain, ""))
         self._known.add(domain)

@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from replica_manager.cell.settlement import DISSENT
+
 LEAST_SHARE = 0.01
 """Share of the seeds in which each of them must occur."""
 
@@ -77,6 +79,12 @@ NAMED_EVENTS = (
     "version_raised",
     "server_lags",
     "state_cancelled",
+    "reply_dissent",
+    "update_dissent",
+    "reply_disputed",
+    "void",
+    "domain_rewound",
+    "dissenter suspected",
 )
 """Names of agreement's events, of the managers', and of what `names_of` and the history make of these."""
 
@@ -87,6 +95,10 @@ def names_of(kind: str, data: Mapping[str, Any]) -> list[str]:
         return _names_of_role(str(data["role"]), str(data["reason"]))
     if kind == "standing_changed" and data["standing"] == "serving" and data["former"] == "learning":
         return ["rejoined"]
+    if kind == "request_disputed":
+        return [str(data["case"])]
+    if kind == "domain_suspected" and data["reason"] == DISSENT:
+        return ["dissenter suspected"]
     if kind == "recovery_complete":
         return [f"{data['recovery']} recovery"]
     if kind == "request_resolved" and not data["objection"]:

@@ -15,10 +15,12 @@ from replica_manager.faults.watch import WatchSettings
 from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION
 from replica_manager.recovery.proactive_recovery import RecoverySettings
 from replica_manager.recovery.repair_settings import RepairSettings
+from replica_manager.voting.disputes import DisputeSettings
 from tests.simulation.cell.misbehaviour import KINDS
 
 CLIENT_TABLE_ENTRIES_MAX = 50
 HISTORY_BYTES_AMPLE = 64 * 1024 * 1024
+DISPUTES = DisputeSettings(timeout_ms=4_000, replace_interval_ms=3_000)
 NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, patience_ms=1_500)
 
 
@@ -116,6 +118,10 @@ class Options:
     """And that are not."""
     proving_votes: int = 3
     """Votes that a new image has to give."""
+    is_best_effort: bool = False
+    """Correct domains may differ, and can rewind."""
+    nondeterministic_shares: tuple[float, ...] = ()
+    """For the first clients: the share of their requests that have several results."""
     mode_name: ModeName = "spare"
     """Not drawn: whoever runs the seed says it."""
     log_bytes_max: int = 256 * 1024 * 1024
@@ -124,7 +130,7 @@ class Options:
     @property
     def mode(self) -> Mode:
         """How the cell replicates."""
-        return mode_of(self.mode_name, self.f)
+        return mode_of(self.mode_name, self.f, "best-effort" if self.is_best_effort else "strict")
 
     def agreement_settings(self) -> AgreementSettings:
         """Times and limits of the agreement stage."""
@@ -156,6 +162,7 @@ class Options:
                 extra_active=self.mode.extra_active(self.extra_active),
             ),
             lag=self.lag_settings(),
+            disputes=DISPUTES,
             recovery=RecoverySettings(
                 updates=self.recovery_updates,
                 resilient_every=3,
@@ -222,8 +229,17 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     draw = random.Random(f"versions {seed}")
     old_version = draw.choice((1, 2, *[NEWEST_VERSION] * 8))
     if old_version == NEWEST_VERSION:
-        return replace(drawn, is_upgraded=True, old_servers=())
+        return _draw_determinism(seed, replace(drawn, is_upgraded=True, old_servers=()))
     return replace(drawn, old_version=old_version, old_servers=drawn.old_servers or (draw.randrange(drawn.f + 1),))
+
+
+def _draw_determinism(seed: int, drawn: Options) -> Options:
+    """Four of ten cells that can have best-effort determinism have it."""
+    draw = random.Random(f"determinism {seed}")
+    if drawn.mode_name != "spare" or draw.random() >= 0.4:
+        return drawn
+    shares = draw.choice(((), (0.2,), (1.0,), (1.0,), (0.3, 0.3, 0.3)))
+    return replace(drawn, is_best_effort=True, nondeterministic_shares=shares)
 
 
 def draw_pinned_options(seed: int, mode_name: ModeName = "spare") -> Options:

@@ -40,6 +40,7 @@ def unrest(server: "SimulatedServer", options: Options) -> str | None:
         "a recovery is owed": core.cell.recoveries.debt > 0,
         # A roll-out has kept it back, or who orders it has come back just now and counts more updates than the others.
         "a recovery is due": is_lowest and core.recovery.is_due(server.world.now_ms),
+        "a dissenter is to be replaced": core.settling is not None and bool(core.settling.disputes.dissents),
         "the version is to be raised": core.raising.is_due,
         # It waits while a server is away, if no fault is tolerated then.
         "a roll-out is under way": core.cell.roll_outs.current is not None and core.cell.f_prime > 0,
@@ -63,6 +64,7 @@ def _owed(feed: Feed) -> list[str]:
     owed = {
         "an answer": bool(feed.executing),
         "a confirmation": feed.applying_up_to > 0,
+        "a rewind": feed.rewinding_to > 0,
         "a sync": feed.is_syncing,
         "a state": feed.state_point > 0,
     }

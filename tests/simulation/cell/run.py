@@ -18,6 +18,7 @@ from tests.simulation.cell.network import Network, NetworkFaults
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, Options, draw_options
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.server import SimulatedServer
+from tests.simulation.cell.settled_model import SettledModel, check_best_effort
 from tests.simulation.cell.world import World
 
 SAFETY_PHASE_US = 6_500_000
@@ -69,6 +70,8 @@ class Run:
             )
             for number in range(options.clients)
         ]
+        for client, share in zip(self.clients, options.nondeterministic_shares, strict=False):
+            client.nondeterministic_share = share
         self.faults = Faults(
             self.world, self.network, self.servers, self.witnesses, self.clients, options, self.history
         )
@@ -105,6 +108,7 @@ class Run:
             raise RuleBroken(f"liveness: {len(waiting)} of {len(self.clients)} clients wait")
         domain_checkers.check_can_go_on(self.live, self.history)
         self.world.run_until(self.world.now_us + SETTLING_US, lambda: False)
+        self.clients[0].nondeterministic_share = 0.0  # it sends the requests that bring the cell to rest
         was_rolling = self._is_rolling()
         self._come_to_rest()
         if self._is_rolling() and not was_rolling and not self._is_at_rest():
@@ -175,12 +179,15 @@ class Run:
         """Apply the checkers of what must hold even when the bound was exceeded."""
         checkers.check_order(self.history)
         checkers.check_at_most_once(self.history)
-        model = Model(self.history, self.options.mode, CLIENT_TABLE_ENTRIES_MAX)
+        kind = SettledModel if self.options.is_best_effort else Model
+        model = kind(self.history, self.options.mode, CLIENT_TABLE_ENTRIES_MAX)
         checkers.check_linearizable(self.history, model)
-        checkers.check_client_history(self.history)
+        checkers.check_client_history(self.history, model)
         checkers.check_timestamps(self.history, model)
         checkers.check_cell_states(self.live)
         checkers.check_stable(self.history, model)
+        if isinstance(model, SettledModel):
+            check_best_effort(self.servers, self.history, model, self.options)
         checkers.check_exports(self.history, model)
         checkers.check_kept(self.history, self.options.lag_settings(), self.options.clients)
         domain_checkers.check_domains(self.live, self.history, model)

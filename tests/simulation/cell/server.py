@@ -16,6 +16,8 @@ from agreement.node import Node
 from agreement.output import RejoinNeeded, Removed, SnapshotInstalled, SnapshotWanted
 from agreement.records import PREFIX, PREFIX_END
 from replica_manager.cell.cell_state import CellState, encode_joiners
+from replica_manager.cell.effects import RequestResolved
+from replica_manager.cell.settlement import DISSENT
 from replica_manager.cell_checkpoints import delete_all_checkpoints
 from replica_manager.core_output import CoreOutput
 from replica_manager.execution.request_log import RequestRecord
@@ -37,6 +39,7 @@ from tests.simulation.cell.images import first_images
 from tests.simulation.cell.member import SimulatedMember
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.network import Network
+from tests.simulation.cell.nondeterminism import choices_of
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.world import World
@@ -302,14 +305,28 @@ class SimulatedServer(SimulatedMember):
         for delivery in deliveries:
             self.history.delivered(self.number, delivery.sequence, delivery.entry)
             if delivery.sequence > self.core.cell.sequence:  # else the checkpoint covers it
+                rolling = self.core.cell.roll_outs.current
+                proving = "" if rolling is None else rolling.proving
                 try:
                     self.core.deliver(delivery.sequence, delivery.entry)
                 except ProgramTooOld as error:
                     raise RuleBroken(f"version: server {self.number}: {error}") from error
+                if self.options.is_best_effort:
+                    self._note_best_effort(delivery.sequence, proving)
+
+    def _note_best_effort(self, sequence: int, proving: str) -> None:
+        cell, record = self.core.cell, self.core.requests.get(sequence)
+        if record is not None and choices_of(bytes(record.payload)) > 1:
+            self.history.nondeterministic.add(sequence)
+        if cell.settlement.replaced_at == sequence:
+            is_proving = bool(proving) and cell.domains[DomainId(proving)].suspicion == DISSENT
+            self.history.dissenters.setdefault(sequence, (self.world.now_us, is_proving))
 
     def _on_stable(self, record: RequestRecord) -> None:
         assert record.stable_digest is not None
         self.history.stable.setdefault(record.sequence, set()).add((self.number, record.stable_digest))
+        if self.options.is_best_effort:  # such a cell decides about a held request without an operator
+            self.history.resolutions[-record.sequence] = RequestResolved(record.sequence, "skip", 0, "")
 
     def _hear(self, events: Any) -> None:
         for event in events:
