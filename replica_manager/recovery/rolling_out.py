@@ -10,7 +10,7 @@ What speaks against the new image is found by the order itself (`cell.roll_out_e
 Source: SPARE §4.5.4; design "Choice and evolution".
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from replica_manager.cell.cell_state import CellState
@@ -100,6 +100,8 @@ class RollingOut:
         self._buffer = buffer
         self._booted = booted
         self._ordered: dict[str, tuple[object, int]] = {}
+        self.dissenters: Container[DomainId] = ()
+        """Domains that prove nothing, since they are about to be suspected; its owner sets it."""
         self.proof: Proof | None = None
         """Of the domain here that proves a new image; None: none does."""
         self.asked: dict[int, int | str | None] = {}
@@ -194,7 +196,12 @@ class RollingOut:
     def _maybe_prove(self, current: RollOut, now_ms: int, output: CoreOutput) -> None:
         """Not before the domain that it replaces is gone: until then that one's votes may be the ones that decide."""
         proof, recovery = self.proof, self._cell.recoveries.current
-        if proof is None or proof.votes < self._proving_votes or recovery is not None:
+        if (
+            proof is None
+            or proof.votes < self._proving_votes
+            or recovery is not None
+            or proof.domain in self.dissenters
+        ):
             return
         entry = ProveImage(proof.domain, current.number, proof.votes)
         self._maybe_order("proof", proof.domain, entry, now_ms, output)

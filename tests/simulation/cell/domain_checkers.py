@@ -79,7 +79,7 @@ def check_retirement(servers: "Iterable[SimulatedServer]", history: History) -> 
         if kind in ("vote_contradicts", "domain_misbehaved"):
             caught.add(data["domain"])
         elif kind == "request_disputed":
-            caught.update(data["dissenters"])
+            caught.update(history.faulty.keys() & data["dissenters"])
         elif kind in ("repair_began", "next_booting", "domain_ready"):
             # A name that the cell was never told of may be used again; and what was not ordered before the power went
             # is forgotten, so that a domain boots from its disk once more.
