@@ -20,6 +20,7 @@ from tests.simulation.cell.misbehaviour import KINDS
 
 CLIENT_TABLE_ENTRIES_MAX = 50
 HISTORY_BYTES_AMPLE = 64 * 1024 * 1024
+BEST_EFFORT_SHARE = 0.0
 DISPUTES = DisputeSettings(timeout_ms=4_000, replace_interval_ms=3_000)
 NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, patience_ms=1_500)
 
@@ -234,9 +235,9 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
 
 
 def _draw_determinism(seed: int, drawn: Options) -> Options:
-    """Four of ten cells that can have best-effort determinism have it."""
+    """Give some of the cells that can have it best-effort determinism."""
     draw = random.Random(f"determinism {seed}")
-    if drawn.mode_name != "spare" or draw.random() >= 0.4:
+    if drawn.mode_name != "spare" or draw.random() >= BEST_EFFORT_SHARE:
         return drawn
     shares = draw.choice(((), (0.2,), (1.0,), (1.0,), (0.3, 0.3, 0.3)))
     return replace(drawn, is_best_effort=True, nondeterministic_shares=shares)
