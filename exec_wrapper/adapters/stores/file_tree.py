@@ -94,7 +94,8 @@ class FileTree:
             return Entry(UNSUPPORTED, target=reason)
         mode, uid, gid = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid
         if stat.S_ISREG(status.st_mode):
-            return Entry(FILE, mode, uid, gid, status.st_mtime_ns, status.st_size)
+            # Whole seconds: the disk of a virtual machine keeps no more, while that of a container does.
+            return Entry(FILE, mode, uid, gid, status.st_mtime_ns // 10**9 * 10**9, status.st_size)
         if stat.S_ISDIR(status.st_mode):
             return Entry(DIRECTORY, mode, uid, gid)
         return Entry(SYMLINK, 0, uid, gid, target=os.readlink(self._prefix + path))
