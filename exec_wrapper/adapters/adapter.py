@@ -5,6 +5,7 @@ reply with an empty update.  Any client can send such a request, and every corre
 end the domain.  A change between requests does end it: no request explains that change, and no vote covers it.
 """
 
+import json
 import logging
 import os
 import time
@@ -14,7 +15,7 @@ from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, read_description
 from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout, WorkerCrashed
-from exec_wrapper.adapters.operator_requests import PREFIX, OperatorRequest, decode_operator_request
+from exec_wrapper.adapters.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
 from exec_wrapper.adapters.service import Service, own_request
 from exec_wrapper.adapters.stores.service_state import ServiceState, make_store
 from exec_wrapper.adapters.stores.store import UnsupportedChange
@@ -72,14 +73,14 @@ class GenericAdapter:
             StrayChange: a store has changed since the last request.
         """
         method, work = self._plan(request)
-        reply, update = (work.reply(), b"") if isinstance(work, http.ErrorReply) else self._perform(work, context)
+        reply, update = (work, b"") if isinstance(work, http.HttpReply) else self._perform(work, context)
         if self._state.cursor() <= context.sequence:
             self._state.skip(context.sequence)
         bytes_max = self._result_bytes_max - len(update)
         return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
 
-    def _plan(self, payload: bytes) -> Tuple[bytes, Union[Work, http.ErrorReply]]:
-        """Return the request's method, and what to do or why it is not executed."""
+    def _plan(self, payload: bytes) -> Tuple[bytes, Union[Work, http.HttpReply]]:
+        """Return the request's method, and the work to do, or the reply if the service is not involved."""
         if payload.startswith(PREFIX):
             return b"POST", self._plan_operator_request(decode_operator_request(payload))
         request = http.parse_request(payload)
@@ -87,21 +88,26 @@ class GenericAdapter:
             return b"GET", http.MALFORMED
         return request.method, http.find_refusal(self._description.refusals, request) or self._sending(request)
 
-    def _plan_operator_request(self, request: Optional[OperatorRequest]) -> Union[Work, http.ErrorReply]:
+    def _plan_operator_request(self, request: Optional[OperatorRequest]) -> Union[Work, http.HttpReply]:
         if request is None:
             return http.MALFORMED
-        name, arguments, text, is_periodic = request
-        if is_periodic:
+        kind, name, arguments, text = request
+        if kind == SCHEDULE:
+            schedule = json.dumps({job.name: job.interval_s for job in self._description.periodic})
+            return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [schedule.encode()])
+        if kind == JOB:
             job = next((job for job in self._description.periodic if job.name == name), None)
             if job is None:
-                return http.ErrorReply(404, "unknown-job", "The service has no periodic job %r." % name)
+                return http.error_reply(404, "unknown-job", "The service has no periodic job %r." % name)
             if job.request is not None:
                 return self._sending(own_request(job.request, self._description))
             name, *arguments = job.command
         commands = {command.name: command for command in self._description.commands}
         if name not in commands:
             known = ", ".join(sorted(commands)) or "none"
-            return http.ErrorReply(404, "unknown-command", "The service has no command %r; it has: %s." % (name, known))
+            return http.error_reply(
+                404, "unknown-command", "The service has no command %r; it has: %s." % (name, known)
+            )
         return lambda context: self._service.run_command(
             commands[name], arguments, text, context, self._result_bytes_max
         )
@@ -118,11 +124,11 @@ class GenericAdapter:
             update = self._state.capture(context.sequence)
         except (RequestFailed, UnsupportedChange) as error:
             _logger.warning("request %d is undone: %s: %s", context.sequence, type(error).__name__, error)
-            return self._undo(error).reply(), b""
+            return self._undo(error), b""
         if len(update) + http.ERROR_REPLY_BYTES_MAX > self._result_bytes_max:
             _logger.warning("request %d is undone: its update has %d bytes", context.sequence, len(update))
             self.rewind(context.sequence)
-            return http.UPDATE_TOO_LARGE.reply(), b""
+            return http.UPDATE_TOO_LARGE, b""
         return reply, update
 
     def _begin_request(self, context: RequestContext) -> None:
@@ -142,7 +148,7 @@ class GenericAdapter:
             self._service.drop_caches()
         self._are_caches_stale = False
 
-    def _undo(self, error: Exception) -> http.ErrorReply:
+    def _undo(self, error: Exception) -> http.HttpReply:
         """Stop whatever may still be working on a failed request, and undo its changes."""
         self._are_caches_stale = True
         is_idle = isinstance(error, (WorkerCrashed, UnsupportedChange))

@@ -49,30 +49,23 @@ class HttpReply(NamedTuple):
     """In pieces, without transfer coding; None if it exceeded the limit and was dropped."""
 
 
-class ErrorReply(NamedTuple):
-    """A fixed reply that the adapter gives in place of the service."""
-
-    status: int
-    name: str
-    text: str
-
-    def reply(self) -> HttpReply:
-        """Return it as a reply."""
-        lines = [b"Content-Type: text/plain; charset=utf-8", b"Cache-Control: no-store"]
-        lines.append(b"%s: %s" % (ERROR_HEADER, self.name.encode()))
-        return HttpReply(self.status, self.name.replace("-", " ").title().encode(), lines, [self.text.encode() + b"\n"])
+def error_reply(status: int, name: str, text: str) -> HttpReply:
+    """Return a fixed reply that the adapter gives in place of the service."""
+    lines = [b"Content-Type: text/plain; charset=utf-8", b"Cache-Control: no-store"]
+    lines.append(b"%s: %s" % (ERROR_HEADER, name.encode()))
+    return HttpReply(status, name.replace("-", " ").title().encode(), lines, [text.encode() + b"\n"])
 
 
-MALFORMED = ErrorReply(400, "bad-request", "The request is malformed and was not executed.")
-CRASHED = ErrorReply(502, "service-crashed", "The service crashed on this request. Nothing was changed.")
-TIMED_OUT = ErrorReply(504, "service-timeout", "The service exceeded its time for this request. Nothing was changed.")
-UNSUPPORTED = ErrorReply(
+MALFORMED = error_reply(400, "bad-request", "The request is malformed and was not executed.")
+CRASHED = error_reply(502, "service-crashed", "The service crashed on this request. Nothing was changed.")
+TIMED_OUT = error_reply(504, "service-timeout", "The service exceeded its time for this request. Nothing was changed.")
+UNSUPPORTED = error_reply(
     500, "unsupported-change", "The request made a change that cannot be replicated. Nothing was changed."
 )
-UPDATE_TOO_LARGE = ErrorReply(
+UPDATE_TOO_LARGE = error_reply(
     507, "update-too-large", "The request's changes exceed [limits] frame_bytes_max. Nothing was changed."
 )
-REPLY_TOO_LARGE = ErrorReply(
+REPLY_TOO_LARGE = error_reply(
     502, "reply-too-large", "The request was executed, but its reply exceeds [limits] frame_bytes_max."
 )
 ERROR_REPLY_BYTES_MAX = 512
@@ -115,11 +108,11 @@ def encode_request(request: Request, host: str) -> bytes:
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-def find_refusal(rules: Sequence[Refusal], request: HttpRequest) -> Optional[ErrorReply]:
+def find_refusal(rules: Sequence[Refusal], request: HttpRequest) -> Optional[HttpReply]:
     """Return the reply of the first rule that refuses the request."""
     for rule in rules:
         if _matches(rule, request):
-            return ErrorReply(rule.status, "refused", "This site does not serve this request.")
+            return error_reply(rule.status, "refused", "This site does not serve this request.")
     return None
 
 
@@ -134,7 +127,7 @@ def canonical_reply(reply: HttpReply, method: bytes, timestamp_us: int, bytes_ma
         head, body = _canonical_parts(reply, reply.body, method, timestamp_us)
         if len(head) + sum(map(len, body)) <= max(bytes_max, ERROR_REPLY_BYTES_MAX):
             return b"".join([head, *body])
-    return canonical_reply(REPLY_TOO_LARGE.reply(), method, timestamp_us, ERROR_REPLY_BYTES_MAX)
+    return canonical_reply(REPLY_TOO_LARGE, method, timestamp_us, ERROR_REPLY_BYTES_MAX)
 
 
 def _canonical_parts(

@@ -1,36 +1,42 @@
-"""Requests of the operator and of the cell itself: management commands and periodic work.  Pure.
+"""Requests of the operator and of the cell itself: management commands and periodic jobs.  Pure.
 
-Their payload starts with `PREFIX`.  No HTTP request does, and managers refuse such a payload from clients, so only
-the control socket can order one.  The reply is an HTTP reply.
+Their payload starts with `PREFIX`.  No HTTP request does, and managers refuse such a payload from clients, so only a
+manager can order one.  The first line, which alarms quote, has no arguments.  The reply is an HTTP reply.
 """
 
 import json
-from typing import List, NamedTuple, Optional
+from typing import NamedTuple, Optional, Sequence
+from urllib.parse import quote
 
-PREFIX = b"\x00SPARE operator request\x00"
+PREFIX = b"\x00SPARE-OPERATOR "
 EXIT_STATUS_HEADER = b"X-Spare-Exit-Status"
+
+COMMAND = "command"
+JOB = "job"
+SCHEDULE = "schedule"
+"""Asks for the periodic jobs; the reply's body is a JSON object with the interval of each, in seconds."""
 
 
 class OperatorRequest(NamedTuple):
-    """A management command or a periodic job of the service's description, by name."""
+    """Names a management command or a periodic job of the service's description."""
 
-    name: str
-    arguments: List[str]
+    kind: str
+    name: str = ""
+    arguments: Sequence[str] = ()
     input: str = ""
     """The command's standard input."""
-    is_periodic: bool = False
 
     def encode(self) -> bytes:
         """Return the payload."""
-        return PREFIX + json.dumps(self).encode()
+        return PREFIX + ("%s %s\r\n%s" % (self.kind, quote(self.name), json.dumps(self))).encode()
 
 
 def decode_operator_request(payload: bytes) -> Optional[OperatorRequest]:
     """Return the request in a payload that starts with `PREFIX`, or None if it is malformed."""
     try:
-        request = OperatorRequest(*json.loads(payload[len(PREFIX) :]))
+        request = OperatorRequest(*json.loads(payload.partition(b"\r\n")[2]))
         "".join([request.name, request.input, *request.arguments]).encode()
     except (TypeError, ValueError, RecursionError):
         return None
-    is_valid = isinstance(request.arguments, list) and not any("\0" in argument for argument in request.arguments)
+    is_valid = request.kind in (COMMAND, JOB, SCHEDULE) and not any("\0" in argument for argument in request.arguments)
     return request if is_valid else None

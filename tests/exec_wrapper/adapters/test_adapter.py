@@ -28,7 +28,7 @@ from exec_wrapper.adapters.description import (
     parse_description,
 )
 from exec_wrapper.adapters.errors import StartFailed
-from exec_wrapper.adapters.operator_requests import PREFIX, OperatorRequest
+from exec_wrapper.adapters.operator_requests import COMMAND, JOB, PREFIX, OperatorRequest
 from exec_wrapper.adapters.stores.store import StrayChange
 from exec_wrapper.errors import UsageError
 from exec_wrapper.service_adapter import Outcome, Rewindable, SequencedUpdate
@@ -162,8 +162,8 @@ def test_a_write_after_the_reply_belongs_to_the_request(adapter: GenericAdapter)
         (post("/%66orbidden"), 403, "refused"),
         (post("/")[:-1], 400, "bad-request"),
         (PREFIX + b"[1]", 400, "bad-request"),
-        (OperatorRequest("note", ["die"]).encode(), 502, "service-crashed"),
-        (OperatorRequest("other", []).encode(), 404, "unknown-command"),
+        (OperatorRequest(COMMAND, "note", ["die"]).encode(), 502, "service-crashed"),
+        (OperatorRequest(COMMAND, "other").encode(), 404, "unknown-command"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -193,12 +193,12 @@ def test_a_reply_over_the_limit_keeps_the_requests_update(adapter: GenericAdapte
 
 
 def test_commands_and_periodic_jobs_run_under_shim_and_capture(adapter: GenericAdapter) -> None:
-    reply, update = execute(adapter, OperatorRequest("note", ["fail"], "its input").encode())
+    reply, update = execute(adapter, OperatorRequest(COMMAND, "note", ["fail"], "its input").encode())
     assert b"\r\nX-Spare-Exit-Status: 3\r\n" in reply
     assert reply.endswith(b"\r\n\r\n1700000000\n")
     assert b"fail" in update
     for job in ("visit", "daily"):
-        assert execute(adapter, OperatorRequest(job, [], is_periodic=True).encode()).update
+        assert execute(adapter, OperatorRequest(JOB, job).encode()).update
 
 
 def test_a_rewind_drops_the_caches_of_workers(sites: Sites) -> None:

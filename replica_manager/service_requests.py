@@ -1,0 +1,189 @@
+"""Orders the management commands and the periodic jobs of a wrapped service, as a client of this server.
+
+The lowest live server orders the periodic jobs.  A job is due whenever the wall clock passes a multiple of its
+interval, so no server stores a schedule; when another server takes over, one run may be missed or repeated.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+
+from exec_wrapper.adapters.http_messages import ERROR_HEADER, header_value
+from exec_wrapper.adapters.operator_requests import COMMAND, EXIT_STATUS_HEADER, JOB, SCHEDULE, OperatorRequest
+from images.errors import ImageError
+from replica_manager.boot_image import open_catalog
+from replica_manager.config import Config
+from replica_manager.control.errors import RequestRefused
+from replica_manager.identifiers import ClientId
+from replica_manager.intake.port import IntakePort, Outcome, Submission
+from replica_manager.replica_server import ReplicaServer
+
+TICK_S = 0.5
+OPEN_TIMEOUT_S = 30.0
+JOB_TIMEOUT_S = 3600.0
+"""Only a request that the cell never decides lasts this long; later jobs must not wait for it indefinitely."""
+_ADAPTER_MODULE = "exec_wrapper.adapters"
+_FAILURES: Mapping[Outcome, str] = {
+    Outcome.UNAVAILABLE: "it was not executed: the cell cannot take requests now",
+    Outcome.TOO_LARGE: "it was not executed: it exceeds [limits] request_bytes_max",
+    Outcome.SKIPPED: "it was not executed: an operator skipped it",
+    Outcome.VOID: "it was not executed: the replicas did not agree on its effects",
+    Outcome.DISPUTED: "it was executed, but the replicas disagree on its output",
+}
+
+Schedule = dict[str, Annotated[int, msgspec.Meta(ge=1)]]
+
+
+class ServiceReply(NamedTuple):
+    """The voted reply to an operator request."""
+
+    status: int
+    exit_status: int
+    """Of a command; 0 for an HTTP request."""
+    body: bytes
+
+
+class _Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    name: str
+    arguments: list[str] = []
+    input: str = ""
+
+
+class ServiceRequests:
+    """The operator requests of one server."""
+
+    def __init__(self, config: Config, server: ReplicaServer, wall_us: Callable[[], int]) -> None:
+        """Order through `server`."""
+        self._config = config
+        self._server = server
+        self._wall_us = wall_us
+        self._is_generic: dict[str, bool] = {}
+        self._schedule: Schedule = {}
+        self._schedule_images: frozenset[str] | None = None
+        self._last_tick_s: int | None = None
+
+    async def run_command(self, parameters: dict[str, Any]) -> dict[str, Any]:
+        """Run the management command `name` with `arguments` and `input`; the handler of the control socket.
+
+        Raises:
+            RequestRefused: it gave no result; the message says whether it was executed.
+        """
+        try:
+            command = msgspec.convert(parameters, _Command)
+        except msgspec.ValidationError as error:
+            raise RequestRefused("bad_request", f"run_command: {error}") from error
+        if not self._is_serving:
+            raise RequestRefused("not_ready", f"this server is {self._server.state}", "wait until it serves")
+        if not await self._has_generic_adapter():
+            hint = "only an image that was built from a service description has them"
+            raise RequestRefused("no_effect", "this cell's service has no management commands", hint)
+        # Arguments and input may be secrets.
+        self._server.events.record("service_command", name=command.name)
+        reply = await order(self._server, OperatorRequest(COMMAND, command.name, command.arguments, command.input))
+        return {"name": command.name, "exit_status": reply.exit_status, "output": reply.body.decode(errors="replace")}
+
+    async def tick(self) -> None:
+        """Order the periodic jobs that have become due since the last call, one after the other."""
+        core = self._server.core
+        is_lowest = core.settings.server == min(core.cell.live_servers, default=None)
+        if not (is_lowest and self._is_serving and await self._has_generic_adapter()):
+            self._last_tick_s = None
+            return
+        await self._maybe_read_schedule()
+        last_s, now_s = self._last_tick_s, self._wall_us() // 1_000_000
+        self._last_tick_s = now_s
+        for name in due_jobs(self._schedule, now_s if last_s is None else last_s, now_s):
+            await self._run_job(name)
+
+    @property
+    def _is_serving(self) -> bool:
+        return self._server.state in ("serving", "degraded")
+
+    @property
+    def _images(self) -> frozenset[str]:
+        core = self._server.core
+        return frozenset(image for domain, image in core.booting.images.items() if domain in core.feeds)
+
+    async def _has_generic_adapter(self) -> bool:
+        if self._config.hypervisor.driver == "subprocess" and self._config.service.command:
+            return any(word.startswith(_ADAPTER_MODULE) for word in self._config.service.command)
+        images = self._images
+        for image in images - self._is_generic.keys():
+            with contextlib.suppress(ImageError, OSError):  # The domain's boot reports it.
+                self._is_generic[image] = await asyncio.to_thread(self._reads_as_generic, image)
+        return bool(images) and all(self._is_generic.get(image) for image in images)
+
+    def _reads_as_generic(self, image: str) -> bool:
+        return open_catalog(self._config).resolve(image, is_fault_injection_allowed=True).manifest.has_generic_adapter
+
+    async def _maybe_read_schedule(self) -> None:
+        """Ask the replicas, so that the schedule is voted on, and ask again when a roll-out has changed the images."""
+        images = self._images
+        if images == self._schedule_images:
+            return
+        # After a failure the next tick asks again.
+        with contextlib.suppress(RequestRefused, TimeoutError, msgspec.DecodeError):
+            reply = await asyncio.wait_for(order(self._server, OperatorRequest(SCHEDULE)), JOB_TIMEOUT_S)
+            self._schedule, self._schedule_images = msgspec.json.decode(reply.body, type=Schedule), images
+
+    async def _run_job(self, name: str) -> None:
+        try:
+            reply = await asyncio.wait_for(order(self._server, OperatorRequest(JOB, name)), JOB_TIMEOUT_S)
+        except (RequestRefused, TimeoutError) as error:
+            reason = str(error) or "it was not decided in time"
+        else:
+            if reply.status < 400 and reply.exit_status == 0:
+                return
+            reason = f"exit status {reply.exit_status}" if reply.exit_status else f"HTTP status {reply.status}"
+        self._server.events.record("periodic_job_failed", job=name, reason=reason)
+
+
+def due_jobs(schedule: Mapping[str, int], last_s: int, now_s: int) -> list[str]:
+    """Return the jobs whose interval has a multiple after `last_s` and not after `now_s`; each only once."""
+    return [name for name, interval_s in schedule.items() if now_s // interval_s > last_s // interval_s]
+
+
+async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
+    """Order a request as a new client, and wait for its reply.
+
+    Raises:
+        RequestRefused: there is no reply, or the adapter has answered in place of the service.
+    """
+    client = _OneRequest()
+    port.open_client(client, 0)
+    await asyncio.wait([client.opened], timeout=OPEN_TIMEOUT_S)
+    client_id = client.opened.result() if client.opened.done() else None
+    outcome, reply = Outcome.UNAVAILABLE, b""
+    if client_id is not None:
+        port.submit(client, Submission(client_id, 1, request.encode()))
+        outcome, reply = await client.answered
+    what = f"{request.kind} {request.name!r} gave no result"
+    if outcome is not Outcome.ANSWERED:
+        raise RequestRefused(
+            "failed", f"{what}: {_FAILURES.get(outcome, 'it may have been executed')}", "see spare events"
+        )
+    head, _, body = bytes(reply).partition(b"\r\n\r\n")
+    status_line, *lines = head.split(b"\r\n")
+    if header_value(lines, ERROR_HEADER.lower()) is not None:
+        raise RequestRefused("failed", f"{what}: {body.decode(errors='replace').strip()}")
+    return ServiceReply(int(status_line.split()[1]), int(header_value(lines, EXIT_STATUS_HEADER.lower()) or 0), body)
+
+
+class _OneRequest:
+    """A `ReplySink` for one opening and one request."""
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        self.opened: asyncio.Future[ClientId | None] = loop.create_future()
+        self.answered: asyncio.Future[tuple[Outcome, bytes]] = loop.create_future()
+
+    def client_opened(self, token: int, client: ClientId | None) -> None:
+        if not self.opened.done():
+            self.opened.set_result(client)
+
+    def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
+        if not self.answered.done():
+            self.answered.set_result((outcome, reply))
