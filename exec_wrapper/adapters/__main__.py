@@ -21,7 +21,8 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
     try:
         return options.action(read_description(options.description), options) or 0
     except (WrapperError, OSError) as error:
-        sys.stderr.write("exec_wrapper: %s\n" % error)
+        # The image builder shows a line with this prefix as the cause of a failed step.
+        sys.stderr.write("E: %s\n" % error)
         return USAGE_EXIT_CODE if isinstance(error, UsageError) else 1
 
 

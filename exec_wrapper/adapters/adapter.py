@@ -43,9 +43,8 @@ class GenericAdapter:
         self._state = make_state(description)
         self._service = Service(description)
         try:
-            self._state.prepare()
             self._service.start_databases()
-            self._state.open(rebuild=True)
+            self._state.open()
             self._service.start_application()
             self._warm_up()
         except BaseException:

@@ -469,8 +469,10 @@ static ssize_t read_random_stream(void *unused, char *data, size_t size) {
 
 /* ---- File times ---- */
 
+/* Whole seconds: the disk of a virtual machine stores no more. */
+#define FILE_TIME ((struct timespec){agreed_ns(WALL) / SECOND_NS, 0})
 /* Setting only the modification time raises the same inotify event as a write, so the kernel merges the two. */
-#define AGREED_TIMES ((struct timespec[2]){{0, UTIME_OMIT}, from_ns(agreed_ns(WALL))})
+#define AGREED_TIMES ((struct timespec[2]){{0, UTIME_OMIT}, FILE_TIME})
 
 static void stamp(int fd) {
     if (fd < 0 || !in_application()) return;
@@ -562,11 +564,13 @@ __attribute__((destructor)) static void stamp_output(void) {
     if (was_written(stdout)) fflush(stdout);
 }
 
-/* Returns `times` with "now" replaced by the agreed time. */
+/* Returns `times` with "now" replaced by the agreed time, and in whole seconds. */
 static const struct timespec *with_agreed_now(const struct timespec *times, struct timespec result[2]) {
     if (!in_application()) return times;
-    for (int index = 0; index < 2; index++)
-        result[index] = !times || times[index].tv_nsec == UTIME_NOW ? from_ns(agreed_ns(WALL)) : times[index];
+    for (int index = 0; index < 2; index++) {
+        result[index] = !times || times[index].tv_nsec == UTIME_NOW ? FILE_TIME : times[index];
+        if (result[index].tv_nsec != UTIME_OMIT) result[index].tv_nsec = 0;
+    }
     return result;
 }
 
@@ -585,13 +589,15 @@ int utime(const char *path, const struct utimbuf *times) {
     return times ? REAL(utime)(path, times) : utimensat(AT_FDCWD, path, NULL, 0);
 }
 int utimes(const char *path, const struct timeval times[2]) {
-    return times ? REAL(utimes)(path, times) : utimensat(AT_FDCWD, path, NULL, 0);
+    if (!in_application()) return REAL(utimes)(path, times);
+    return utime(path, times ? &(struct utimbuf){times[0].tv_sec, times[1].tv_sec} : NULL);
 }
 
 /* Of a file's three times only the modification time is state. */
 #define WITH_ONE_TIME(call) { \
     int result = call; \
-    if (!result && in_application()) status->st_atim = status->st_ctim = status->st_mtim; \
+    if (!result && in_application()) \
+        status->st_atim = status->st_ctim = status->st_mtim = (struct timespec){status->st_mtime, 0}; \
     return result; }
 
 #if __GLIBC_PREREQ(2, 33)

@@ -132,7 +132,7 @@ def test_written_files_get_the_agreed_time(run: Run, tmp_path: Path) -> None:
 os.write(os.dup(os.open("appended", os.O_WRONLY | os.O_APPEND)), b"new")
 os.truncate("truncated", 1); os.utime("touched"); os.open("opened", os.O_RDWR | os.O_CREAT); open("created", "x")
 with open("dated", "w") as file:
-    file.write("x"); file.flush(); os.utime("dated", (5, 5))
+    file.write("x"); file.flush(); os.utime("dated", (5.5, 5.5))
 subprocess.run("cp appended copied; seq 5000 >redirected", shell=True, check=True)
 result = os.stat("created").st_ctime
 """
