@@ -85,7 +85,6 @@ def run_command(description: Description, name: str, arguments: Sequence[str]) -
 @contextmanager
 def _opened(description: Description) -> Iterator[Tuple[Service, ServiceState]]:
     with closing(Service(description)) as service, closing(make_state(description)) as state:
-        state.prepare()
         service.start_databases()
-        state.open(rebuild=True)
+        state.open()
         yield service, state
