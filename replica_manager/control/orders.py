@@ -15,7 +15,12 @@ TOLD_EVERY = 100
 
 
 def order(
-    config: Config, method: str, *, hung: Mapping[int, ControlError] | None = None, **parameters: Any
+    config: Config,
+    method: str,
+    *,
+    hung: Mapping[int, ControlError] | None = None,
+    timeout_s: float = TIMEOUT_S,
+    **parameters: Any,
 ) -> Mapping[str, Any]:
     """Give an order to the first server that serves; `hung`: see `connect_to_servers`.
 
@@ -25,7 +30,7 @@ def order(
         ControlUnavailable: no server answers.
     """
     refusal: RequestRefused | None = None
-    for _, client in connect_to_servers(config, TIMEOUT_S, hung):
+    for _, client in connect_to_servers(config, timeout_s, hung):
         try:
             answer: Mapping[str, Any] = client.call(method, **parameters)
         except RequestRefused as error:
