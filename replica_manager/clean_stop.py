@@ -12,10 +12,10 @@ Source: design "Agreement stage", Identity and A4 (`S4` of its list of traps).
 """
 
 import os
-import shutil
 from pathlib import Path
 
 from replica_manager.durable_files import make_mark, remove_mark, sync_directory
+from replica_manager.set_aside import aside_path
 
 CLEAN = "clean-stop"
 """The last process has ended in good order, and everything that it wrote is on the disk."""
@@ -102,13 +102,24 @@ class LogMarks:
         sync_directory(source)
 
     def drop_former(self) -> None:
-        """Forget what was put aside, if anything was: the cell went on without it.
+        """The cell went on without the incomplete log, if there is one: it is set aside until it may be deleted.
 
         Raises:
             OSError: the disk does not take it.
         """
         if self.has_former:
-            shutil.rmtree(self._directory / FORMER)
+            (self._directory / FORMER).rename(aside_path(self._directory / FORMER))
+            sync_directory(self._directory)
+
+    def set_log_aside(self) -> None:
+        """Keep the log, which is closed, from a server that rejoins: it may be needed to feed the former disks.
+
+        Raises:
+            OSError: the disk does not take it.
+        """
+        target = aside_path(self._directory / "log")
+        target.mkdir(mode=0o700)
+        self._move_log(self._directory, target)
 
     def begin(self) -> None:
         """The log is about to be written: not before it is certain that this process may.

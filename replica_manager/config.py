@@ -69,6 +69,8 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Active domains beyond the threshold, for services whose replicas are slow at times."""
     repair: Literal["immediate", "next-recovery"] = "immediate"
     """When a server that has lost its clean passive domain gets a fresh one."""
+    held_requests: Literal["resolve", "wait"] = "resolve"
+    """Whether the cell itself skips or retries a request that ends its domains, or waits for `spare resolve`."""
     state_disk_mib: DiskMib = 0
     """Size of a file system that each member's directory below `state_dir` is; for tests of full and failing disks,
     with `fault_injection`.  0: none, it is a directory among others."""
@@ -157,6 +159,8 @@ class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     many are kept at most.  One checkpoint costs about as much as one microsecond per entry."""
     log_bytes_max: Bytes = 256 * 1024 * 1024
     """The same in bytes of the log.  A server that starts again reads it into memory."""
+    set_aside_bytes_max: Bytes = 16 * 1024 * 1024 * 1024
+    """Space for disks and logs that a server keeps in case they are needed; beyond it an alarm is raised."""
     lag_requests_max: Count = 20_000
     """Requests kept for a live server that is behind, beyond which it is given up."""
     lag_bytes_max: Bytes = 512 * 1024 * 1024

@@ -37,6 +37,8 @@ class CoreSettings:
     clock_start_us: int = 0
     """See `CellState`."""
     lag: LagSettings = field(default_factory=LagSettings)
+    resolves_held: bool = False
+    """Whether held requests are skipped, or tried again, without an operator."""
     witness_count: int = 0
     """Witnesses of a whole cell."""
     newest_version: int = NEWEST_VERSION

@@ -89,15 +89,16 @@ class DomainStorage:
     # -- tidying -----------------------------------------------------------------------------------------------
 
     def disks_but_of(self, known: Container[DomainId]) -> list[Path]:
-        """Return the disks of all other domains of this server: what they hold is of a life that has ended.
+        """Return the disks of all other domains of this server."""
+        return [disk for disk, domain in self.disks() if domain not in known]
 
-        `known` may change meanwhile: a domain is known before it has a disk, and is looked up after the disk was seen.
-        """
+    def disks(self) -> list[tuple[Path, DomainId]]:
+        """Return every disk of this server that has the name of its domain, with that domain."""
         disks: list[Path] = []
         for directory in self.directories:
             with contextlib.suppress(OSError):  # of a failed disk: nothing can be deleted there
                 disks += directory.glob(f"s{self._server_id}.g[0-9]*")
-        return [disk for disk, domain in _of_domains(disks) if domain not in known]
+        return _of_domains(disks)
 
     def delete_old_consoles(self, present: Container[DomainId]) -> None:
         """Delete what domains printed that ended long ago; the cell knows as many of the last ones."""
@@ -115,7 +116,10 @@ def _of_domains(paths: Iterable[Path]) -> list[tuple[Path, DomainId]]:
 
 
 def delete_disks(disks: Iterable[Path]) -> list[str]:
-    """Delete disks; return why some could not be: a failed storage is no reason to end a server.  Blocks."""
+    """Delete disks; return why some could not be: a failed storage is no reason to end a server.  Blocks.
+
+    Only `set_aside` calls this, after it has asked whether they may go.
+    """
     objections = []
     for disk in disks:
         try:

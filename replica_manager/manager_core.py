@@ -56,21 +56,24 @@ from replica_manager.cell.entries import (
     RecoveryAborted,
     RecoveryPoint,
     Resolve,
+    Retire,
     Stopped,
     command_name,
     encode_entry,
     is_known_to,
     is_offer,
 )
+from replica_manager.cell.revival import end_entry, is_reviving
 from replica_manager.cell.roles import Role
 from replica_manager.cell.state_points import CHECKPOINT, RECOVERY, StatePoint
 from replica_manager.core_output import CoreOutput, NamedEvent, PartWanted
 from replica_manager.core_settings import CoreSettings
-from replica_manager.execution.domain_answers import DomainAnswers
+from replica_manager.execution.domain_answers import GAVE_UP, DomainAnswers
 from replica_manager.execution.errors import FeedMisuse
 from replica_manager.execution.feed import Feed, Power, PowerAction
 from replica_manager.execution.request_log import RequestLog, RequestRecord
 from replica_manager.execution.tentative_feed import TentativeFeed
+from replica_manager.faults.auto_resolving import AutoResolving
 from replica_manager.faults.fault_handling import FaultHandling
 from replica_manager.faults.laggards import Laggards
 from replica_manager.faults.resolving import Resolving
@@ -101,9 +104,11 @@ from replica_manager.peer_messages import (
 from replica_manager.protocol_version import require_known
 from replica_manager.recovery.booting import Booting
 from replica_manager.recovery.cell_restart import CellRestart
+from replica_manager.recovery.deletion import DeletionRule
 from replica_manager.recovery.export import Export
 from replica_manager.recovery.fresh_need import FreshNeed
 from replica_manager.recovery.proactive_recovery import ProactiveRecovery
+from replica_manager.recovery.rebooting import Rebooting
 from replica_manager.recovery.repair import Repair
 from replica_manager.recovery.rolling_out import RollingOut
 from replica_manager.recovery.state_digests import CheckpointBoard
@@ -207,6 +212,8 @@ class ManagerCore:
             self.buffer,
             self.booting.images,
         )
+        stall_max_ms = settings.faults.stall_max_ms
+        self.rebooting = Rebooting(server, stall_max_ms, self.cell, self.requests, self.buffer, self.restart)
         self.membership = Membership(
             settings.server,
             standing,
@@ -215,9 +222,12 @@ class ManagerCore:
             self.need,
             self.restart,
             lambda: self.values.on_roles_changed(),
+            self.rebooting,
         )
+        self.deletion = DeletionRule(self.cell, self.feeds, lambda: self.membership.is_current)
         learners = self.membership.learners
         self.resolving = Resolving(settings.server, self.cell, self.requests, self.feeds, self.voter)
+        self.auto_resolving = AutoResolving(server, self.cell, self.requests, self.buffer, self.resolving)
         self.answers = DomainAnswers(
             self.cell,
             self.feeds,
@@ -361,9 +371,10 @@ class ManagerCore:
                 # Who starts again does not know any more what it had stable and has told clients; the asking ends when
                 # the cell restarts, or when this server is left out.
                 if not self.membership.is_coming_back:
-                    self.resolving.on_consent_wanted(sequence, token, output)
+                    self.resolving.on_consent_wanted(sequence, token, output, is_automatic=effect.is_automatic)
             case RequestResolved():
                 self.resolving.on_resolved(effect, output)
+                self.auto_resolving.on_resolved(effect, output)
             case StateWanted(point=point):
                 self._on_state_wanted(point)
             case StateEnded(point=point):
@@ -478,7 +489,14 @@ class ManagerCore:
 
     def order_retirement(self, domain: DomainId, reason: str) -> None:
         """Have a domain given up, as the operator wishes."""
-        self._output.proposals.append(encode_entry(Stopped(domain, reason, self.cell.sequence)))
+        kind = Retire if is_reviving(self.cell) else Stopped
+        self._output.proposals.append(encode_entry(kind(domain, reason, self.cell.sequence)))
+
+    def on_disk_deleted(self, domain: DomainId) -> None:
+        """The disk of a retired domain is gone; if an operator has forced that, no log is kept for it any more."""
+        self.deletion.on_deleted(domain)
+        if domain in self.cell.revival.ended:
+            self._output.proposals.append(encode_entry(Stopped(domain, "its disk is deleted", self.cell.sequence)))
 
     def order_recovery(self, kind: str, token: int) -> None:
         """Have every server renew its domains, as the operator wishes."""
@@ -533,7 +551,8 @@ class ManagerCore:
         if 0 < hello.state_format < self.cell.roll_outs.state_format:
             # No misbehaviour: its boot began when its image was still the right one.
             format_text = f"format {hello.state_format} at most, those of this cell are in "
-            self.on_domain_gone(domain, f"gives states in {format_text}{self.cell.roll_outs.state_format}")
+            reason = f"gives states in {format_text}{self.cell.roll_outs.state_format}"
+            self.on_domain_gone(domain, reason, is_final=True)
             return
         self._event("domain_ready", domain=domain, image=hello.image, service=hello.service, cursor=hello.cursor)
         if self.standing is Standing.RESTARTING:
@@ -559,21 +578,28 @@ class ManagerCore:
 
     def _on_misuse(self, domain: DomainId, reason: str) -> None:
         self._event("domain_misbehaved", domain=domain, reason=reason)
-        self.on_domain_gone(domain, reason)
+        self.on_domain_gone(domain, reason, is_final=not reason.startswith(GAVE_UP))
 
-    def on_domain_gone(self, domain: DomainId, reason: str) -> None:
-        """The hypervisor reports a local domain stopped, or its link ended: this server knows, no vote is needed."""
+    def on_domain_gone(self, domain: DomainId, reason: str, *, is_final: bool = False) -> None:
+        """The hypervisor reports a local domain stopped, or its link ended: this server knows, no vote is needed.
+
+        `is_final`: it has not merely ended, and is never booted again.
+        """
         feed = self.feeds.get(domain)
         if feed is None or feed.power is Power.GONE:
             return
         executing = feed.executing[0] if feed.executing else 0
+        # A wrapper that gives up sends its earlier answers first; one that is killed may take them along.
+        through = feed.executing[-1] if executing and not reason.startswith(GAVE_UP) else executing
         feed.on_gone()
         self._event("domain_gone", domain=domain, reason=reason, executing=executing)
         is_known = domain in self.cell.domains
         if self.standing is Standing.RESTARTING:
-            self.restart.on_lost(domain, reason, self.voter.now_ms)
+            self.restart.on_lost(domain, reason, self.voter.now_ms, is_final=is_final)
         elif is_known or self.repair.has_announced(domain):
-            self._output.proposals.append(encode_entry(Stopped(domain, reason, self.cell.sequence, executing)))
+            final = Stopped(domain, reason, self.cell.sequence, executing)
+            entry = final if is_final else end_entry(self.cell, domain, reason, executing, through)
+            self._output.proposals.append(encode_entry(entry))
         if not is_known:
             # Booted, and not told of to the cell yet.
             self._output.power.append((domain, PowerAction.DESTROY))
@@ -589,7 +615,7 @@ class ManagerCore:
         if feed is None:
             return
         if action is PowerAction.DESTROY:
-            del self.feeds[domain]
+            self.deletion.on_destroyed(self.feeds.pop(domain))
             self.answers.forget(domain)
         elif feed.power is not Power.GONE and action in (PowerAction.SUSPEND, PowerAction.RESUME):
             feed.power = Power.SUSPENDED if action is PowerAction.SUSPEND else Power.RUNNING
@@ -664,6 +690,7 @@ class ManagerCore:
         if self.settling is not None:
             self.settling.on_restarted()
         if self.membership.on_cell_restarted(effect, self._output):
+            self.rebooting.has_helped = False
             self._give_up_what_cannot_be_fed()
             self.voter.advance_prefix()
             self.voter.recount()
@@ -674,7 +701,7 @@ class ManagerCore:
             if self.restart.is_beyond_the_log(feed) and feed.power is not Power.GONE:
                 self._on_misuse(feed.domain, f"came back with cursor {feed.cursor}, beyond the end of the order")
         for domain in self.restart.lacking():
-            self.on_domain_gone(domain, "its disk lacks numbers that the log here does not hold")
+            self.on_domain_gone(domain, "its disk lacks numbers that the log here does not hold", is_final=True)
 
     def install_snapshot(self, sequence: int, state: CellState) -> None:
         """A learner goes on from a peer's cell state after `sequence`.
@@ -712,6 +739,7 @@ class ManagerCore:
         for feed in self.feeds.values():
             if feed.answers.byte_count:
                 feed.answers.settle(record.sequence)
+        self.rebooting.has_helped = True
         self._needs_look |= record.deadly_at > 0  # the next one may wait for a survivor too
         if record.stalled_ms is not None:
             self._event("stall_ended", sequence=record.sequence, ms=self.voter.now_ms - record.stalled_ms)
@@ -774,7 +802,7 @@ class ManagerCore:
         if now_ms >= self._progress_at_ms:
             self._progress_at_ms = now_ms + self.settings.progress_ms
             self.retention.drop()
-            report = self.retention.report()
+            report = None if self._has_unordered_end() else self.retention.report()
             if report is not None:
                 self._output.proposals.append(encode_entry(report))
             self._output.broadcasts.extend(self.answers.repeated_reports(self.cell.open_point))
@@ -782,6 +810,8 @@ class ManagerCore:
         self.values.on_timer(now_ms, self.voter, self._output)
         if self.standing is Standing.SERVING:
             self.faults.on_timer(now_ms, self._output)
+            if self.settings.resolves_held:
+                self.auto_resolving.on_timer(now_ms, self.rebooting.failed_count, self._output)
             self.recovery.on_timer(now_ms, self._output)
             self.rolling.on_timer(now_ms, self._output)
             self.export.on_timer(now_ms, self._output)
@@ -793,6 +823,11 @@ class ManagerCore:
             self.on_domain_gone(domain, reason)
         self._maybe_give_up_laggard()
         self._needs_pump = True
+
+    def _has_unordered_end(self) -> bool:
+        """Whether a report could overtake the end of a local domain, and have the log cut above its disk."""
+        gone = (feed.domain for feed in self.feeds.values() if feed.power is Power.GONE)
+        return is_reviving(self.cell) and any(map(self.cell.is_present, gone))
 
     def _maybe_give_up_laggard(self) -> None:
         domain = self.retention.laggard(self.settings.buffer_entries_max, self.settings.buffer_bytes_max)
@@ -816,6 +851,8 @@ class ManagerCore:
         output = self._output
         self.answers.flush_votes(output)
         self._output = CoreOutput()
+        if self.rebooting.paused_ms is not None:
+            output.replies.clear()
         version = self.cell.version
         # Several times per request: nothing is called that has nothing to do.
         newest_tag = NEWEST_TAG_OF_VERSION[version]

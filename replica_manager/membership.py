@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.effects import CellRestarted
 from replica_manager.cell.entries import Convicted, DomainReady, RepairPoint, Stopped, Suspected, decode_entry
+from replica_manager.cell.revival import is_reviving
 from replica_manager.cell.roles import Role
 from replica_manager.core_output import CoreOutput, NamedEvent
 from replica_manager.peer_messages import Presence, Relay
@@ -15,10 +16,16 @@ from replica_manager.recovery.abandonment import Abandonment
 from replica_manager.recovery.cell_restart import CellRestart
 from replica_manager.recovery.fresh_need import FreshNeed
 from replica_manager.recovery.lost_domains import FIRST_VERSION_THAT_TELLS
+from replica_manager.recovery.rebooting import Rebooting
 from replica_manager.standing import Standing
 
 JOIN_AGAIN_MS = RELAY_AGAIN_MS = 1_000
 ASK_AGAIN_MS = 1_000
+PAUSED_MS = 2_000
+"""How long a paused server waits for the `Paused` of the others: one that has crashed orders none."""
+RESTART_MS = 10_000
+"""How long it waits until no peer says that it serves.  Without witnesses, a server that starts again while a peer's
+former process runs has to rejoin."""
 RELAYED = (RepairPoint, DomainReady, Stopped, Suspected, Convicted)
 """Entries that a server in no quorum has others order."""
 
@@ -35,6 +42,7 @@ class Membership:
         need: FreshNeed,
         restart: CellRestart,
         on_learners: Callable[[], None],
+        rebooting: Rebooting,
     ) -> None:
         """Begin.
 
@@ -46,6 +54,7 @@ class Membership:
             need: has the domains with which this server joins.
             restart: brings its domains back.
             on_learners: called when `learners` may have changed.
+            rebooting: restarts the cell when too few domains are left.
         """
         self._server = server
         self.standing = standing
@@ -55,6 +64,8 @@ class Membership:
         self._need = need
         self._restart = restart
         self._on_learners = on_learners
+        self._rebooting = rebooting
+        self._now_ms = 0
         self.learners = {server} if standing is Standing.LEARNING else set()
         """Servers in no quorum that follow the order, this one perhaps among them: they get what live servers get."""
         self._abandonment = Abandonment(server, patience_ms, cell, self.learners)
@@ -70,6 +81,14 @@ class Membership:
     def is_coming_back(self) -> bool:
         """Whether it is not known yet what becomes of this server's memory and domains."""
         return self.standing in (Standing.RETURNING, Standing.RESTARTING)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this server has read the order up to the present, or at least up to where a serving peer was."""
+        if self.standing is not Standing.LEARNING:
+            return self.standing is Standing.SERVING
+        through = self._need.former_lives_through
+        return through is not None and self._cell.sequence >= through and not self._cell.is_live(self._server)
 
     def follows(self, server: int) -> bool:
         """Whether a peer follows the order, in a quorum or not."""
@@ -179,6 +198,12 @@ class Membership:
 
     def look_around(self, now_ms: int, output: CoreOutput) -> None:
         """A server that has started again: did the cell go on, or does it start again too?"""
+        paused_ms = self._rebooting.paused_ms
+        if paused_ms is not None:
+            # This is still the process that has paused.
+            is_last = not any(map(self._cell.is_live, self._restart.serving()))
+            output.must_restart = is_last or now_ms - paused_ms >= RESTART_MS
+            return
         if self._restart.has_missed_the_cell():
             output.must_rejoin = True
         if self.standing is Standing.RETURNING and self._restart.is_together:
@@ -209,14 +234,27 @@ class Membership:
         if live == (self._server,) or self._server not in live:
             return
         roles = {record.role for record in self._cell.domains_of(self._server)}
-        if Role.ACTIVE not in roles and Role.PASSIVE not in roles:
+        if Role.ACTIVE not in roles and Role.PASSIVE not in roles and self._rebooting.may_leave(self._now_ms):
             self._has_asked_to_leave = True
             output.events.append(NamedEvent("server_leaves", {"reason": "none of its domains can vote"}))
             output.is_leaving = True
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
         """A tick of a server that serves or learns."""
+        self._now_ms = now_ms
         if self.standing is Standing.SERVING:
             self._abandonment.on_timer(now_ms, output)
+            if is_reviving(self._cell):
+                self.maybe_leave(output)
+                self._maybe_reboot(now_ms, output)
         self.maybe_join(now_ms, output)
         self._relay_again(now_ms, output)
+
+    def _maybe_reboot(self, now_ms: int, output: CoreOutput) -> None:
+        """Once all have paused, tell the peers that this server is about to start again."""
+        self._rebooting.on_timer(now_ms, output)
+        paused_ms = self._rebooting.paused_ms
+        if paused_ms is None:
+            return
+        if self._cell.revival.paused.keys() >= set(self._cell.live_servers) or now_ms - paused_ms >= PAUSED_MS:
+            self._stand(Standing.RETURNING, output)

@@ -143,6 +143,8 @@ class ReplicaServer:
         self.audit: AuditLog | None = None
         self.on_staying: Callable[[], None] = lambda: None
         """Called when the wish of this server to leave has come to nothing: it is the last one."""
+        self.on_restart_wanted: Callable[[], None] = lambda: None
+        """Called when this server has to start again with its log, to boot domains that have ended."""
         self.fencing: Fencing | None = None
         """What is done about silent servers; only without witnesses."""
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
@@ -456,6 +458,8 @@ class ReplicaServer:
                 self.driver.propose_change(ServerLeft(server, fenced=False))
         if output.is_leaving:
             self.driver.propose_change(ServerLeft(own, fenced=False))
+        if output.must_restart:
+            self.on_restart_wanted()
         if output.must_rejoin:
             self._come_back("the cell went on without this server")
 

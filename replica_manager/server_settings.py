@@ -42,6 +42,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         clock_start_us=config.service.clock_start_us,
         lag=LagSettings(limits.lag_requests_max, limits.lag_bytes_max, timeouts.lag_ms),
         spool_bytes_max=limits.spool_bytes_max,
+        resolves_held=config.cell.held_requests == "resolve",
         witness_count=len(config.witness),
         newest_version=config.cell.speak_at_most,
         feed=_feed_settings(config),

@@ -7,7 +7,7 @@ import random
 import signal
 import socket
 import time
-from collections.abc import Callable, Collection, Container, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -39,7 +39,7 @@ from replica_manager.control.leftovers import mark_served
 from replica_manager.control.member_process import PUBLISH_VARIABLE
 from replica_manager.control.state_watch import StateWatch
 from replica_manager.domain_specs import DomainSpecs
-from replica_manager.domain_storage import DomainStorage, delete_disks
+from replica_manager.domain_storage import DomainStorage
 from replica_manager.end_signals import end_signals
 from replica_manager.errors import CellHasServed, ImportUnfinished
 from replica_manager.execution.local_domains import DomainLink, LocalDomains
@@ -85,6 +85,7 @@ from replica_manager.server_settings import (
     lower_timestamp,
     request_bytes_max,
 )
+from replica_manager.set_aside import FORMER_CELL, SetAside
 from replica_manager.standing import Standing
 from replica_manager.state_export import StateSource
 from replica_manager.state_files.fitting import ImportedState, require_fit
@@ -148,6 +149,9 @@ async def run_server(
             code = await assembly.serve()
         if assembly.outdated is not None:
             raise assembly.outdated
+        if assembly.has_to_restart:
+            standing, is_loss_accepted = Standing.RETURNING, False
+            continue
         if not assembly.has_to_rejoin:
             return code
         standing, former_incarnation = Standing.LEARNING, assembly.former_incarnation
@@ -195,13 +199,15 @@ class ServerAssembly:
         self.former_incarnation = 0
         """Of this server, the newest that is known: a clock that was set back gives a lower one, which nobody takes."""
         self._has_tidied = False
-        """Whether a learner has deleted what its former lives have left."""
+        """Whether a learner has given up the incomplete log of a former process."""
         self._is_leaving = False
         """Whether the operator wants this server to leave the cell, and its process to end then."""
         self.outdated: ProgramTooOld | None = None
         """Why this program cannot take part in the cell."""
         self.has_failed = False
         """Whether something went wrong that ends the process."""
+        self.has_to_restart = False
+        """Whether this server starts again with its log, because the cell has too few domains left."""
         self.has_to_rejoin = False
         """Whether the cell went on without this server, which is to come back as somebody new."""
 
@@ -248,7 +254,8 @@ class ServerAssembly:
             self._config.limits.log_bytes_max,
         )
         self.server.audit = self._audit
-        self.server.on_staying = self._stay
+        self.server.on_staying, self.server.on_restart_wanted = self._stay, self._restart
+        self._set_aside = SetAside(self._config, core, self.events.record)
         self._audit.open(self._standing.value, core.cell, is_loss=self._has_loss)
         self._spawn(_every(SYNC_INTERVAL_S, self._audit.tend))
         self._halting.append(self.server.halt)
@@ -304,9 +311,12 @@ class ServerAssembly:
         self._memory = recall(self.storage, self._standing, is_complete=is_whole or self.is_loss_accepted)
         if self.marks.is_importing and self._memory.standing is Standing.RETURNING:
             self._memory = Memory(Standing.LEARNING, objection="the import with which the cell began was not finished")
-        if self._memory.objection == NOT_SYNCED:
+        if self._memory.standing is Standing.LEARNING and not is_empty:
             self.storage.close()
-            self.marks.put_aside()
+            if self._memory.objection == NOT_SYNCED:
+                self.marks.put_aside()
+            else:
+                self.marks.set_log_aside()
             self._open_log()
         self._standing = self._memory.standing
         keep_agreed_settings(directory, self._config, is_new=self._standing is Standing.SERVING)
@@ -392,7 +402,8 @@ class ServerAssembly:
 
     async def leave_mark(self) -> None:
         """Say that the log is complete, if everything was closed in good order."""
-        if not self.has_failed and not self.has_to_rejoin:
+        is_needless = self.has_to_rejoin or (self.has_to_restart and self.marks.is_log_whole)
+        if not self.has_failed and not is_needless:
             await asyncio.to_thread(self.marks.end)
 
     def _hello(self, release: str) -> Hello:
@@ -473,20 +484,12 @@ class ServerAssembly:
         return link, hello
 
     async def _open_domains(self) -> None:
-        await self.domains.open(keep_disks=self._standing is not Standing.SERVING)
+        await self.domains.open()
         self._stack.push_async_callback(self.domains.close)
 
-    async def _delete_leftover_disks(self, present: Container[DomainId] | None = None) -> None:
-        """Delete the disks of domains that the cell gave up while this server could not know.
-
-        `present`: who has a disk that is needed; None: all domains that are known by then.
-        """
-        known = self.server.core.feeds if present is None else present
-        leftovers = await asyncio.to_thread(self._storage.disks_but_of, known)
-        for objection in await asyncio.to_thread(delete_disks, leftovers):
-            self.events.record("disk_left", reason=objection)
-
     async def _boot_domains(self) -> None:
+        for domain in {domain for _, domain in await asyncio.to_thread(self._storage.disks)}:
+            await asyncio.to_thread(self._set_aside.clear_name, domain, FORMER_CELL)
         for index, domain in enumerate(list(self.server.core.feeds)):
             # One after the other: with several servers on one machine, more at a time only slow each other down.
             # In a thread: comparing the image's digests takes seconds, in which peers would miss our heartbeats.
@@ -505,8 +508,8 @@ class ServerAssembly:
                     return "too few domains are left in the cell to fill it"
                 self._has_tidied = True
                 await asyncio.to_thread(self.marks.drop_former)
-                # A disk with the very name of this one would be taken for it at a restart.
-                await self._delete_leftover_disks(present=())
+            if is_fresh:
+                await asyncio.to_thread(self._set_aside.clear_name, domain)
             index = self._storage_of_fresh() if is_fresh else self._storage.disk_of(domain)
             if index is None:
                 return "its disk is not there"
@@ -538,7 +541,9 @@ class ServerAssembly:
         faults = FaultCommands(self._config, self._clock, self.domains, self._specs, self.events)
         control = ControlSocket(
             self._paths.control_socket(self._id),
-            handlers.by_name() | OperatorOrders(self.server, self._leave).by_name() | {"inject": faults.inject},
+            handlers.by_name()
+            | OperatorOrders(self.server, self._leave).by_name()
+            | {"inject": faults.inject, "set_aside": self._set_aside.list_all, "prune": self._set_aside.prune},
             self._record,
         )
         await control.open()
@@ -600,6 +605,7 @@ class ServerAssembly:
         if not self.is_over:
             self._spawn(_every(OBSERVE_INTERVAL_S, self._observe))
             self._spawn(_every(STATE_INTERVAL_S, partial(StateWatch(self.events.record).note, self.server)))
+            self._spawn(_every(OBSERVE_INTERVAL_S, self._set_aside.sweep))
             self._make_fencing()
         reason = await self._ended
         for task in self._tasks:
@@ -621,7 +627,7 @@ class ServerAssembly:
 
     def _stop(self, reason: str) -> None:
         """The operator's word is the last one, also for a server that was about to rejoin."""
-        self.has_to_rejoin = False
+        self.has_to_rejoin = self.has_to_restart = False
         self._end(reason)
 
     def _end(self, reason: str) -> None:
@@ -645,6 +651,11 @@ class ServerAssembly:
             self.events.record("rejoining", reason=reason)
             self._end(reason)
 
+    def _restart(self) -> None:
+        if not self.is_over:
+            self.has_to_restart = True
+            self._end("too few domains are left: the cell restarts, and boots those that have ended")
+
     def _leave(self) -> None:
         self._is_leaving = True
         self.events.record("leaving", reason="the operator wishes it")
@@ -657,7 +668,6 @@ class ServerAssembly:
     def _on_standing(self, standing: Standing) -> None:
         if standing is Standing.SERVING:
             self._spawn(asyncio.to_thread(self._trust_log))
-            self._spawn(self._delete_leftover_disks())
             self._spawn(self._open_intake())
 
     def _trust_log(self) -> None:

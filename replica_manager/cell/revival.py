@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from replica_manager.cell.copies import copies, has_enough_copies
 from replica_manager.cell.effects import Effect
-from replica_manager.cell.entries import Paused, RebootWanted
+from replica_manager.cell.entries import Ended, Paused, RebootWanted, Stopped
 from replica_manager.cell.roles import DomainRecord, Role
 from replica_manager.identifiers import DomainId, generation_of
 
@@ -73,6 +73,13 @@ def is_reviving(cell: "CellState") -> bool:
     return cell.version >= FIRST_VERSION_OF_REVIVAL and cell.mode.has_sleepers
 
 
+def end_entry(cell: "CellState", domain: DomainId, reason: str, at: int = 0, through: int = 0) -> Stopped:
+    """Return the entry for a domain that has merely ended, while it executed the requests from `at` to `through`."""
+    if is_reviving(cell):
+        return Ended(domain, reason, cell.sequence, at, through)
+    return Stopped(domain, reason, cell.sequence, at)
+
+
 def note_ended(cell: "CellState", record: DomainRecord, position: int) -> None:
     """An active or passive domain has ended without being proven faulty."""
     if record.role is not Role.STARTING:
@@ -127,5 +134,6 @@ def revive(cell: "CellState", sequence: int) -> list[Effect]:
     if cell.restarting is None:  # else the interrupted restart has done this, and nothing was answered since
         answered = [revival.paused.get(server, sequence) for server in cell.live_servers]
         revival.doubtful_through = max(revival.doubtful_through, *answered)
+        revival.attempt = revival.attempt if revival.wanted_at else 0
     revival.wanted_at, revival.paused = 0, {}
     return [cell.table.change(record, Role.PASSIVE, "booted again", sequence) for record in revivable(cell)]

@@ -47,6 +47,8 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("state_vote_exceeded", "state_vote_exceeded"),
     AlarmRule("request_held", "request_held"),
     AlarmRule("request_disputed", "request_disputed"),
+    AlarmRule("request_skipped", "request_skipped"),
+    AlarmRule("cell_reboots", "cell_reboots"),
     AlarmRule("below_threshold", "below_threshold"),
     # The cell tolerates fewer faults than configured.
     AlarmRule("server_left", "membership_changed", _is_departure),
@@ -65,6 +67,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("certificate_expires", "peer_refused", _is_expired),
     # What is below the cell fails.
     AlarmRule("storage_failed", "storage_failed"),
+    AlarmRule("set_aside_full", "set_aside_full"),
     AlarmRule("event_file_failed", "event_file_failed"),
     AlarmRule("audit_failed", "audit_failed"),
     AlarmRule("recording_failed", "recording_failed"),

@@ -137,7 +137,7 @@ class LocalDomains:
 
     # -- life --------------------------------------------------------------------------------------------------
 
-    async def open(self, *, keep_disks: bool) -> None:
+    async def open(self, *, keep_disks: bool = True) -> None:
         """Connect to the hypervisor and destroy domains that a former process left; their disks too, or not."""
         await self._hypervisor.open(self._on_event)
         for domain in await self._hypervisor.observe():
@@ -315,7 +315,7 @@ class LocalDomains:
                 if record.link is not None:
                     record.link.close()
                     record.link = None
-                await self._destroy(domain, keep_disk=False)
+                await self._destroy(domain, keep_disk=True)  # `set_aside` deletes it when it is not needed
                 self._domains.pop(domain, None)
 
     async def _destroy(self, domain: DomainId, *, keep_disk: bool) -> None:

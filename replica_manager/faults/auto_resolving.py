@@ -46,8 +46,8 @@ class AutoResolving:
         self._tokens: dict[int, int] = {}
         """Number → token of the newest skip that this server has ordered for it."""
 
-    def on_timer(self, now_ms: int, output: CoreOutput) -> None:
-        """A tick of a server that serves."""
+    def on_timer(self, now_ms: int, failed_restarts: int, output: CoreOutput) -> None:
+        """A tick of a server that serves; `failed_restarts` in a row have not helped."""
         cell = self._cell
         record = self._held() if is_reviving(cell) and not cell.mode.is_best_effort else None
         if record is None or record.is_frozen or len(copies(cell)) < cell.threshold or cell.revival.wanted_at:
@@ -58,7 +58,7 @@ class AutoResolving:
         if self._since_ms is None:
             self._since_ms = now_ms
         is_skip = self._skip_count < SKIP_ATTEMPTS and not self._resolving.may_be_answered(record)
-        if now_ms - self._since_ms >= self._delay_ms(is_skip=is_skip):
+        if now_ms - self._since_ms >= self._delay_ms(failed_restarts, is_skip=is_skip):
             self._since_ms = now_ms
             self._order(record, "skip" if is_skip else "retry", output)
 
@@ -67,12 +67,12 @@ class AutoResolving:
         record = self._resolving.held_by_restart() or next(lowest, None)
         return record if record is not None and record.is_held else None
 
-    def _delay_ms(self, *, is_skip: bool) -> int:
+    def _delay_ms(self, failed_restarts: int, *, is_skip: bool) -> int:
         turn_ms = TURN_MS * sum(server < self._server for server in self._cell.live_servers)
         if is_skip:
             return turn_ms + self._skip_count * RETRY_MS_MIN
         # A retry that ends the last domains restarts this process, so the cell counts those attempts.
-        attempts = self._retry_count + self._cell.revival.attempt
+        attempts = self._retry_count + failed_restarts
         return turn_ms + min(RETRY_MS_MAX, RETRY_MS_MIN << min(attempts, 16))
 
     def _order(self, first: RequestRecord, action: str, output: CoreOutput) -> None:

@@ -9,6 +9,7 @@ from replica_manager.cell.roles import Role
 from replica_manager.cell.state_points import REPAIR
 from replica_manager.core_output import CoreOutput, FreshBoot, NamedEvent
 from replica_manager.execution.feed import Feed, PowerAction
+from replica_manager.execution.tentative_feed import TentativeFeed
 from replica_manager.identifiers import DomainId, domain_id
 from replica_manager.recovery.fresh_domain import FreshDomain
 from replica_manager.recovery.fresh_need import FreshNeed
@@ -69,7 +70,8 @@ class Booting:
         generation = self._tried_generation = self._new_generation()
         fresh = need.fresh = FreshDomain(domain_id(self._server, generation), need.image, need.renewal is not None)
         refresh_updates = self._settings.feed.refresh_updates_max
-        self._feeds[fresh.name] = Feed(fresh.name, Role.STARTING, self._settings.feed, refresh_updates)
+        feed_class = TentativeFeed if self._cell.mode.is_best_effort else Feed
+        self._feeds[fresh.name] = feed_class(fresh.name, Role.STARTING, self._settings.feed, refresh_updates)
         output.boots.append(FreshBoot(fresh.name, fresh.image))
         kind = "next_booting" if fresh.is_spare else "repair_began"
         output.events.append(NamedEvent(kind, {"domain": fresh.name}))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.effects import CellRestarted
 from replica_manager.cell.entries import RestartBegun, Restarted, Stopped, encode_entry
+from replica_manager.cell.revival import end_entry, is_reviving
 from replica_manager.cell.roles import DomainRecord, Role
 from replica_manager.core_output import CoreOutput, NamedEvent
 from replica_manager.execution.feed import Feed
@@ -58,6 +59,8 @@ class CellRestart:
         self._ordered_ms = 0
         self._linked: dict[DomainId, int] = {}
         self.lost = LostDomains(server, cell)
+        self._unusable: set[DomainId] = set()
+        """Lost domains that are not to be booted again once they are given up."""
         self._begun_at = 0
         """Position of the first order to restart since the last restart that ended."""
 
@@ -85,8 +88,11 @@ class CellRestart:
 
         While the restart that this process has answered goes on, as far as the order is read here, its end may have
         been read there first.  And who joined in the moment in which the cell was to restart serves with no domain:
-        that one leaves again, and this server's disks may hold the only state.
+        that one leaves again, and this server's disks may hold the only state.  A server that still serves after
+        `RebootWanted` is about to start again.
         """
+        if self._cell.revival.wanted_at:
+            return False
         ongoing = self._cell.restarting
         if ongoing is not None and ongoing.token == self._answered:
             return False
@@ -131,6 +137,7 @@ class CellRestart:
     def maybe_answer(self, token: int, output: CoreOutput) -> None:
         """The restart was ordered: boot what is not retired from its own disk."""
         if self._token == token:
+            self._boot_revived(output)
             return
         self._token = self._answered = token
         for record in self._cell.domains_of(self._server):
@@ -141,14 +148,22 @@ class CellRestart:
             else:
                 self._boot(record, output)
 
+    def _boot_revived(self, output: CoreOutput) -> None:
+        """A domain that an interrupted restart gave up may have been destroyed only after this one has revived it."""
+        for record in self._cell.domains_of(self._server) if is_reviving(self._cell) else ():
+            if record.role in (Role.ACTIVE, Role.PASSIVE) and record.domain not in self._feeds:
+                self._boot(record, output)
+
     def on_linked(self, domain: DomainId, cursor: int, output: CoreOutput) -> None:
         """A domain is back."""
         self._linked[domain] = cursor
         self.lost.remove(domain)
         self._maybe_answer(domain, output)
 
-    def on_lost(self, domain: DomainId, reason: str, now_ms: int) -> None:
-        """A domain does not come back."""
+    def on_lost(self, domain: DomainId, reason: str, now_ms: int, *, is_final: bool = False) -> None:
+        """A domain does not come back; `is_final`: it has not merely ended."""
+        if is_final:
+            self._unusable.add(domain)
         self._linked.pop(domain, None)
         self.lost.add(domain, reason, now_ms)
 
@@ -159,14 +174,17 @@ class CellRestart:
     def see_to_lost(self, now_ms: int, output: CoreOutput) -> None:
         """Give up those that do not come back, if the cell can go on from the others; else try once more, at times."""
         self._give_up(self.lost.take(self._linked, now_ms), output)
-        for domain in self.lost.take_patient(now_ms):
+        for domain in self.lost.take_patient(now_ms, self._linked):
             self._boot(self._cell.domains[domain], output)
 
     def _give_up(self, lost: Mapping[DomainId, str], output: CoreOutput) -> None:
         for domain, reason in lost.items():
-            output.proposals.append(encode_entry(Stopped(domain, reason, self._cell.sequence)))
+            final = Stopped(domain, reason, self._cell.sequence)
+            entry = final if domain in self._unusable else end_entry(self._cell, domain, reason)
+            output.proposals.append(encode_entry(entry))
 
     def _boot(self, record: DomainRecord, output: CoreOutput) -> None:
+        self._linked.pop(record.domain, None)
         self._feeds[record.domain] = self._make_feed(record.domain, record.role)
         output.boots_from_disk.append(record.domain)
 

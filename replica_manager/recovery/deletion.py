@@ -23,9 +23,11 @@ class DeletionRule:
         self._feeds = feeds
         self._is_current = is_current
         self._empty: set[DomainId] = set()
+        self.destroyed_count = 0
 
     def on_destroyed(self, feed: Feed) -> None:
         """A domain has been destroyed.  One that was never filled holds no copy, however few there are."""
+        self.destroyed_count += 1
         if not feed.is_filled:
             self._empty.add(feed.domain)
 

@@ -1,7 +1,7 @@
 """Domains that do not come back when the cell restarts, and when they may be given up.  Pure.
 
-Who is given up loses its disk.  If no machine boots at all, because memory is short or a mount is late, the disks hold
-the only state.  So nobody is given up before so many domains are back that the cell can go on from these, as the
+If no machine boots at all, because memory is short or a mount is late, the disks hold the only
+state.  So nobody is given up before so many domains are back that the cell can go on from these, as the
 servers themselves say: what the order tells of who was back may be of a restart that the power has ended.  Only the
 order tells it in a cell that speaks version 1, whose programs say nothing of their domains.
 
@@ -11,10 +11,12 @@ Never:  gives up on a word that may be out of date: peers speak every second, an
 Source: design "Cell restart"; 9.4 ("all that were acknowledged").
 """
 
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 
 from replica_manager.cell.cell_state import CellState
+from replica_manager.cell.revival import is_reviving
 from replica_manager.cell.roles import Role
 from replica_manager.identifiers import DomainId
 from replica_manager.peer_messages import Returned
@@ -24,6 +26,8 @@ SETTLE_MS = 3_000
 """From a loss until somebody is given up: what all others have lost by then is known here."""
 BOOT_AGAIN_MS = 30_000
 """What kept a machine from booting may have passed: an operator mounts the disk, another machine ends."""
+BOOT_AGAIN_MS_MIN = 1_000
+"""The first backoff while the cell cannot go on without the domain; it doubles up to `BOOT_AGAIN_MS`."""
 
 
 @dataclass(slots=True)
@@ -42,6 +46,7 @@ class LostDomains:
         self._cell = cell
         self._lost: dict[DomainId, _Lost] = {}
         self._peers: dict[int, Returned] = {}
+        self._boot_counts: Counter[DomainId] = Counter()
 
     def add(self, domain: DomainId, reason: str, now_ms: int) -> None:
         """A domain does not come back, or has gone again."""
@@ -76,17 +81,24 @@ class LostDomains:
         taken, self._lost = self._lost, {}
         return {domain: lost.reason for domain, lost in taken.items()}
 
-    def take_patient(self, now_ms: int) -> list[DomainId]:
+    def take_patient(self, now_ms: int, linked: Collection[DomainId] = ()) -> list[DomainId]:
         """Return those that are to be booted once more; until they are back they count as lost."""
         present = self._present(self._server)
+        is_urgent = bool(self._lost) and is_reviving(self._cell) and not self._can_go_on(linked)
         again = [
             domain
             for domain, lost in self._lost.items()
-            if domain in present and not lost.is_booting and now_ms - lost.since_ms >= BOOT_AGAIN_MS
+            if domain in present
+            and not lost.is_booting
+            and now_ms - lost.since_ms >= (self._backoff_ms(domain) if is_urgent else BOOT_AGAIN_MS)
         ]
         for domain in again:
             self._lost[domain].is_booting = True
+        self._boot_counts.update(again)
         return again
+
+    def _backoff_ms(self, domain: DomainId) -> int:
+        return min(BOOT_AGAIN_MS, BOOT_AGAIN_MS_MIN << min(self._boot_counts[domain], 16))
 
     def _present(self, server: int) -> list[DomainId]:
         records = self._cell.domains_of(server)

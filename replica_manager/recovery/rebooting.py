@@ -6,8 +6,6 @@ Never:  lets a reply out after this server has said how far it has answered.
 Source: `docs/decisions/0030-keeping-state.md`; the agreed part is `cell/revival.py`.
 """
 
-from collections.abc import Callable, Sequence
-
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.copies import copies, threshold_after_departure
 from replica_manager.cell.entries import Paused, RebootWanted, encode_entry
@@ -15,6 +13,7 @@ from replica_manager.cell.revival import revivable
 from replica_manager.cell.roles import Role
 from replica_manager.core_output import CoreOutput, NamedEvent
 from replica_manager.execution.request_log import RequestLog, RequestRecord
+from replica_manager.recovery.cell_restart import CellRestart
 from replica_manager.updates.update_buffer import UpdateBuffer
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 500, 30_000
@@ -41,7 +40,7 @@ class Rebooting:
         cell: CellState,
         requests: RequestLog,
         buffer: UpdateBuffer,
-        serving_peers: Callable[[], Sequence[int]],
+        restart: CellRestart,
     ) -> None:
         """Watch `cell`; a vote that has stalled for `stall_max_ms` needs more domains."""
         self._server = server
@@ -49,7 +48,7 @@ class Rebooting:
         self._cell = cell
         self._requests = requests
         self._buffer = buffer
-        self._serving_peers = serving_peers
+        self._restart = restart
         self.has_helped = True
         """Whether the last restart has helped.  The core resets it at a restart, and sets it with every reply."""
         self.paused_ms: int | None = None
@@ -70,10 +69,15 @@ class Rebooting:
             return
         if self._short_since_ms is None:
             self._short_since_ms, self._enough_since_ms = now_ms, None
-        attempt = 0 if self.has_helped else cell.revival.attempt + 1
+        attempt = self.failed_count
         if now_ms >= max(self._order_at_ms, self._short_since_ms + backoff_ms(attempt)):
             self._order_at_ms = now_ms + ORDER_AGAIN_MS
             output.proposals.append(encode_entry(RebootWanted(cell.sequence, attempt)))
+
+    @property
+    def failed_count(self) -> int:
+        """Restarts in a row that have not helped."""
+        return 0 if self.has_helped else self._cell.revival.attempt + 1
 
     def _note_enough(self, now_ms: int) -> None:
         self._short_since_ms = None
@@ -83,7 +87,8 @@ class Rebooting:
 
     def _is_short(self, now_ms: int) -> bool:
         """Whether the domains that are left cannot answer: they are too few, or all are active and do not agree."""
-        if len(copies(self._cell)) < self._cell.threshold:
+        running = {self._server, *self._restart.missing}  # the other live servers wait for a restart
+        if sum(record.server in running for record in copies(self._cell)) < self._cell.threshold:
             return True
         record = self._lowest_open()
         if record is None or record.stalled_ms is None or record.is_held or self._cell.domains_in(Role.PASSIVE):
@@ -111,7 +116,7 @@ class Rebooting:
             return True
         if self._empty_since_ms is None:
             self._empty_since_ms = now_ms
-        record, peers = self._lowest_open(), self._serving_peers()
+        record, peers = self._lowest_open(), self._restart.serving()
         if cell.revival.wanted_at or now_ms - self._empty_since_ms < LEAVE_MS or (record and record.deadly_at):
             return False
         return sum(one.server in peers for one in copies(cell)) >= threshold_after_departure(cell)

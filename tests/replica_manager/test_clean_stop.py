@@ -69,13 +69,14 @@ def test_a_log_that_was_put_aside_can_be_taken_up_again(tmp_path: Path) -> None:
     assert not marks.is_log_whole, "whoever is refused before it writes changes nothing about that"
 
 
-def test_a_log_that_was_put_aside_is_forgotten_when_the_cell_went_on(tmp_path: Path) -> None:
+def test_a_log_that_was_put_aside_is_not_taken_up_any_more_when_the_cell_went_on(tmp_path: Path) -> None:
     marks = LogMarks(tmp_path, "sync")
     (tmp_path / LOG).write_text("former")
     marks.put_aside()
     marks.drop_former()
     assert marks.is_log_whole
-    assert not list(tmp_path.iterdir())
+    assert not marks.has_former
+    assert len(list(tmp_path.glob("former-log.aside-*/agreement.db"))) == 1, "it is kept until it may be deleted"
 
 
 def test_who_is_refused_before_it_writes_changes_nothing(tmp_path: Path) -> None:

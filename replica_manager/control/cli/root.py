@@ -39,6 +39,7 @@ COMMANDS: Mapping[str, _Lazy] = {
     "resolve": _Lazy("orders", "resolve", "Decide about a request that stays open."),
     "activate": _Lazy("orders", "activate", "Make a passive domain active."),
     "retire": _Lazy("orders", "retire", "Give up a domain; a fresh one takes its place."),
+    "disks": _Lazy("disks", "disks", "List and prune disks and logs that are set aside."),
     "recover": _Lazy("recover", "recover", "Replace every server's oldest domain by a fresh one."),
     "checkpoint": _Lazy("checkpoint", "checkpoint", "Compare the state of all domains at one agreed position."),
     "state": _Lazy("state", "state", "Write the agreed state to a file; start a new cell with one."),

@@ -100,7 +100,7 @@ def check_kept_without_proof(history: History) -> None:
     # Nobody needs a fresh domain before it has its role.
     fresh = set(history.fresh)
     for server, kind, data in history.core_events:
-        if kind != "role_changed" or data["domain"] in history.faulty:
+        if kind != "role_changed" or data["domain"] in history.faulty or data["domain"] in history.ended:
             continue
         if data["role"] in (Role.ACTIVE.value, Role.PASSIVE.value):
             fresh.discard(data["domain"])

@@ -66,6 +66,8 @@ class History:
         self.events: Counter[str] = Counter()
         self.faulty: dict[DomainId, str] = {}
         """Domains that misbehave, or were killed, and how; nothing is promised for them."""
+        self.ended: dict[DomainId, str] = {}
+        """Correct domains that were killed, and how; one that is booted again is not in `faulty` any more."""
         self.fresh: set[DomainId] = set()
         """Domains that were booted for a repair."""
         self.given_up: set[DomainId] = set()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from exec_wrapper.wire import Execute, SetState, TakeState, ToWrapper
 from replica_manager.execution.feed import PowerAction
 from replica_manager.identifiers import DomainId
+from tests.simulation.cell.copy_checkers import check_copies_remain
 from tests.simulation.cell.history import KILLED_BY_REQUEST
 from tests.simulation.cell.images import check_alone, is_bad, newest_format
 from tests.simulation.cell.misbehaviour import Misbehaviour
@@ -88,6 +89,16 @@ class HostedDomains:
         self.running.clear()
         self.suspended.clear()
 
+    def sweep(self) -> None:
+        """Delete the disks that the manager's rule allows to delete."""
+        server = self._server
+        for domain in [one for one in self.disks if one not in server.core.feeds]:
+            if not server.core.deletion.objection(domain):
+                del self.disks[domain]
+                server.core.on_disk_deleted(domain)
+                server.history.event(server.number, "disk deleted")
+                check_copies_remain(server, domain)
+
     def boot_first(self, domain: DomainId, image: str) -> None:
         """A new cell starts."""
         self.images[domain] = image
@@ -120,6 +131,8 @@ class HostedDomains:
         if disk is None:
             self._server.later(1000, lambda: self._fail_boot(domain, "its disk is not there"))
         else:
+            if self._server.keeps_disks and domain in self._server.history.ended:
+                self._server.history.faulty.pop(domain, None)  # every rule holds for it again
             self._start(domain, disk, BOOT_US)
 
     def _start(self, domain: DomainId, disk: FakeDisk, boot_us: tuple[int, int]) -> None:
@@ -158,7 +171,9 @@ class HostedDomains:
     def kill(self, domain: DomainId, reason: str) -> None:
         """The domain's process or connection ends; the manager is told."""
         if domain in self.running:
-            self._server.history.faulty.setdefault(domain, reason)
+            history = self._server.history
+            if domain not in history.faulty:
+                history.faulty[domain] = history.ended[domain] = reason
             del self.running[domain]
             self._server.core.on_domain_gone(domain, reason)
             self._server.touch()
@@ -181,7 +196,8 @@ class HostedDomains:
                 return
             if action is PowerAction.DESTROY:
                 self.running.pop(domain, None)
-                self.disks.pop(domain, None)
+                if not server.keeps_disks:
+                    self.disks.pop(domain, None)
                 self.suspended.discard(domain)
                 self._ending.discard(domain)
             server.core.on_power_done(domain, action)

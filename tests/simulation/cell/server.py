@@ -17,6 +17,7 @@ from agreement.output import RejoinNeeded, Removed, SnapshotInstalled, SnapshotW
 from agreement.records import PREFIX, PREFIX_END
 from replica_manager.cell.cell_state import CellState, encode_joiners
 from replica_manager.cell.effects import RequestResolved
+from replica_manager.cell.revival import FIRST_VERSION_OF_REVIVAL
 from replica_manager.cell.settlement import DISSENT
 from replica_manager.cell_checkpoints import delete_all_checkpoints
 from replica_manager.core_output import CoreOutput
@@ -98,6 +99,8 @@ class SimulatedServer(SimulatedMember):
             self.history.event(self.number, "memory lost")
         if self.options.is_upgraded and self.life:
             self.newest_version = self.options.new_version
+        if memory.standing is Standing.LEARNING and self.keeps_disks:
+            self.storage = FakeStableStorage(is_synced=False)  # its log is set aside
         settings = replace(self.options.core_settings(self.number), newest_version=self.newest_version)
         self.core = ManagerCore(settings, self.world.now_ms, memory.standing, memory.cell, life=self.life + 1)
         self.core.voter.on_prefix = self._on_stable
@@ -119,7 +122,7 @@ class SimulatedServer(SimulatedMember):
         self.core.membership.incarnation = self.agreement.identity.incarnation
         if memory.standing is Standing.LEARNING:
             self.write((delete_all_checkpoints(),), lambda: None)
-        self.hosted.open(keep_disks=memory.standing is Standing.RETURNING)
+        self.hosted.open(keep_disks=memory.standing is Standing.RETURNING or self.keeps_disks)
         if memory.standing is Standing.SERVING:
             images = first_images(list(self.core.feeds), self.options)
             for domain in self.core.feeds:
@@ -193,6 +196,9 @@ class SimulatedServer(SimulatedMember):
         assert self.agreement is not None
         self._former_incarnation = max(latest, self.agreement.identity.incarnation)
         self.history.event(self.number, "rejoining")
+        self._start_again(Standing.LEARNING)
+
+    def _start_again(self, standing: Standing) -> None:
         self.end_life()
         self.storage.sync(self.storage.unsynced_count)
         self.hosted.end()
@@ -201,9 +207,14 @@ class SimulatedServer(SimulatedMember):
 
         def come_back() -> None:
             if life == self.life:
-                self.start(Standing.LEARNING)
+                self.start(standing)
 
         self.world.after(self.world.random.randrange(*REJOIN_US), come_back)
+
+    @property
+    def keeps_disks(self) -> bool:
+        """Whether its program asks before it deletes a disk; the released ones delete it with its domain."""
+        return self.newest_version >= FIRST_VERSION_OF_REVIVAL
 
     @property
     def is_serving(self) -> bool:
@@ -246,6 +257,8 @@ class SimulatedServer(SimulatedMember):
         if not self._keeps_for_itself and not self._keeps_for_others:
             self.history.kept_most = max(self.history.kept_most, self._kept_by_everybody())
         self.core.on_timer(self.world.now_ms)
+        if self.keeps_disks:
+            self.hosted.sweep()
         for peer in self._peers():
             if self._told.get(peer) != self.core.position:
                 self._tell_position(peer)
@@ -442,6 +455,8 @@ class SimulatedServer(SimulatedMember):
             self._propose_change(ServerLeft(self.number, fenced=False))
         if output.must_rejoin:
             self.rejoin()
+        elif output.must_restart:
+            self._start_again(Standing.RETURNING)
         else:
             self._arm_core()
 
@@ -507,6 +522,7 @@ class SimulatedServer(SimulatedMember):
     def misbehave(self, domain: DomainId, misbehaviour: Misbehaviour) -> None:
         """From now on a domain is faulty."""
         self.hosted.misbehaviours[domain] = misbehaviour
+        self.history.ended.pop(domain, None)
         self.history.faulty[domain] = type(misbehaviour).__name__
 
     def slow_down(self, domain: DomainId, factor: int) -> None:

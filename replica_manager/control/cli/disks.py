@@ -1,0 +1,99 @@
+"""`spare disks list`, `spare disks prune`: disks and logs that servers have set aside."""
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.control.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.control.cli.output import bytes_text, console, print_json, table
+from replica_manager.control.cli.questions import confirm_plan
+
+if TYPE_CHECKING:
+    from replica_manager.config import Config
+
+NOT_RUNNING = "its server does not run"
+
+
+@click.group()
+def disks() -> None:
+    """List and prune the disks and logs that are kept in case their state is needed.
+
+    Servers delete them by themselves as soon as enough other domains hold the state.
+    """
+
+
+@disks.command("list")
+@config_option
+@output_option
+@click.pass_obj
+def list_command(settings: Settings, output: str) -> int:
+    """Show what the servers on this machine have set aside, and why."""
+    found = _find(settings.load())
+    if output == "json":
+        print_json({"set_aside": found})
+    elif found:
+        rows = [(one["server"], one["path"], bytes_text(one["bytes"]), one["kept_because"] or "-") for one in found]
+        console().print(table(("SERVER", "PATH", "SIZE", "KEPT BECAUSE"), rows))
+    else:
+        click.echo("nothing is set aside")
+    return ExitCode.OK
+
+
+@disks.command()
+@click.argument("paths", metavar="[PATH]...", nargs=-1, type=click.Path())
+@click.option("--force", is_flag=True, help="Delete the named ones even if the cell may need them after a fault.")
+@config_option
+@output_option
+@plan_options
+@click.pass_obj
+def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, yes: bool, dry_run: bool) -> int:
+    """Delete what is set aside and not needed; only the PATHs, if any are given.
+
+    Even with --force nothing is deleted unless enough domains hold the state for the cell to answer.
+    """
+    from replica_manager.control.orders import order_of
+
+    if force and not paths:
+        raise click.UsageError("--force needs the paths to delete; `spare disks list` shows them")
+    config = settings.load()
+    found = [one for one in _find(config) if not paths or one["path"] in paths]
+    for unknown in sorted(set(paths) - {one["path"] for one in found}):
+        raise click.BadParameter(f"{unknown} is not set aside; see `spare disks list`", param_hint="PATH")
+    chosen = [one for one in found if not one["kept_because"] or (force and one["kept_because"] != NOT_RUNNING)]
+    if chosen and not confirm_plan([_step(one) for one in chosen], yes=yes, dry_run=dry_run):
+        return ExitCode.OK
+    kept = {one["path"]: one["kept_because"] for one in found if one not in chosen}
+    for one in chosen:
+        kept |= order_of(config, one["server"], "prune", paths=[one["path"]], force=force)["kept"]
+    deleted = [one["path"] for one in chosen if one["path"] not in kept]
+    if output == "json":
+        print_json({"deleted": deleted, "kept": kept})
+    else:
+        lines = [*(f"deleted {path}" for path in deleted), *(f"kept {path}: {why}" for path, why in kept.items())]
+        click.echo("\n".join(lines) or "nothing is set aside")
+    return ExitCode.ERROR if paths and kept else ExitCode.OK
+
+
+def _step(one: dict[str, Any]) -> str:
+    risk = f"at risk: {one['kept_because']}" if one["kept_because"] else "nothing is at risk"
+    return f"delete {one['path']} ({bytes_text(one['bytes'])}); {risk}"
+
+
+def _find(config: "Config") -> list[dict[str, Any]]:
+    """Ask each server; of one that does not run every disk is listed, for only it knows which are in use."""
+    from replica_manager.control.cell_view import servers_here
+    from replica_manager.control.errors import ControlUnavailable
+    from replica_manager.control.orders import order_of
+    from replica_manager.set_aside import bytes_of, find_unused
+
+    found: list[dict[str, Any]] = []
+    for server in servers_here(config):
+        try:
+            found += order_of(config, server, "set_aside")["set_aside"]
+        except ControlUnavailable:
+            found += [
+                {"server": server, "path": str(one.path), "bytes": bytes_of(one.path), "kept_because": NOT_RUNNING}
+                for one in find_unused(config, server)
+            ]
+    return found
