@@ -42,6 +42,7 @@ _OWN_TRIGGER = re.compile(
 )
 _VARYING_LINE = re.compile(rb"^(\\(un)?restrict \w+|-- Dumped (from|by) [^\n]* version [^\n]*)\n+", re.MULTILINE)
 _CLUSTER_MARK = re.compile(rb"^ALTER TABLE [^\n]* CLUSTER ON [^\n]*;\n\n?", re.MULTILINE)
+_CLOSING_LINE = b"-- PostgreSQL database dump complete\n"
 _FIRST_VALUE = re.compile(rb'\("?([^,")]{0,60})')
 
 
@@ -61,6 +62,8 @@ class PostgreSqlStore:
         self._connected: Optional[Session] = None
         self._sequences: Dict[str, str] = {}
         self._position = ""
+        self._restored_schema: Optional[bytes] = None
+        self._printed_schema: Dict[bytes, bytes] = {}
         self._unordered: Set[str] = set()
 
     def open(self) -> None:
@@ -68,6 +71,7 @@ class PostgreSqlStore:
         self.close()
         with self._errors():
             self._connected = Session(self._socket_directory, self._database)
+            self._restored_schema = None
             self._session.install()
             self._session.read_catalog()
             if self._session.tables and self._session.query("TABLE spare_capture.schema_changes LIMIT 1"):
@@ -117,7 +121,7 @@ class PostgreSqlStore:
         """See `Store`."""
         with self._errors(), closing(Session(self._socket_directory, self._database)) as session:
             session.read_catalog()
-            yield pack_fields([b"schema", self._definitions("--schema-only")])
+            yield pack_fields([b"schema", self._schema(session)])
             for name in session.tables:
                 yield from _row_records(b"rows", name, session.read_rows(name))
             yield from _sequence_records(session.sequences())
@@ -125,6 +129,7 @@ class PostgreSqlStore:
     def take_state(self, records: Iterator[bytes]) -> None:
         """See `Store`."""
         with self._errors():
+            self._restored_schema = None
             self._session.clear()
             self._write(records)
             self._start_capture()
@@ -140,8 +145,9 @@ class PostgreSqlStore:
     def dump(self, path: Path) -> None:
         """See `Store`."""
         with self._errors(), path.open("wb") as file:
-            file.write(self._definitions("--section=pre-data"))
-            file.writelines(portable_postgresql_dump(output_of(self._pg_dump("--section=data"))))
+            # Only the last section keeps its closing line, by which `load` recognizes a complete dump.
+            file.write(self._definitions("--section=pre-data").replace(_CLOSING_LINE, b""))
+            file.writelines(portable_postgresql_dump(output_of(self._pg_dump("--section=data")), _CLOSING_LINE))
             file.write(self._definitions("--section=post-data"))
 
     def load(self, path: Path) -> None:
@@ -151,6 +157,7 @@ class PostgreSqlStore:
                 is_archive = next(start, b"").startswith(b"PGDMP")
             restore = [POSTGRESQL_PROGRAMS + "/pg_restore", "--file=-", str(path.absolute())]
             lines = portable_postgresql_dump(output_of(restore) if is_archive else read_dump(path))
+            self._restored_schema = None
             self._session.clear()
             feed(self._client("psql", self._user, "--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=1"), lines)
             self._normalize()
@@ -168,6 +175,14 @@ class PostgreSqlStore:
     def _pg_dump(self, part: str) -> List[str]:
         options = ("--no-owner", "--no-privileges", "--exclude-schema=spare_capture", "--encoding=UTF8")
         return self._client("pg_dump", "root", *options, part)
+
+    def _schema(self, session: Session) -> bytes:
+        """`pg_dump` takes longer than reading the rows of a small site, so its output is kept until a schema change."""
+        if self._restored_schema is None or session.query("TABLE spare_capture.schema_changes LIMIT 1"):
+            return self._definitions("--schema-only")
+        if self._restored_schema not in self._printed_schema:
+            self._printed_schema = {self._restored_schema: self._definitions("--schema-only")}
+        return self._printed_schema[self._restored_schema]
 
     def _definitions(self, part: str) -> bytes:
         script = b"".join(output_of(self._pg_dump(part)))
@@ -235,6 +250,7 @@ class PostgreSqlStore:
             name = subject.decode()
             if kind == b"schema":
                 self._session.create_schema(name, self._user)
+                self._restored_schema = subject
             elif kind == b"sequence":
                 self._sequences[name] = values[0].decode()
                 self._session.set_sequence(name, self._sequences[name])

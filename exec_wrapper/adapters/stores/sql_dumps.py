@@ -68,8 +68,8 @@ def portable_mariadb_dump(lines: Iterable[bytes]) -> Iterator[bytes]:
             yield _MARIADB_ALTER_DATABASE.sub(b"ALTER DATABASE", line)
 
 
-def portable_postgresql_dump(lines: Iterable[bytes]) -> Iterator[bytes]:
-    """Filter the plain output of `pg_dump`."""
+def portable_postgresql_dump(lines: Iterable[bytes], omitted: bytes = b"") -> Iterator[bytes]:
+    """Filter the plain output of `pg_dump`.  The line `omitted` is removed too, unless it is data."""
     databases: Set[bytes] = set()
     is_data = False
     for line in require_complete(lines, rb"-- PostgreSQL database dump\s*$", b"-- PostgreSQL database dump complete"):
@@ -79,7 +79,7 @@ def portable_postgresql_dump(lines: Iterable[bytes]) -> Iterator[bytes]:
         elif connect:
             _note_database(databases, connect[1])
             continue
-        elif _POSTGRESQL_SKIPPED.match(line):
+        elif line == omitted or _POSTGRESQL_SKIPPED.match(line):
             continue
         else:
             is_data = line.startswith(b"COPY ") and line.rstrip().endswith(b"FROM stdin;")
