@@ -9,6 +9,8 @@ import msgspec
 
 RECORDED = Path(__file__).parent / "recorded"
 VERSIONS = tuple(sorted(int(path.name.removeprefix("version-")) for path in RECORDED.glob("version-*")))
+RELEASES = tuple(version for version in VERSIONS if version > 1)
+"""The versions that were released; `record_release` has recorded their interfaces and stored files."""
 
 
 def content(version: int, name: str) -> Any:
@@ -18,7 +20,17 @@ def content(version: int, name: str) -> Any:
 
 def unpack_program(version: int, directory: Path) -> Path:
     """Unpack the program of a version; return what has to be on the module search path."""
-    with tarfile.open(RECORDED / f"version-{version}" / "program.tar.xz") as archive:
+    return unpack(RECORDED / f"version-{version}" / "program.tar.xz", directory)
+
+
+def unpack_stored(version: int, directory: Path) -> Path:
+    """Unpack what the release of a version has stored; see `stored_files`."""
+    return unpack(RECORDED / f"version-{version}" / "stored.tar.xz", directory)
+
+
+def unpack(path: Path, directory: Path) -> Path:
+    """Unpack an archive of plain files into `directory`, and return that."""
+    with tarfile.open(path) as archive:
         for member in archive.getmembers():
             file = archive.extractfile(member)
             assert file is not None, f"{member.name} is no file"

@@ -137,12 +137,13 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
     assert cell.put_and_get().endswith(b"1"), "the other one serves"
 
 
+@pytest.mark.parametrize("version", VERSIONS)
 def test_a_cell_comes_back_from_the_disks_that_the_older_program_left(
-    make_cell: Callable[..., LiveCell], old_program: Path
+    make_cell: Callable[..., LiveCell], tmp_path: Path, version: int
 ) -> None:
     """All at once: stopped as a whole, started again as this program; logs with checkpoints, domains with data."""
     cell = make_cell(cell=CELL, rest="[limits]\nlog_entries_max = 1000\n")
-    cell.program = old_program
+    cell.program = unpack_program(version, tmp_path)
     cell.ok("cell", "up")
 
     async def much(writers: Writers) -> None:

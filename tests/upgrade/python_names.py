@@ -1,0 +1,106 @@
+"""The public Python names of the product with their signatures, and the check that calls to them still work."""
+
+import ast
+import enum
+import importlib
+import inspect
+from collections.abc import Iterator
+from inspect import Parameter
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter")
+PROGRAMS = ("__main__", "wsgi")
+"""Modules that start something when they are imported."""
+POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+
+Parameters = list[tuple[str, int, bool]]
+"""Name, kind, and whether there is a default."""
+
+
+def public_names() -> dict[str, Parameters | None]:
+    """Return `module:name` and `module:Class.member` of every public definition; None if it has no signature."""
+    names: dict[str, Parameters | None] = {}
+    for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
+        parts = path.relative_to(ROOT).with_suffix("").parts
+        if parts[-1] in PROGRAMS or not all(part.isidentifier() for part in parts):
+            continue
+        module = ".".join(parts).removesuffix(".__init__")
+        for name in _definitions(ast.parse(path.read_text()).body):
+            names[f"{module}:{name}"] = parameters_of(_resolve(f"{module}:{name}"))
+    return names
+
+
+def broken_names(recorded: dict[str, Parameters | None]) -> list[str]:
+    """Return a line for each recorded name that is gone or no longer accepts the recorded calls."""
+    broken = []
+    for name, before in recorded.items():
+        try:
+            now = parameters_of(_resolve(name))
+        except (ImportError, AttributeError):
+            broken.append(f"{name} is gone")
+            continue
+        if before is not None and (reason := incompatibility(before, now)):
+            broken.append(f"{name}: {reason}")
+    return broken
+
+
+def parameters_of(value: object) -> Parameters | None:
+    """Return the parameters of a function, method or class; None for other values and for built-in constructors."""
+    if not (inspect.isroutine(value) or inspect.isclass(value)) or isinstance(value, enum.EnumType):
+        return None
+    try:
+        parameters = inspect.signature(value).parameters.values()
+    except (TypeError, ValueError):
+        return None
+    return [(one.name, int(one.kind), one.default is not Parameter.empty) for one in parameters]
+
+
+def incompatibility(before: Parameters, now: Parameters | None) -> str:
+    """Return why a call that fits `before` may not fit `now`; empty if every such call fits."""
+    if now is None:
+        return "is no longer a function or class"
+    by_name = {name: (position, kind, has_default) for position, (name, kind, has_default) in enumerate(now)}
+    for position, (name, kind, had_default) in enumerate(before):
+        if kind in VARIADIC:
+            if all(kind != other for _, other, _ in now):
+                return f"no longer takes *{name}"
+            continue
+        if name not in by_name:
+            return f"parameter {name} is gone"
+        new_position, new_kind, has_default = by_name[name]
+        if new_kind not in (kind, Parameter.POSITIONAL_OR_KEYWORD) or (kind in POSITIONAL and new_position != position):
+            return f"parameter {name} has moved"
+        if had_default and not has_default:
+            return f"parameter {name} has lost its default"
+    known = {name for name, _, _ in before}
+    required = [name for name, kind, has_default in now if not (name in known or has_default or kind in VARIADIC)]
+    return f"new parameter {required[0]} has no default" if required else ""
+
+
+def _definitions(body: list[ast.stmt]) -> Iterator[str]:
+    for statement in body:
+        if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            names = [statement.name]
+        elif isinstance(statement, ast.Assign):
+            names = [target.id for target in statement.targets if isinstance(target, ast.Name)]
+        elif isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name) and statement.value:
+            names = [statement.target.id]  # a field without a default is a parameter of its class
+        else:
+            continue
+        for name in (name for name in names if not name.startswith("_")):
+            yield name
+            if isinstance(statement, ast.ClassDef):
+                yield from (f"{name}.{member}" for member in _definitions(statement.body))
+
+
+def _resolve(name: str) -> Any:
+    module, _, path = name.partition(":")
+    value: Any = importlib.import_module(module)
+    for part in path.split("."):
+        # A dataclass field with a default factory is no attribute of its class.
+        fields = getattr(value, "__dataclass_fields__", {})
+        value = fields[part] if part in fields else getattr(value, part)
+    return value

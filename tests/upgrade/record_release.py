@@ -1,0 +1,68 @@
+"""Records the interfaces of a release and what its users have stored: `python -m tests.upgrade.record_release DIR`.
+
+Run it once for each release, as root, after `record`, in a checkout of the release with this directory copied into it.
+"""
+
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from tests.operations.live_cell import LiveCell
+from tests.upgrade.json_keys import KeyCollector, image_keys
+from tests.upgrade.python_names import public_names
+from tests.upgrade.record import packed
+from tests.upgrade.recordings import unpack
+from tests.upgrade.stored_files import make_stored, require_every_write, restore_cell
+from tests.upgrade.vocabulary import required_inputs, vocabulary
+
+RUNS = 3
+"""A key is pinned if every run shows it."""
+
+
+def record_release(directory: Path) -> None:
+    """Write `stored.tar.xz` and `interface.xz`."""
+    archive = directory / "stored.tar.xz"
+    with _new_cell() as cell:
+        archive.write_bytes(packed(make_stored(cell)))
+    interface = {"python": public_names(), "words": vocabulary(), "required": required_inputs(), **_keys(archive)}
+    (directory / "interface.xz").write_bytes(packed(msgspec.msgpack.encode(interface)))
+
+
+def _keys(archive: Path) -> dict[str, Any]:
+    runs, events = [], {}
+    for _ in range(RUNS):
+        with _new_cell() as cell:
+            restore_cell(cell, unpack(archive, cell.directory / "stored"))
+            cell.ok("cell", "up")
+            require_every_write(cell)
+            collector = KeyCollector(cell)
+            collector.collect()
+        runs.append(collector.keys)
+        for kind, keys in collector.event_keys.items():
+            events.setdefault(kind, []).extend(keys)
+    with tempfile.TemporaryDirectory() as directory:
+        of_images = image_keys(Path(directory))
+    return {
+        "cell keys": sorted(set.intersection(*runs)),
+        "image keys": sorted(of_images),
+        "event keys": {kind: sorted(set.intersection(*keys)) for kind, keys in sorted(events.items())},
+    }
+
+
+@contextmanager
+def _new_cell() -> Iterator[LiveCell]:
+    with tempfile.TemporaryDirectory(prefix="spare-") as directory:
+        cell = LiveCell(Path(directory))
+        try:
+            yield cell
+        finally:
+            cell.ok("cell", "down", "--purge", "--yes")
+
+
+if __name__ == "__main__":
+    record_release(Path(sys.argv[1]))

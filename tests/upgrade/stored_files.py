@@ -1,0 +1,185 @@
+"""Makes and restores what a user of a release has stored: a stopped cell, a state file, a recording, an approval.
+
+| path in `stored.tar.xz` | content |
+| --- | --- |
+| `cell/spare.toml`, `cell/images/` | the configuration and the program image |
+| `cell/state/` | logs, disks, audit logs and events; no keys, since certificates expire |
+| `cell/recordings/`, `cell/shop.state` | every request, and the state after the last one |
+| `catalog/` | a configuration, the manifest of a built image without the image's files, and its approval |
+| `facts.json` | what the release printed about these |
+"""
+
+import asyncio
+import io
+import json
+import re
+import shutil
+import sys
+import tarfile
+import tempfile
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from benchmarks.loopback_ports import free_port
+from exec_wrapper.examples.key_value_commands import OK, encode_append, encode_field, encode_get
+from images.build import build
+from images.catalog import Catalog
+from replica_manager.cell_checkpoints import read_checkpoint
+from replica_manager.cell_paths import CellPaths
+from replica_manager.config_check import load
+from replica_manager.ordering.stable_log import SqliteStableStorage
+from tests.control.test_cli_image_approval import FILE, Desk
+from tests.operations.live_cell import LiveCell, SteadyClient
+from tests.upgrade.python_names import ROOT
+
+CONFIGURATION = """\
+[cell]
+name = "stored"
+network = "loopback"
+state_dir = "state"
+runtime_dir = "run"
+witnesses = 1
+restart = "never"
+[service]
+image = "shop"
+command = ["PYTHON", "-P", "{program}/main.py", "{channel}", "{disk}", "{image}"]
+record = "recordings"
+[hypervisor]
+driver = "subprocess"
+isolation = "none"
+image_dir = "images"
+cpu_weight_background = 1.0
+[timeouts]
+crash_ms = 30000
+boot_ms = 60000
+[limits]
+log_entries_max = 500
+[recovery]
+proving_votes = 3
+[[server]]
+id = 0
+public_address = "127.0.0.1:PORT"
+private_address = "127.0.0.1:PORT"
+admin_address = "127.0.0.1:PORT"
+[[server]]
+id = 1
+public_address = "127.0.0.1:PORT"
+private_address = "127.0.0.1:PORT"
+admin_address = "127.0.0.1:PORT"
+[[witness]]
+id = 0
+private_address = "127.0.0.1:PORT"
+"""
+KEYS = [b"key-%d" % number for number in range(10)]
+APPENDS = [b"%d," % number for number in range(120)]
+"""To each key, so that a lost write shows and a repeated one too.  More than `log_entries_max` in all."""
+
+
+def make_stored(cell: LiveCell) -> bytes:
+    """Fill and stop `cell`; return the archive."""
+    configure(cell, CONFIGURATION)
+    add_image(cell, (ROOT / "tests/operations/versions/first.py").read_text())
+    cell.ok("cell", "up")
+    cell.ok("retire", "s0.g2", "--reason", "its disk is old", "--yes")
+    cell.wait_whole()
+    asyncio.run(_append_all(cell))
+    cell.wait("logs that are cut", lambda: cell.put_and_get() and all(_is_cut(cell, server) for server in (0, 1)))
+    facts = {
+        "checkpoint": json.loads(cell.ok("checkpoint", "-o", "json")),
+        "export": json.loads(cell.ok("state", "export", str(cell.directory / "shop.state"), "-o", "json")),
+        "history": json.loads(cell.ok("history", "-o", "json")),
+    }
+    cell.ok("cell", "down")
+    facts["events"] = cell.events()
+    files = {f"cell/{name}": data for name, data in _read_all(cell.directory, "state/keys", "run", "source").items()}
+    files["cell/spare.toml"] = CONFIGURATION.encode()
+    catalog, facts["image"] = _approved_catalog(cell.directory / "desk")
+    files |= {f"catalog/{name}": data for name, data in catalog.items()}
+    return _archive({**files, "facts.json": json.dumps(facts).encode()})
+
+
+def restore_cell(cell: LiveCell, stored: Path) -> None:
+    """Put the unpacked cell in the place of `cell`, which has not run."""
+    shutil.copytree(stored / "cell", cell.directory, dirs_exist_ok=True)
+    configure(cell, cell.file.read_text())
+
+
+def configure(cell: LiveCell, text: str) -> None:
+    """Give `cell` the configuration `text`, with this interpreter and free ports."""
+    cell.file.write_text(re.sub("PORT", lambda _: str(free_port()), text).replace("PYTHON", sys.executable))
+    cell.config = load(cell.file)
+    cell.paths = CellPaths.of(cell.config)
+
+
+def add_image(cell: LiveCell, program: str) -> dict[str, Any]:
+    """Make `program` the newest image of the service; return what the command printed."""
+    source = cell.directory / "source"
+    source.mkdir(exist_ok=True)
+    (source / "main.py").write_text(program)
+    return json.loads(cell.ok("image", "add", "shop", str(source), "-o", "json"))
+
+
+def require_every_write(cell: LiveCell) -> None:
+    """Assert that the cell has each write of `make_stored` exactly once."""
+
+    async def read() -> list[bytes]:
+        client = SteadyClient(cell)
+        replies = [await client.request(encode_get(key)) for key in KEYS]
+        client.close()
+        return replies
+
+    assert asyncio.run(asyncio.wait_for(read(), 180)) == [OK + encode_field(b"".join(APPENDS))] * len(KEYS)
+
+
+async def _append_all(cell: LiveCell) -> None:
+    async def append(key: bytes) -> None:
+        client = SteadyClient(cell)
+        for value in APPENDS:
+            await client.request(encode_append(key, value))
+        client.close()
+
+    await asyncio.gather(*map(append, KEYS))
+
+
+def _is_cut(cell: LiveCell, server: int) -> bool:
+    """Whether the log begins at a checkpoint.  Reads a copy, since the server holds the lock."""
+    with tempfile.TemporaryDirectory() as directory:
+        for path in cell.paths.state("server", server).glob("agreement.db*"):
+            shutil.copy(path, directory)
+        with closing(SqliteStableStorage(Path(directory) / "agreement.db")) as storage:
+            return read_checkpoint(storage) is not None
+
+
+def _approved_catalog(directory: Path) -> tuple[dict[str, bytes], dict[str, Any]]:
+    """Build the key-value image and approve it; return the small files, and the image's row of `spare image list`."""
+    directory.mkdir()
+    desk = Desk(directory)
+    shutil.rmtree(desk.catalog.directory)
+    image = build("key-value", Catalog(ROOT / "var" / "images"), lambda progress: None)
+    copy = shutil.copytree(image.directory, desk.catalog.directory / image.image_id)
+    desk.file.write_text(FILE.replace("auction", "key-value") + desk.ok("keygen"))
+    desk.ok("approve", "key-value")
+    (row,) = json.loads(desk.ok("list", "-o", "json"))["images"]
+    for name in image.manifest.files:
+        (copy / name).unlink()
+    return _read_all(directory, "approval.key"), row
+
+
+def _read_all(directory: Path, *left_out: str) -> dict[str, bytes]:
+    paths = (path.relative_to(directory) for path in sorted(directory.rglob("*")) if path.is_file())
+    return {
+        str(path): (directory / path).read_bytes()
+        for path in paths
+        if "__pycache__" not in path.parts and not any(path.is_relative_to(name) for name in left_out)
+    }
+
+
+def _archive(files: dict[str, bytes]) -> bytes:
+    file = io.BytesIO()
+    with tarfile.open(fileobj=file, mode="w") as archive:
+        for name, data in files.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(data)
+            archive.addfile(member, io.BytesIO(data))
+    return file.getvalue()

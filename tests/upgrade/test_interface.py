@@ -1,0 +1,68 @@
+"""Nothing that a release offered has disappeared.  Additions are fine, unless they are required.
+
+If a test fails here, restore the name, or keep it as an alias.  A recording is never made again.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.upgrade.json_keys import image_keys, key_paths
+from tests.upgrade.python_names import broken_names, incompatibility, parameters_of
+from tests.upgrade.recordings import RELEASES, content
+from tests.upgrade.vocabulary import required_inputs, vocabulary
+
+releases = pytest.mark.parametrize("version", RELEASES)
+
+
+@releases
+def test_python_names_exist_and_accept_the_same_calls(version: int) -> None:
+    assert broken_names(content(version, "interface")["python"]) == []
+
+
+@releases
+def test_commands_flags_configuration_keys_events_and_metrics_exist(version: int) -> None:
+    recorded, today = content(version, "interface")["words"], vocabulary()
+    assert all(recorded.values())
+    assert [f"{kind}: {word}" for kind, words in recorded.items() for word in set(words) - set(today[kind])] == []
+
+
+@releases
+def test_no_command_or_section_requires_more(version: int) -> None:
+    recorded, today = content(version, "interface")["required"], required_inputs()
+    assert [f"{place}: {name}" for place, names in recorded.items() for name in set(today[place]) - set(names)] == []
+
+
+@releases
+def test_image_commands_print_the_same_json_keys(version: int, tmp_path: Path) -> None:
+    """The keys of the other commands need a cell; see `test_stored`."""
+    assert set(content(version, "interface")["image keys"]) - image_keys(tmp_path) == set()
+
+
+@pytest.mark.parametrize(
+    ("now", "reason"),
+    [
+        (lambda a, b=1, *, c=2: None, ""),
+        (lambda a=0, b=1, d=3, c=2, **more: None, ""),
+        (lambda a, renamed=1, *, c=2: None, "parameter b is gone"),
+        (lambda a, d=3, b=1, *, c=2: None, "parameter b has moved"),
+        (lambda a, *, b=1, c=2: None, "parameter b has moved"),
+        (lambda a, b, *, c=2: None, "parameter b has lost its default"),
+        (lambda a, b=1, *, c=2, d: None, "new parameter d has no default"),
+    ],
+)
+def test_an_incompatible_signature_is_named(now: Callable[..., None], reason: str) -> None:
+    before = parameters_of(lambda a, b=1, *, c=2: None)
+    assert before is not None
+    assert incompatibility(before, parameters_of(now)) == reason
+
+
+def test_a_missing_module_or_member_is_named() -> None:
+    names = ["agreement.missing:Node", "agreement.node:Node.missing"]
+    assert broken_names(dict.fromkeys(names)) == [f"{name} is gone" for name in names]
+
+
+def test_key_paths_ignore_list_positions_and_the_names_of_domains() -> None:
+    document = {"rows": [{"a": 1}, {"b": {"s0.g12": {"c": None}}}]}
+    assert list(key_paths(document)) == [".rows", ".rows[].a", ".rows[].b", ".rows[].b.*", ".rows[].b.*.c"]

@@ -1,0 +1,87 @@
+"""The words that scripts, files and dashboards use: commands, flags, keys, event kinds and metric names."""
+
+import ast
+import re
+from collections.abc import Iterator
+
+import click
+
+from replica_manager.config_decode import describe_type
+from replica_manager.control.alarms import ALARM_KINDS
+from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.control.cli.root import spare
+from replica_manager.control.metrics import new_registry, render
+from tests.config.test_configuration_document import sections
+from tests.control.test_metrics import STATUS
+from tests.control.test_operations_document import section
+from tests.upgrade.python_names import ROOT
+
+
+def vocabulary() -> dict[str, list[str]]:
+    """Return the sorted words of each kind."""
+    texts = {node.value for node in _nodes("replica_manager", "exec_wrapper") if isinstance(node, ast.Constant)}
+    words = {
+        "commands": _commands(spare, "spare"),
+        "exit codes": (f"{code.name} {code.value}" for code in ExitCode),
+        "environment": (text for text in texts if isinstance(text, str) and re.fullmatch("SPARE_[A-Z_]+", text)),
+        "configuration": _configuration(),
+        "events": texts & set(re.findall(r"`([a-z_]+)`", "".join(re.findall(r"(?m)^\|.*?\|", section("Events"))))),
+        "alarms": ALARM_KINDS,
+        "metrics": metric_names(render(new_registry(lambda: STATUS)).decode()),
+        "report keys": _dictionary_keys("benchmarks", "replica_manager/control/cli"),
+    }
+    return {kind: sorted(set(found)) for kind, found in words.items()}
+
+
+def required_inputs() -> dict[str, list[str]]:
+    """Return the parameters that each command requires, and the keys that each configuration section requires."""
+    commands = {path: [one.name for one in command.params if one.required] for path, command in _walk(spare, "spare")}
+    return commands | {name: [one.name for one in fields if one.required] for name, fields in sections().items()}
+
+
+def metric_names(scrape: str) -> Iterator[str]:
+    """Yield `name` and `name{label}` of every sample in a Prometheus text."""
+    for name, labels in re.findall(r"(?m)^(\w+)(\{.*\})? ", scrape):
+        yield name
+        yield from (f"{name}{{{label}}}" for label in re.findall(r'(\w+)="', labels))
+
+
+def _walk(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
+    yield path, command
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from _walk(command.get_command(context, name), f"{path} {name}")
+
+
+def _commands(root: click.Command, name: str) -> Iterator[str]:
+    for path, command in _walk(root, name):
+        yield path
+        arguments = [one for one in command.params if isinstance(one, click.Argument)]
+        for one in command.params:
+            spellings = (
+                [f"<argument {arguments.index(one) + 1}>"] if one in arguments else one.opts + one.secondary_opts
+            )
+            for spelling in spellings:
+                yield f"{path} {spelling}"
+                yield from (f"{path} {spelling} {choice}" for choice in getattr(one.type, "choices", ()))
+
+
+def _configuration() -> Iterator[str]:
+    for heading, fields in sections().items():
+        for field in fields:
+            yield f"{heading} {field.name}"
+            yield from (f"{heading} {field.name} {one}" for one in re.findall("`(.*?)`", describe_type(field.type)))
+
+
+def _dictionary_keys(*directories: str) -> Iterator[str]:
+    """Benchmarks run for minutes, so the keys of their reports are read from the source."""
+    for node in _nodes(*directories):
+        for key in node.keys if isinstance(node, ast.Dict) else ():
+            if isinstance(key, ast.Constant) and re.fullmatch("[a-z][a-z0-9_]*", str(key.value)):
+                yield key.value
+
+
+def _nodes(*directories: str) -> Iterator[ast.AST]:
+    for path in (path for directory in directories for path in (ROOT / directory).rglob("*.py")):
+        yield from ast.walk(ast.parse(path.read_text()))
