@@ -69,11 +69,11 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Active domains beyond the threshold, for services whose replicas are slow at times."""
     repair: Literal["immediate", "next-recovery"] = "immediate"
     """When a server that has lost its clean passive domain gets a fresh one."""
-    held_requests: Literal["resolve", "wait"] = "resolve"
-    """Whether the cell itself skips or retries a request that ends its domains, or waits for `spare resolve`."""
     state_disk_mib: DiskMib = 0
     """Size of a file system that each member's directory below `state_dir` is; for tests of full and failing disks,
     with `fault_injection`.  0: none, it is a directory among others."""
+    held_requests: Literal["resolve", "wait"] = "resolve"
+    """Whether the cell itself skips or retries a request that ends its domains, or waits for `spare resolve`."""
 
 
 class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -84,9 +84,6 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     command: list[str] = []
     """Wrapper command, for `hypervisor = "subprocess"`."""
     listen: Literal["http", "framed"] = "framed"
-    determinism: Literal["strict", "best-effort"] = "strict"
-    """`strict`: a replica that differs is faulty.  `best-effort`: correct replicas may differ; needs an adapter that
-    can rewind."""
     memory_mib: MemoryMib = 0
     """0: what the image asks for."""
     clock_start_us: ClockStart = 0
@@ -95,6 +92,9 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     record: str = ""
     """Directory of recordings, a file per server: every agreed request with its stable reply and update; empty: none.
     Relative to the configuration file.  What clients send and receive stands in it in full, passwords too."""
+    determinism: Literal["strict", "best-effort"] = "strict"
+    """`strict`: a replica that differs is faulty.  `best-effort`: correct replicas may differ; needs an adapter that
+    can rewind."""
 
 
 class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -140,10 +140,10 @@ class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`U_recovery`: stable updates after which a recovery begins; 0: their number begins none."""
     resilient_every: Count = 10
     """Every so many recoveries, active domains give their states too: what was executed is compared."""
-    dissent_interval_s: Count = 600
-    """With best-effort determinism: the least time between two replacements of a domain whose results differ."""
     proving_votes: Count = 100
     """Votes that have to become stable before a new image is taken for good on a server."""
+    dissent_interval_s: Count = 600
+    """With best-effort determinism: the least time between two replacements of a domain whose results differ."""
 
 
 class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -151,16 +151,12 @@ class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     request_bytes_max: Bytes = 1024 * 1024
     frame_bytes_max: FrameBytes = 16 * 1024 * 1024
-    spool_bytes_max: Bytes = 1024 * 1024 * 1024
-    """Large requests and replies that wait for their turn or their client, in temporary files."""
     state_part_bytes_max: Bytes = 256 * 1024
     log_entries_max: Count = 20_000
     """Entries between two durable checkpoints of the cell state, at which the agreement log is cut: about twice as
     many are kept at most.  One checkpoint costs about as much as one microsecond per entry."""
     log_bytes_max: Bytes = 256 * 1024 * 1024
     """The same in bytes of the log.  A server that starts again reads it into memory."""
-    set_aside_bytes_max: Bytes = 16 * 1024 * 1024 * 1024
-    """Space for disks and logs that a server keeps in case they are needed; beyond it an alarm is raised."""
     lag_requests_max: Count = 20_000
     """Requests kept for a live server that is behind, beyond which it is given up."""
     lag_bytes_max: Bytes = 512 * 1024 * 1024
@@ -173,6 +169,10 @@ class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Size of a recording at which it ends; `recording_full` says so and the server goes on."""
     own_entries_max: Count = 8192
     """Entries of one server waiting for their order."""
+    spool_bytes_max: Bytes = 1024 * 1024 * 1024
+    """Large requests and replies that wait for their turn or their client, in temporary files."""
+    set_aside_bytes_max: Bytes = 16 * 1024 * 1024 * 1024
+    """Space for disks and logs that a server keeps in case they are needed; beyond it an alarm is raised."""
 
 
 class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

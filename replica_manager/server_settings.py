@@ -13,11 +13,15 @@ from replica_manager.execution.feed import FeedSettings
 from replica_manager.faults.fault_handling import FaultSettings
 from replica_manager.faults.laggards import LagSettings
 from replica_manager.faults.watch import WatchSettings
-from replica_manager.ordering.fragmenting import ENTRY_BYTES_MAX
+from replica_manager.ordering import fragmenting
 from replica_manager.recovery.proactive_recovery import RecoverySettings
 from replica_manager.recovery.repair_settings import RepairSettings
 from replica_manager.voting.disputes import DisputeSettings
 
+ENTRY_OVERHEAD_BYTES = fragmenting.ENTRY_OVERHEAD_BYTES
+"""What an entry adds to a client's request: ids, numbers, random bytes."""
+MESSAGE_BYTES_MAX = fragmenting.ENTRY_BYTES_MAX
+"""Bytes of an agreement entry, so that every message fits 1 MiB."""
 SYNC_MS = 5_000
 """How often domains make their state durable; it bounds the log, and what is fed again after a power cut."""
 REFRESH_LAG_MAX = 20_000
@@ -109,7 +113,7 @@ def agreement_settings(config: Config) -> AgreementSettings:
         election_timeout_ceiling_ms=max(5_000, 8 * timeouts.election_ms),
         witness_timeout_ms=_witness_timeout_ms(timeouts),
         crash_timeout_ms=timeouts.crash_ms,
-        entry_bytes_max=ENTRY_BYTES_MAX,
+        entry_bytes_max=MESSAGE_BYTES_MAX,
         own_entries_max=config.limits.own_entries_max,
     )
 
