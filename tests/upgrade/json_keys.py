@@ -11,7 +11,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from click.testing import CliRunner
+
 from replica_manager.config_addresses import parse_address
+from replica_manager.control.cli.root import spare
 from replica_manager.control.control_client import ControlClient
 from replica_manager.intake.port import Outcome
 from tests.control.test_cli_image_approval import FILE, Desk
@@ -114,9 +117,7 @@ class KeyCollector:
 
     def _read(self) -> None:
         self._cell.wait("a refresh", lambda: self._cell.put_and_get() and self._cell.ask(0).get("last_refresh"))
-        sequence = self._call("status")["stable"]
-        self._call("explain", sequence=sequence)
-        self._command("explain", str(sequence))
+        self._cell.wait("an explanation with the size of the reply", self._explain)
         self._call("events")
         for name in ("version", "cell check", "status", "topology", "replicas", "events", "history", "keys show"):
             self._command(name)
@@ -124,6 +125,16 @@ class KeyCollector:
         self._command("image history")
         self._add("GET /healthz", json.loads(self._get("/healthz")))
         self.keys |= {f"GET /metrics: {name}" for name in metric_names(self._get("/metrics"))}
+
+    def _explain(self) -> bool:
+        """A server keeps a reply only briefly, so the command runs in this process.  Return whether it was in time."""
+        self._cell.put_and_get()
+        sequence = self._call("status")["stable"]
+        self._call("explain", sequence=sequence)
+        result = CliRunner().invoke(spare, ["explain", str(sequence), "-c", str(self._cell.file), "-o", "json"])
+        document = json.loads(result.stdout)
+        self._add("spare explain", document)
+        return any("reply_bytes" in vote for vote in document["votes"])
 
     def _passive(self, server: int) -> str:
         rows = self._cell.ask(server)["domains"]
