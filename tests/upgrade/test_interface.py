@@ -18,7 +18,8 @@ releases = pytest.mark.parametrize("version", RELEASES)
 
 @releases
 def test_python_names_exist_and_accept_the_same_calls(version: int) -> None:
-    assert broken_names(content(version, "interface")["python"]) == []
+    broken = broken_names(content(version, "interface")["python"])
+    assert not broken, "\n".join(broken)
 
 
 @releases
