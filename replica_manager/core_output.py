@@ -98,9 +98,9 @@ class CoreOutput:
     """This server has become something else to the cell: `ManagerCore.standing`."""
     must_rejoin: bool = False
     """The cell went on without this server: it has to come back without its memory."""
-    must_restart: bool = False
-    """Too few domains are left: this server has to start again with its log, as all others do."""
     departures: list[int] = field(default_factory=list)
     """Live servers that are to leave, since they keep up no more."""
     is_leaving: bool = False
     """No domain of this server can vote any more: have it leave the cell."""
+    must_restart: bool = False
+    """Too few domains are left: this server has to start again with its log, as all others do."""

@@ -37,14 +37,14 @@ class CoreSettings:
     clock_start_us: int = 0
     """See `CellState`."""
     lag: LagSettings = field(default_factory=LagSettings)
-    resolves_held: bool = False
-    """Whether held requests are skipped, or tried again, without an operator."""
     witness_count: int = 0
     """Witnesses of a whole cell."""
     newest_version: int = NEWEST_VERSION
     """The newest version that this server may speak."""
     waiting_bytes_max: int = 128 * 1024 * 1024
     """Bytes of requests that clients of this server wait for: their number alone allows gigabytes of large ones."""
+    resolves_held: bool = False
+    """Whether held requests are skipped, or tried again, without an operator."""
     fragments: FragmentSettings = field(default_factory=FragmentSettings)
     spool_bytes_max: int = 1024 * 1024 * 1024
     """Bytes of requests that do not fit into one entry, and wait on the disk."""

@@ -42,7 +42,7 @@ class Membership:
         need: FreshNeed,
         restart: CellRestart,
         on_learners: Callable[[], None],
-        rebooting: Rebooting,
+        rebooting: Rebooting | None = None,
     ) -> None:
         """Begin.
 
@@ -54,7 +54,7 @@ class Membership:
             need: has the domains with which this server joins.
             restart: brings its domains back.
             on_learners: called when `learners` may have changed.
-            rebooting: restarts the cell when too few domains are left.
+            rebooting: restarts the cell when too few domains are left; None: this server never does.
         """
         self._server = server
         self.standing = standing
@@ -198,7 +198,7 @@ class Membership:
 
     def look_around(self, now_ms: int, output: CoreOutput) -> None:
         """A server that has started again: did the cell go on, or does it start again too?"""
-        paused_ms = self._rebooting.paused_ms
+        paused_ms = None if self._rebooting is None else self._rebooting.paused_ms
         if paused_ms is not None:
             # This is still the process that has paused.
             is_last = not any(map(self._cell.is_live, self._restart.serving()))
@@ -234,7 +234,9 @@ class Membership:
         if live == (self._server,) or self._server not in live:
             return
         roles = {record.role for record in self._cell.domains_of(self._server)}
-        if Role.ACTIVE not in roles and Role.PASSIVE not in roles and self._rebooting.may_leave(self._now_ms):
+        if Role.ACTIVE in roles or Role.PASSIVE in roles:
+            return
+        if self._rebooting is None or self._rebooting.may_leave(self._now_ms):
             self._has_asked_to_leave = True
             output.events.append(NamedEvent("server_leaves", {"reason": "none of its domains can vote"}))
             output.is_leaving = True
@@ -252,6 +254,8 @@ class Membership:
 
     def _maybe_reboot(self, now_ms: int, output: CoreOutput) -> None:
         """Once all have paused, tell the peers that this server is about to start again."""
+        if self._rebooting is None:
+            return
         self._rebooting.on_timer(now_ms, output)
         paused_ms = self._rebooting.paused_ms
         if paused_ms is None:
