@@ -1,0 +1,65 @@
+"""Best-effort determinism in whole cells: each rule is needed, and a client that triggers it harms no other client."""
+
+import re
+from dataclasses import replace
+from itertools import chain
+
+import pytest
+
+from replica_manager.cell.roles import Role
+from replica_manager.identifiers import DomainId
+from tests.simulation.cell.misbehaviour import Silence, WrongReply, WrongUpdate
+from tests.simulation.cell.options import draw_options, quiet
+from tests.simulation.cell.planted_settlement import SETTLEMENT_CANARIES
+from tests.simulation.cell.run import Run
+
+SEEN_IN = {}
+"""Seeds that are tried first, which saves the search."""
+
+
+def attacked(f):
+    """The first client sends nothing but nondeterministic requests."""
+    return replace(quiet(f), is_upgraded=True, is_best_effort=True, nondeterministic_shares=(1.0,))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("f", [1, 2])
+@pytest.mark.parametrize("fault", [None, WrongReply, WrongUpdate, Silence])
+def test_other_clients_see_no_error(f, fault):
+    run = Run(1, replace(attacked(f), is_faulty=fault is not None))
+    faulty = DomainId("s0.g1")
+    if fault is not None:
+        run.world.after(300_000, lambda: run.servers[0].misbehave(faulty, fault(run.world.random)))
+    run.go()
+    failed = [one for one in run.history.operations if one.failure is not None]
+    assert failed
+    assert all(b" c0." in one.payload for one in failed)
+    assert all(run.history.events[case] for case in ("void", "reply_disputed", "update_dissent", "domain_rewound"))
+    assert fault is None or run.servers[0].core.cell.domains[faulty].role is Role.RETIRED
+
+
+def test_reads_on_which_the_active_domains_agree_are_not_in_the_log():
+    run = Run(1, replace(attacked(1), nondeterministic_shares=(), requests_per_client=10))
+    run.go()
+    cell = run.servers[0].core
+    names = [cell.requests.explain(sequence) for sequence in range(1, cell.cell.sequence + 1)]
+    writes = [one for one in run.history.operations if not one.payload.startswith(b"get")]
+    assert 0 < names.count("Settle") == len(writes) < len(run.history.operations)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SETTLEMENT_CANARIES)
+def test_a_rule_that_is_taken_out_is_missed(name):
+    canary, found = SETTLEMENT_CANARIES[name], []
+    for seed in chain([SEEN_IN.get(name, 0)], range(3000)):
+        options = draw_options(seed)
+        if not canary.shows(options):
+            continue
+        try:
+            Run(seed, options, canary.plant).go()
+        except AssertionError as broken:
+            found.append(str(broken))
+            if re.search(canary.rule, str(broken)):
+                print(f"{name}: seed {seed}: {broken}")
+                return
+    raise AssertionError(f"{name} was not found by '{canary.rule}', but as {found}")
