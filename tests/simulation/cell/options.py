@@ -20,7 +20,7 @@ from tests.simulation.cell.misbehaviour import KINDS
 
 CLIENT_TABLE_ENTRIES_MAX = 50
 HISTORY_BYTES_AMPLE = 64 * 1024 * 1024
-BEST_EFFORT_SHARE = 0.0
+BEST_EFFORT_SHARE = 0.4
 DISPUTES = DisputeSettings(timeout_ms=4_000, replace_interval_ms=3_000)
 NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, patience_ms=1_500)
 

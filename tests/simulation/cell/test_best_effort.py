@@ -13,7 +13,18 @@ from tests.simulation.cell.options import draw_options, quiet
 from tests.simulation.cell.planted_settlement import SETTLEMENT_CANARIES
 from tests.simulation.cell.run import Run
 
-SEEN_IN = {}
+SEEN_IN = {
+    "settles-by-itself": 7,
+    "closes-reads-early": 33,
+    "executes-again": 33,
+    "votes-ahead": 29,
+    "believes-any-reply": 122,
+    "voids-at-once": 41,
+    "never-rewinds": 13,
+    "syncs-what-is-tentative": 7,
+    "replaces-every-dissenter": 7,
+    "replaces-no-dissenter": 129,
+}
 """Seeds that are tried first, which saves the search."""
 
 
@@ -60,6 +71,5 @@ def test_a_rule_that_is_taken_out_is_missed(name):
         except AssertionError as broken:
             found.append(str(broken))
             if re.search(canary.rule, str(broken)):
-                print(f"{name}: seed {seed}: {broken}")
                 return
     raise AssertionError(f"{name} was not found by '{canary.rule}', but as {found}")
