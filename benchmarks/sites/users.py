@@ -110,7 +110,7 @@ def run_users(settings: UserSettings, password: str, hear: Callable[[Progress], 
         while running := [thread for thread in threads if thread.is_alive()]:
             elapsed_s, requests = time.monotonic() - began_s, tally.count("requests")
             counts = (len(running), requests, tally.count("failed"), requests / max(1.0, elapsed_s))
-            hear(Progress(Phase.RUNTIME_SESSION, elapsed_s, settings.session_s, *counts))
+            hear(Progress(Phase.RUNTIME_SESSION, elapsed_s, max(elapsed_s, settings.session_s), *counts))
             running[0].join(1.0)
     finally:
         stop.set()
