@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark
 SCREENSHOTS = Path(__file__).parents[2] / "var" / "screenshots"
 SITE_NAME = "WordPress in a cell"
 TITLE = "Served by four replicas"
-TEXT = "This post was published while one replica had a falsified database."
+TEXT = "One replica had a falsified database, and a proactive recovery ran."
 COMMENT = "A visitor sees only the page that the replicas agree on."
 FORGERY = "FORGED"
 CHROMIUM_ARGUMENTS = [
@@ -75,14 +75,10 @@ def test_the_browser_shows_only_right_pages(cell: OperatedCell, catalog: Catalog
     first_active = set(cell.domains("active"))
 
     _falsify(cell, "s0.g1", f"UPDATE wp_options SET option_value = '{FORGERY}' WHERE option_name = 'blogname'")
-    _log_in(author, demo_site.administrator_password("wordpress", catalog.directory))
-    disputes = until(lambda: cell.events("request_disputed"), "the falsified replica is outvoted")
-    assert disputes[0]["data"]["dissenters"] == ["s0.g1"]
-    until(lambda: cell.is_whole() and "s0.g1" not in _in_use(cell), "the falsified replica is replaced")
-
     with ThreadPoolExecutor(1) as pool:
         recovery = pool.submit(cell.spare, "recover")
         until(lambda: cell.status(0)["recoveries"]["begun"] or recovery.done(), "the recovery begins")
+        _log_in(author, demo_site.administrator_password("wordpress", catalog.directory))
         address = _publish(author)
         _comment(visitor, address)
         while not recovery.done():
@@ -93,7 +89,7 @@ def test_the_browser_shows_only_right_pages(cell: OperatedCell, catalog: Catalog
 
     assert wrong == []
     assert {domain for event in cell.events("request_disputed") for domain in event["data"]["dissenters"]} == {"s0.g1"}
-    until(cell.is_whole, "the cell is whole")
+    until(lambda: cell.is_whole() and "s0.g1" not in _in_use(cell), "the falsified replica is replaced")
     assert not first_active & set(cell.domains("active"))
     checkpoint = take_checkpoint(cell.config, BOOT_PATIENCE_S)
     assert (checkpoint.is_equal, len(checkpoint.digests)) == (True, 4)
