@@ -212,6 +212,9 @@ class ManagerCore:
             self.buffer,
             self.booting.images,
         )
+        if self.settling is not None:
+            self.settling.now_ms = now_ms
+            self.rolling.dissenters = self.settling.disputes.dissents
         stall_max_ms = settings.faults.stall_max_ms
         self.rebooting = Rebooting(server, stall_max_ms, self.cell, self.requests, self.buffer, self.restart)
         self.membership = Membership(
