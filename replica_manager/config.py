@@ -97,6 +97,20 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     can rewind."""
 
 
+class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[http]`: how servers and `spare proxy` receive HTTP clients."""
+
+    forwarded_headers: bool = False
+    """Tell the service the client's address and scheme in `X-Forwarded-For` and `X-Forwarded-Proto`."""
+    trusted_proxies: list[str] = []
+    """Addresses and networks of proxies that are believed what they say of their clients."""
+    proxy_protocol: bool = False
+    """Connections of trusted proxies begin with a PROXY protocol header."""
+    tls_certificate: str = ""
+    """PEM file with the certificate chain for HTTPS; empty: plain HTTP.  Relative to the configuration file."""
+    tls_key: str = ""
+
+
 class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[hypervisor]`: how domains are run."""
 
@@ -259,3 +273,4 @@ class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Allows images with planted faults, and disks that tests let fail; one-machine cells only."""
     path: Path = Path()
     """Where it was read from; set by `config_check.load`, never written in the file."""
+    http: HttpSection = HttpSection()

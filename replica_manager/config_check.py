@@ -13,6 +13,7 @@ from replica_manager.config_decode import decode
 from replica_manager.config_defaults import complete
 from replica_manager.config_environment import ImageProblem, check_environment
 from replica_manager.config_findings import ConfigError, Finding, Report
+from replica_manager.config_http import check_certificate, check_http
 from replica_manager.config_image_defaults import with_image_defaults
 from replica_manager.config_member_rules import check_members
 from replica_manager.config_positions import find_positions
@@ -45,6 +46,7 @@ def check(path: Path, image_problem: ImageProblem | None = None) -> list[Finding
     config, report = _examine(path)
     if not report.findings or report.positions:
         check_environment(config, report, image_problem)
+        check_certificate(config, report)
     return report.in_file_order()
 
 
@@ -61,7 +63,7 @@ def _examine(path: Path) -> tuple[Config, Report]:
     )
     config = with_image_defaults(complete(decode(parsed.values, report), path), report)
     config = derive_sizes(config, report)
-    rules: tuple[Callable[[Config, Report], None], ...] = (check_values, check_request_size, check_members)
+    rules: tuple[Callable[[Config, Report], None], ...] = (check_values, check_request_size, check_http, check_members)
     for rule in rules:
         rule(config, report)
     return config, report

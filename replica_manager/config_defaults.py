@@ -32,10 +32,16 @@ def complete(config: Config, path: Path) -> Config:
         record=_absolute(config.service.record, directory),
     )
     hypervisor = msgspec.structs.replace(config.hypervisor, image_dir=_absolute(config.hypervisor.image_dir, directory))
+    http = msgspec.structs.replace(
+        config.http,
+        tls_certificate=_absolute(config.http.tls_certificate, directory),
+        tls_key=_absolute(config.http.tls_key, directory),
+    )
     completed = msgspec.structs.replace(
         config,
         cell=cell,
         service=service,
+        http=http,
         hypervisor=hypervisor,
         alarm=msgspec.structs.replace(config.alarm, command=_complete_command(config.alarm.command, directory)),
         server=[_complete_server(server, config, cell, directory) for server in _servers(config)],

@@ -39,6 +39,17 @@ class ImportUnfinished(ManagerError):
         super().__init__(f"{state_dir} holds the begin of a cell whose import was not finished")
 
 
+class CertificateUnusable(ManagerError):
+    """Raised when the files for HTTPS cannot be used: the operator's mistake.  Nothing is changed."""
+
+    hint = "HTTPS needs a certificate chain and its unencrypted key, both in PEM format"
+
+    def __init__(self, file: Path, reason: str) -> None:
+        """`file` is the certificate or the key."""
+        super().__init__(f"{file} cannot be used for HTTPS: {reason}")
+        self.file = file
+
+
 class OtherSettings(ManagerError):
     """Raised when a cell that has served is started with other values than it was begun with: the operator's mistake.
 

@@ -17,6 +17,7 @@ LARGE_BYTES = 1024 * 1024
 PIECE_BYTES = 256 * 1024
 """A large value is copied, compared and sent in pieces of this size."""
 
+_FIXARRAY, _FIXARRAY_MASK = 0x90, 0xF0
 _BIN_32 = 0xC6
 _BIN_32_HEADER_BYTES = 5
 """Source: the msgpack specification, `bin 32`: the format of byte strings from 64 KiB on."""
@@ -83,6 +84,11 @@ def view_of(value: bytes) -> bytes:
     return cast(bytes, memoryview(value))
 
 
+def compact(value: bytes) -> bytes:
+    """Return a slice of a large value as `bytes` if it is small, so that it does not keep the whole alive."""
+    return value if len(value) > LARGE_BYTES else bytes(value)
+
+
 def collect(new_buffer: NewBuffer, *parts: bytes) -> bytes:
     """Return the parts as one value."""
     buffer = new_buffer()
@@ -112,6 +118,8 @@ def decode_in_place(decode: Callable[[bytes], StructT], data: bytes) -> StructT:
     Raises:
         msgspec.DecodeError: as `decode` does.
     """
+    if not data or data[0] & _FIXARRAY_MASK != _FIXARRAY:
+        return decode(data)  # a longer array is none of ours, and may have millions of items
     raws = _fields_decoder.decode(data)
     views = {
         index: memoryview(raw)[_BIN_32_HEADER_BYTES:]
@@ -127,7 +135,7 @@ def encode_in_parts(message: msgspec.Struct) -> list[bytes]:
     """Return the encoding of a tagged, array-like struct as consecutive parts; large byte strings are not copied."""
     fields = (message.__struct_config__.tag, *msgspec.structs.astuple(message))
     assert len(fields) < 16, "the header of a longer array has more than one byte"
-    parts = [bytes((0x90 | len(fields),))]
+    parts = [bytes((_FIXARRAY | len(fields),))]
     for value in fields:
         if isinstance(value, bytes | memoryview) and len(value) > LARGE_BYTES:
             parts += [bytes((_BIN_32,)) + len(value).to_bytes(4), cast(bytes, value)]

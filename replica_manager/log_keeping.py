@@ -11,6 +11,7 @@ from typing import NamedTuple
 from agreement.storage import Write
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell_checkpoints import delete_checkpoints_before, put_checkpoint
+from replica_manager.large_values import LARGE_BYTES
 from replica_manager.standing import Standing
 
 
@@ -58,6 +59,8 @@ class LogKeeping:
             # Of a learner the cell expects nothing yet; but when it has joined its domains come back by its own log.
             is_covered = self._written <= cell.durable_all or standing is Standing.LEARNING
             return self._compact() if is_covered and self._written <= durable_here else None
+        if cell.partials.byte_count > 4 * LARGE_BYTES and log_bytes - self._compacted_bytes < 2 * self._interval_bytes:
+            return None  # the checkpoint would hold the incomplete entries: wait for a gap between them
         is_long = log_bytes - self._compacted_bytes >= self._interval_bytes
         if not self._is_writing and (is_long or cell.sequence - self._compacted >= self._interval_entries):
             return self.write(cell, log_bytes)

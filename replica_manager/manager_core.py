@@ -49,6 +49,7 @@ from replica_manager.cell.effects import (
 )
 from replica_manager.cell.entries import (
     FRAGMENT_TAG,
+    FRAGMENTS_SINCE,
     NEWEST_TAG_OF_VERSION,
     TAG_BYTE,
     PointClosed,
@@ -87,6 +88,7 @@ from replica_manager.intake.port import ReplySink, Submission
 from replica_manager.large_values import NewBuffer
 from replica_manager.membership import Membership
 from replica_manager.ordering.fragmenting import Fragmenting
+from replica_manager.ordering.result_transfer import ResultTransfer
 from replica_manager.peer_messages import (
     FetchPart,
     FetchResult,
@@ -96,6 +98,8 @@ from replica_manager.peer_messages import (
     Presence,
     Relay,
     Result,
+    ResultPart,
+    ResultReceived,
     Returned,
     StableNotice,
     StateDigests,
@@ -178,6 +182,7 @@ class ManagerCore:
             settings.buffer_bytes_max,
         )
         self.fragmenting = Fragmenting(settings.server, life, settings.fragments, self.cell)
+        self.transfer = ResultTransfer(settings.fragments, self.requests, life)
         self.admission.small_bytes_max = settings.fragments.request_bytes_max
         large = LargeRequests(self.cell, self.admission, self.fragmenting, settings.spool_bytes_max)
         self.gate = IntakeGate(bounds, self.admission, self.requests, self.buffer, large)
@@ -261,7 +266,7 @@ class ManagerCore:
 
     def use_buffers(self, new_buffer: NewBuffer) -> None:
         """Keep large values in such buffers instead of memory."""
-        self.fragmenting.new_buffer = new_buffer
+        self.fragmenting.new_buffer = self.transfer.new_buffer = new_buffer
         self.cell.partials.use_buffers(new_buffer)
 
     def _require_known_version(self, what: str, version: int) -> None:
@@ -645,6 +650,11 @@ class ManagerCore:
                 self.settling.record_result(message)
             case Result():
                 self.values.take(message, self.voter)
+            case ResultPart():
+                if (result := self.transfer.on_part(server, message, self._output)) is not None:
+                    self.on_peer_message(server, result, now_ms)
+            case ResultReceived():
+                self.transfer.on_received(server, message, now_ms, self._output)
             case StateDigests(domain=domain, point=point, is_complete=is_complete, content_digest=content_digest):
                 if is_complete and self.board.report(DomainId(domain), point, content_digest):
                     self._close_points([point])
@@ -726,6 +736,7 @@ class ManagerCore:
     def on_peer_down(self, server: int) -> None:
         """A link to a peer broke."""
         self.membership.on_peer_down(server)
+        self.transfer.forget(server)
         if not self.membership.follows(server):
             self.catch_up.forget(server)  # it will never say how far it is
 
@@ -794,6 +805,7 @@ class ManagerCore:
         self._needs_pump = True
         self.gate.retry(self._output)
         self.fragmenting.retry()
+        self.transfer.on_timer(now_ms, self._output)
         self.membership.maybe_ask(now_ms, self._output)
         if self.membership.is_coming_back:
             self.membership.look_around(now_ms, self._output)
@@ -866,6 +878,8 @@ class ManagerCore:
         self.membership.relay(output)
         if output.proposals or self.fragmenting.is_busy:
             output.proposals = self.fragmenting.route(output.proposals)
+        if output.sends and version >= FRAGMENTS_SINCE:
+            self.transfer.divert(self.voter.now_ms, output)
         return output
 
     def _pump(self) -> None:

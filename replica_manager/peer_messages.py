@@ -122,6 +122,26 @@ class Returned(_PeerMessage, frozen=True, tag=50):
     """How many do not come."""
 
 
+class ResultPart(_PeerMessage, frozen=True, tag=60):
+    """A part of a large `Result`, whose bytes are the reply followed by the update; from version 3 on."""
+
+    transfer: int
+    """Chosen by the sender; new for each result."""
+    sequence: int
+    reply_bytes: int
+    size: int
+    offset: int
+    data: bytes
+
+
+class ResultReceived(_PeerMessage, frozen=True, tag=61):
+    """Answers a `ResultPart`."""
+
+    transfer: int
+    byte_count: int
+    """What the sender of this has; the whole size if it does not need the result."""
+
+
 def _require_digests(sequences: list[int], digests: bytes) -> None:
     if len(digests) not in (DIGEST_BYTES * len(sequences), 2 * DIGEST_BYTES * len(sequences)):
         raise ValueError(f"{len(digests)} bytes of digests for {len(sequences)} sequence numbers")
@@ -139,5 +159,7 @@ ManagerMessage = (
     | Presence
     | Relay
     | Returned
+    | ResultPart
+    | ResultReceived
 )
 PeerMessage = AgreementMessage | ManagerMessage

@@ -59,6 +59,8 @@ from replica_manager.peer_messages import (
     Presence,
     Relay,
     Result,
+    ResultPart,
+    ResultReceived,
     Returned,
     StableNotice,
     StateDigests,
@@ -75,6 +77,7 @@ TICK_S = 0.05
 RANDOM_BYTES = 16
 MANAGER_MESSAGES = (
     Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, Presence, Relay, Returned,
+    ResultPart, ResultReceived,
 )  # fmt: skip
 
 

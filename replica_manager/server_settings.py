@@ -13,6 +13,7 @@ from replica_manager.execution.feed import FeedSettings
 from replica_manager.faults.fault_handling import FaultSettings
 from replica_manager.faults.laggards import LagSettings
 from replica_manager.faults.watch import WatchSettings
+from replica_manager.intake.forwarding import ADDED_BYTES_MAX
 from replica_manager.ordering import fragmenting
 from replica_manager.recovery.proactive_recovery import RecoverySettings
 from replica_manager.recovery.repair_settings import RepairSettings
@@ -94,8 +95,8 @@ def _feed_settings(config: Config) -> FeedSettings:
 
 
 def request_bytes_max(config: Config) -> int:
-    """Return the largest request that intake takes, head included."""
-    return config.limits.request_bytes_max
+    """Return the largest request that is ordered: a client's, and the lines that tell the service of the client."""
+    return config.limits.request_bytes_max + (ADDED_BYTES_MAX if config.http.forwarded_headers else 0)
 
 
 def _witness_timeout_ms(timeouts: TimeoutsSection) -> int:

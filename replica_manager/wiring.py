@@ -6,7 +6,6 @@ import os
 import random
 import signal
 import socket
-import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -54,8 +53,7 @@ from replica_manager.identifiers import DomainId
 from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
-from replica_manager.intake.http_payloads import HttpPayloads
-from replica_manager.intake.port import IntakePort
+from replica_manager.intake.server_listeners import ServerListeners
 from replica_manager.loop_failures import end_on_failure, raise_failure
 from replica_manager.manager_core import ManagerCore
 from replica_manager.member_addresses import framed_address, peer_credentials, private_addresses, public_address
@@ -83,7 +81,6 @@ from replica_manager.server_settings import (
     core_settings,
     first_members,
     lower_timestamp,
-    request_bytes_max,
 )
 from replica_manager.set_aside import FORMER_CELL, SetAside
 from replica_manager.standing import Standing
@@ -91,6 +88,7 @@ from replica_manager.state_export import StateSource
 from replica_manager.state_files.fitting import ImportedState, require_fit
 from replica_manager.state_files.state_disk import OpenStateFile
 from replica_manager.state_import import StateImport
+from replica_manager.value_spool import ValueSpool
 
 OBSERVE_INTERVAL_S = 1.0
 SWEEP_INTERVAL_S = 5.0
@@ -237,10 +235,14 @@ class ServerAssembly:
             hook = AlarmHook(self._config.alarm, self._config.cell.name, self.events)
             self._stack.push_async_callback(hook.close)
         self.events.record("manager_started", pid=os.getpid(), standing=self._standing.value)
+        self._spool = ValueSpool(self._paths.state("server", self._id), self._on_spool_failure)
+        self._listeners = ServerListeners(self._config, self._spool.new_buffer, self.events.record)
+        self._spawn(self._listeners.watch_certificate())
         self._open_storage()
         self._open_audit()
         settings = core_settings(self._config, self._id)
         core = ManagerCore(settings, monotonic_ms(), self._standing, self._memory.cell, self._clock.wall_us())
+        core.use_buffers(self._spool.new_buffer)
         self.server = ReplicaServer(
             core,
             self.events,
@@ -465,6 +467,7 @@ class ServerAssembly:
             WrapperLimits(limits.frame_bytes_max, limits.state_part_bytes_max),
             write_buffer_bytes_max=4 * limits.frame_bytes_max,
             open_timeout_ms=self._config.timeouts.boot_ms,
+            new_buffer=self._spool.new_buffer,
         )
         weight, boot_s = self._config.hypervisor.cpu_weight_background, self._config.timeouts.boot_ms / 1000
         self._specs, self._storage = DomainSpecs(self._config, self._id), DomainStorage(self._config, self._id)
@@ -558,13 +561,12 @@ class ServerAssembly:
         """Listen for clients; a cell that serves HTTP listens for those of the framed protocol beside it."""
         public, framed = public_address(self._config, self._id), framed_address(self._config, self._id)
         if self._config.service.listen == "framed":
-            await self._open_listener(FramedListener, self.server, public, self._admit_connections(1))
+            await self._open_listener(self._listeners.framed(self.server, self._admit_connections(1)), public)
             return
         connections_max = self._admit_connections(1 if framed is None else 2)
         if framed is not None:
-            payloads = HttpPayloads(self.server, request_bytes_max(self._config))
-            await self._open_listener(FramedListener, payloads, framed, connections_max)
-        await self._open_listener(HttpListener, self.server, public, connections_max)
+            await self._open_listener(self._listeners.framed(self.server, connections_max), framed)
+        await self._open_listener(self._listeners.http(self.server, connections_max), public)
 
     def _admit_connections(self, listener_count: int) -> int:
         """Return how many connections each of the listeners may have."""
@@ -575,10 +577,7 @@ class ServerAssembly:
             self.events.record("limit_reached", limit="connections_max", detail=detail)
         return admitted
 
-    async def _open_listener(
-        self, kind: type[HttpListener] | type[FramedListener], port: IntakePort, address: Address, connections_max: int
-    ) -> None:
-        listener = kind(port, request_bytes_max(self._config), connections_max, self._rejected, _now_ms)
+    async def _open_listener(self, listener: HttpListener | FramedListener, address: Address) -> None:
         self._stack.callback(listener.close)
         self._spawn(_every(SWEEP_INTERVAL_S, listener.sweep))
         is_public = address == public_address(self._config, self._id)
@@ -595,8 +594,8 @@ class ServerAssembly:
     def _record(self, kind: str, data: Mapping[str, Any]) -> None:
         self.events.record(kind, **data)
 
-    def _rejected(self, reason: str) -> None:
-        self.events.record("client_rejected", reason=reason)
+    def _on_spool_failure(self, reason: str) -> None:
+        self.events.record("limit_reached", limit="spool", detail=reason)
 
     # -- serving -----------------------------------------------------------------------------------------------
 
@@ -710,7 +709,3 @@ async def _every(interval_s: float, action: Callable[[], Any]) -> None:
 def _listen(address: Address) -> socket.socket:
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     return socket.create_server(address, family=family, backlog=BACKLOG)
-
-
-def _now_ms() -> float:
-    return time.monotonic() * 1000

@@ -28,6 +28,7 @@ from replica_manager.config_addresses import Address
 from replica_manager.identifiers import ClientId
 from replica_manager.intake.framed_messages import ToClient, ToServer
 from replica_manager.intake.port import Outcome
+from replica_manager.large_values import MemoryBuffer, NewBuffer
 
 ResultT = TypeVar("ResultT")
 OnOpened = Callable[[ClientId | None], None]
@@ -49,6 +50,7 @@ class FailoverClient:
         *,
         generator: random.Random | None = None,
         on_note: Callable[[Noted], None] = lambda note: None,
+        new_buffer: NewBuffer = MemoryBuffer,
     ) -> None:
         """Make a client; `open` (or `async with`) starts it.
 
@@ -57,7 +59,9 @@ class FailoverClient:
             settings: times and bounds.
             generator: draws pauses; clients must not share a seed.
             on_note: hears what happens to servers.
+            new_buffer: collects large replies.
         """
+        self._new_buffer = new_buffer
         self._addresses = list(addresses)
         self._on_note = on_note
         self.core = FailoverCore(
@@ -210,6 +214,8 @@ class FailoverClient:
             on_message=lambda message: self._on_message(server, message),
             on_garbage=lambda reason: self._on_garbage(server, reason),
             on_end=lambda reason: self._on_end(server, line, reason),
+            on_progress=lambda: self.core.on_progress(server),
+            new_buffer=self._new_buffer,
         )
         try:
             await self._loop.create_connection(lambda: line, *self._addresses[server])

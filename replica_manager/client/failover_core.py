@@ -31,6 +31,7 @@ from replica_manager.client.server_choice import ServerChoice
 from replica_manager.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.intake.framed_messages import ClientOpened, OpenClient, Reply, Request, ToClient
 from replica_manager.intake.port import Outcome
+from replica_manager.large_values import is_view
 
 _FACTS = frozenset((Outcome.ANSWERED, Outcome.SKIPPED, Outcome.REPLY_LOST, Outcome.VOID, Outcome.DISPUTED))
 _OUTCOMES = frozenset(Outcome)
@@ -134,11 +135,13 @@ class FailoverCore:
         assert client in self._numbers, "the id was not opened here, or is retired"
         assert client not in self._errands, "a client has one request at a time"
         number = self._numbers[client] = self._numbers[client] + 1
-        if self._is_full(len(payload)):
+        memory_bytes = 0 if is_view(payload) else len(payload)
+        if self._is_full(memory_bytes):
             self._output.append(Decided(client, number, Outcome.UNAVAILABLE, b""))
             return number
         message = Request(client, number, payload)
-        self._begin(_Errand(client, message, len(payload), now_ms + self._settings.deadline_ms), now_ms)
+        deadline_ms = now_ms + self._settings.deadline_ms + 2 * self._transfer_ms(message)
+        self._begin(_Errand(client, message, memory_bytes, deadline_ms), now_ms)
         return number
 
     def retire(self, client: ClientId) -> None:
@@ -210,7 +213,10 @@ class FailoverCore:
         errand.server = server
         self._choice.note_asked(server, now_ms)
         self._output.append(Send(server, errand.message))
-        self._wait_until(errand, now_ms + self._patience_ms(errand.attempts))
+        self._wait_until(errand, now_ms + self._patience_ms(errand.attempts) + self._transfer_ms(errand.message))
+
+    def _transfer_ms(self, message: OpenClient | Request) -> int:
+        return (len(message.payload) >> 20) * self._settings.ms_per_mib if isinstance(message, Request) else 0
 
     def _patience_ms(self, attempts: int) -> float:
         settings = self._settings
@@ -269,6 +275,11 @@ class FailoverCore:
         if fault:
             self.on_misbehaviour(server, fault, now_ms)
         else:
+            self._choice.note_heard(server)
+
+    def on_progress(self, server: int) -> None:
+        """A part of a large reply has come: the server is not silent."""
+        if self._choice.is_up(server):
             self._choice.note_heard(server)
 
     def on_misbehaviour(self, server: int, reason: str, now_ms: float) -> None:

@@ -31,10 +31,13 @@ class FailoverSettings:
     open_requests_max: int = 4096
     """Requests and openings under way; more are answered `UNAVAILABLE` at once."""
     open_bytes_max: int = 128 * 1024 * 1024
-    """Bytes of requests under way: each is kept to be repeated."""
+    """Bytes of requests under way: each is kept to be repeated.  Those in files do not count."""
     spread_ms: int = 20
     spread_ms_per_request: float = 0.1
     """When a server dies, what was under way there is repeated spread over this time, not all in one moment."""
+    ms_per_mib: int = 500
+    """Added to every attempt for each full MiB of a request, and twice to its deadline: it has to be sent, ordered and
+    executed, and a repetition sends it all again."""
 
 
 class Connect(NamedTuple):

@@ -22,7 +22,7 @@ class RequestSender(Protocol):
         """Ask for a client id."""
         ...
 
-    def submit(self, client: ClientId, payload: bytes, on_decided: Callable[[Outcome, bytes], None]) -> int:
+    def submit(self, client: ClientId, payload: bytes, on_decided: Callable[[Outcome, bytes], None]) -> object:
         """Send the next request of an id."""
         ...
 

@@ -6,18 +6,21 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.client.failover_values import FailoverSettings, Noted
+from replica_manager.client.large_uploads import LargeUploads
 from replica_manager.client.proxy_port import ProxyPort
 from replica_manager.config_addresses import Address
 from replica_manager.control.event_rate import EventRate
 from replica_manager.end_signals import end_signals
 from replica_manager.file_limit import admit_connections
 from replica_manager.intake.dead_clients import drop_dead_clients
+from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.port import Outcome
+from replica_manager.value_spool import ValueSpool
 
 SWEEP_INTERVAL_S = 5.0
 DRAIN_S = 10.0
@@ -39,6 +42,7 @@ class ProxySettings:
     """Of one request, head included: what the cell takes."""
     connections_max: int = 8192
     failover: FailoverSettings = field(default_factory=FailoverSettings)
+    door: FrontDoor = field(default_factory=FrontDoor)
 
 
 class FailoverProxy:
@@ -52,10 +56,17 @@ class FailoverProxy:
         self._ended = asyncio.Event()
         self._signals = 0
         self._loop = asyncio.get_running_loop()
+        spool = ValueSpool(None, lambda reason: self._say("spool", reason))
+        door = replace(settings.door, new_buffer=spool.new_buffer)
         self._client = FailoverClient(
-            settings.addresses, settings.failover, generator=random.Random(), on_note=self._on_note
+            settings.addresses,
+            settings.failover,
+            generator=random.Random(),
+            on_note=self._on_note,
+            new_buffer=spool.new_buffer,
         )
-        self.port = ProxyPort(self._client, self._loop.call_soon)
+        sender = LargeUploads(self._client, door.spool_bytes_max, self._loop.call_soon)
+        self.port = ProxyPort(sender, self._loop.call_soon)
         connections_max = admit_connections(settings.connections_max)
         if connections_max < settings.connections_max:
             tell(f"{connections_max} of {settings.connections_max} connections: the system allows no more open files")
@@ -65,6 +76,7 @@ class FailoverProxy:
             connections_max,
             self._on_rejected,
             lambda: time.monotonic() * 1000,
+            door,
         )
 
     async def serve(self, listening: socket.socket) -> None:
@@ -74,15 +86,17 @@ class FailoverProxy:
         drop_dead_clients(listening)
         async with self._client:
             server = await self._loop.create_server(self.listener.connection, sock=listening, backlog=BACKLOG)
-            sweeping = self._loop.create_task(self._sweep())
+            tasks = [self._loop.create_task(work) for work in (self._sweep(), self._watch_certificate())]
+            scheme = "HTTP" if self.listener.door.certificate is None else "HTTPS"
             host, port = listening.getsockname()[:2]
-            self._tell(f"listening for HTTP on {_bracketed(host)}:{port}")
+            self._tell(f"listening for {scheme} on {_bracketed(host)}:{port}")
             try:
                 await self._ended.wait()
                 server.close()
                 await self._drain()
             finally:
-                sweeping.cancel()
+                for task in tasks:
+                    task.cancel()
                 self.listener.close()
                 self._tell(self._summary())
 
@@ -108,6 +122,12 @@ class FailoverProxy:
             await asyncio.sleep(SWEEP_INTERVAL_S)
             self.listener.sweep()
             self._tell_suppressed()
+
+    async def _watch_certificate(self) -> None:
+        if (certificate := self.listener.door.certificate) is not None:
+            await certificate.watch(
+                lambda until: self._tell(f"a new certificate is in use, valid until {until}"), self._tell
+            )
 
     # -- lines -------------------------------------------------------------------------------------------------
 

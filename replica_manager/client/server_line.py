@@ -10,10 +10,12 @@ from replica_manager.intake.framed_messages import (
     ToClient,
     ToServer,
     decode_to_client,
-    encode,
+    frame_parts,
 )
+from replica_manager.large_values import MemoryBuffer, NewBuffer
+from replica_manager.paced_writer import PacedWriter
 
-REPLY_BYTES_MAX = 64 * 1024 * 1024
+REPLY_BYTES_MAX = 1024 * 1024 * 1024
 """Of one frame; what a domain may answer (`frame_bytes_max`) is less in any cell that works."""
 
 
@@ -25,10 +27,13 @@ class ServerLine(asyncio.Protocol):
         on_message: Callable[[ToClient], None],
         on_garbage: Callable[[str], None],
         on_end: Callable[[str], None],
+        on_progress: Callable[[], None] = lambda: None,
+        new_buffer: NewBuffer = MemoryBuffer,
     ) -> None:
-        """Report to these; `on_garbage` is told what is wrong, `on_end` why."""
+        """Report to these; `on_garbage` is told what is wrong, `on_end` why, `on_progress` of a part of a message."""
+        self._on_progress = on_progress
         self._on_message, self._on_garbage, self._on_end = on_message, on_garbage, on_end
-        self._splitter = FrameSplitter(REPLY_BYTES_MAX)
+        self._splitter = FrameSplitter(REPLY_BYTES_MAX, new_buffer)
         self._transport: asyncio.Transport | None = None
         self._out: list[bytes] = []
         self._is_hung_up = False
@@ -38,7 +43,7 @@ class ServerLine(asyncio.Protocol):
         """Send with everything else of this turn of the loop."""
         if not self._out:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._out.append(encode(message))
+        self._out += frame_parts(message)
 
     def hang_up(self) -> None:
         """End the connection; nothing is reported any more."""
@@ -48,7 +53,7 @@ class ServerLine(asyncio.Protocol):
 
     def _flush(self) -> None:
         if self._transport is not None and not self._is_hung_up:
-            self._transport.write(b"".join(self._out))
+            self._writer.write_all(self._out)
         self._out.clear()
 
     # -- asyncio.Protocol --------------------------------------------------------------------------------------
@@ -57,8 +62,17 @@ class ServerLine(asyncio.Protocol):
         """Begin."""
         # Not isinstance: uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
+        self._writer = PacedWriter(self._transport)
         if self._is_hung_up:
             self._transport.abort()
+
+    def pause_writing(self) -> None:
+        """The server is behind."""
+        self._writer.pause()
+
+    def resume_writing(self) -> None:
+        """The server has caught up."""
+        self._writer.resume()
 
     def data_received(self, data: bytes) -> None:
         """Report what is complete."""
@@ -75,10 +89,13 @@ class ServerLine(asyncio.Protocol):
             fault = error
         if fault is not None and not self._is_hung_up:
             self._on_garbage(str(fault))
+        elif self._splitter.spooled_bytes and not self._is_hung_up:
+            self._on_progress()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Report the end."""
         self._transport = None
+        self._writer.discard()
         self.has_ended = True
         if not self._is_hung_up:
             self._on_end(str(exc or "the server closed the connection"))

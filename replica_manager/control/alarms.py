@@ -65,6 +65,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("fencing_failed", "fencing_failed"),
     AlarmRule("certificate_expires", "certificate_expires"),
     AlarmRule("certificate_expires", "peer_refused", _is_expired),
+    AlarmRule("site_certificate_refused", "site_certificate_refused"),
     # What is below the cell fails.
     AlarmRule("storage_failed", "storage_failed"),
     AlarmRule("set_aside_full", "set_aside_full"),

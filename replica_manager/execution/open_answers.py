@@ -7,11 +7,14 @@ Source: design "Fault model and promises", 3 (containment).
 """
 
 from replica_manager.execution.errors import FeedMisuse
+from replica_manager.large_values import LARGE_BYTES
 
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
 """With so many bytes open, the domain is handed no further request until others have voted."""
 ANSWER_BYTES_LIMIT = 4 * ANSWER_BYTES_MAX
 """Above that the domain is given up: what it had been handed already was answered with far more than usual."""
+SPOOLED_BYTES_LIMIT = 4 * 1024 * 1024 * 1024
+"""The same for large answers, which wait in files: clients may ask for many downloads at once."""
 ANSWER_BYTES_FREE = 1024
 """So small an answer is not counted: `open_requests_max` of them are a few MiB."""
 FORGETTING = 0.9
@@ -25,6 +28,7 @@ class OpenAnswers:
         """Nothing is answered."""
         self._bytes: dict[int, int] = {}
         self.byte_count = 0
+        self._spooled_bytes = 0
         self.usual_bytes = 0.0
         """How large an answer is expected to be; 0: none has been counted yet."""
 
@@ -41,9 +45,12 @@ class OpenAnswers:
         self.usual_bytes = max(byte_count, FORGETTING * self.usual_bytes)
         self._bytes[sequence] = byte_count
         self.byte_count += byte_count
-        if self.byte_count > ANSWER_BYTES_LIMIT:
+        self._spooled_bytes += byte_count if byte_count > LARGE_BYTES else 0
+        if self.byte_count - self._spooled_bytes > ANSWER_BYTES_LIMIT or self._spooled_bytes > SPOOLED_BYTES_LIMIT:
             raise FeedMisuse(f"its answers to open requests occupy {self.byte_count} bytes")
 
     def settle(self, sequence: int) -> None:
         """The number is decided; repeated, or for another domain's number, this changes nothing."""
-        self.byte_count -= self._bytes.pop(sequence, 0)
+        byte_count = self._bytes.pop(sequence, 0)
+        self.byte_count -= byte_count
+        self._spooled_bytes -= byte_count if byte_count > LARGE_BYTES else 0

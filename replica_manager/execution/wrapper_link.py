@@ -11,10 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol, cast
 
-from exec_wrapper.framing import encode_frame
 from exec_wrapper.wire import FromWrapper, ToWrapper, WrapperHello
 from replica_manager.execution.errors import LinkError
+from replica_manager.execution.large_frames import frame_parts
 from replica_manager.execution.wrapper_session import NO_EPOCH, WrapperLimits, WrapperSession
+from replica_manager.large_values import MemoryBuffer, NewBuffer
+from replica_manager.paced_writer import PacedWriter
 
 _RETRY_S_MIN: Final = 0.01
 _RETRY_S_MAX: Final = 0.2
@@ -54,6 +56,8 @@ class LinkSettings:
     """Bytes that wait for a domain that does not read, for instance a suspended one.  At least two frames."""
     open_timeout_ms: int = 300_000
     """From `open` to the echo: a virtual machine boots meanwhile."""
+    new_buffer: NewBuffer = MemoryBuffer
+    """Collects a large answer while it arrives."""
 
 
 OnFrames = Callable[[Sequence[FromWrapper]], None]
@@ -120,7 +124,14 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # Not isinstance: uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(self._session.opening_frame())
+        self._writer = PacedWriter(self._transport)
+        self._writer.write(self._session.opening_frame())
+
+    def pause_writing(self) -> None:
+        self._writer.pause()
+
+    def resume_writing(self) -> None:
+        self._writer.resume()
 
     def data_received(self, data: bytes) -> None:
         session = self._session
@@ -148,7 +159,7 @@ class _Connection(asyncio.Protocol):
 
     @property
     def buffered_bytes(self) -> int:
-        waiting = 0 if self._transport is None else self._transport.get_write_buffer_size()
+        waiting = 0 if self._transport is None else self._writer.unsent_bytes
         return waiting + self._unsent_bytes
 
     def close(self) -> None:
@@ -164,13 +175,12 @@ class _Connection(asyncio.Protocol):
             self.greeted.set_result(session.hello)
 
     def _flush(self) -> None:
-        frames = b"".join(self._unsent)
-        self._unsent.clear()
+        frames, self._unsent = self._unsent, []
         self._unsent_bytes = 0
         if self._transport is None or self.end is not None:
             return
-        self._transport.write(frames)
-        waiting = self._transport.get_write_buffer_size()
+        self._writer.write_all(frames)
+        waiting = self._writer.unsent_bytes
         if waiting > self._settings.write_buffer_bytes_max:
             text = f"{waiting} bytes wait, allowed are {self._settings.write_buffer_bytes_max}"
             self._finish(LinkEnd(LinkEndReason.WRITE_BUFFER_FULL, text))
@@ -180,6 +190,7 @@ class _Connection(asyncio.Protocol):
             return
         self.end = end
         if self._transport is not None:
+            self._writer.discard()
             self._transport.abort()
         if self.is_started:
             self._on_end(end)
@@ -229,7 +240,7 @@ class _StreamLink:
 
     async def _attempt(self, epoch: bytes) -> _Connection:
         """Return a connection that is greeted, or one that has ended."""
-        session = WrapperSession(epoch, self._settings.limits, self._former_epoch)
+        session = WrapperSession(epoch, self._settings.limits, self._former_epoch, self._settings.new_buffer)
         connection = _Connection(session, self._settings, self._on_frames, self._on_end)
         try:
             await self._connect_once(connection)
@@ -243,7 +254,8 @@ class _StreamLink:
 
     def send(self, message: ToWrapper) -> None:
         """See `WrapperLink`."""
-        self.send_frames(encode_frame(message))
+        for part in frame_parts(message):
+            self.send_frames(part)
 
     def send_frames(self, frames: bytes) -> None:
         """See `WrapperLink`."""

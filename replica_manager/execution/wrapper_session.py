@@ -11,7 +11,7 @@ import enum
 from dataclasses import dataclass
 from typing import Final
 
-from exec_wrapper.framing import FrameDecoder, decode_from_wrapper, encode_frame
+from exec_wrapper.framing import decode_from_wrapper, encode_frame
 from exec_wrapper.layout import KIND_WRAPPER_HELLO, LENGTH_BYTES, WRAPPER_HELLO_BYTES_MAX
 from exec_wrapper.wire import (
     EPOCH_BYTES,
@@ -24,6 +24,8 @@ from exec_wrapper.wire import (
     WireError,
     WrapperHello,
 )
+from replica_manager.execution.large_frames import LargeFrameDecoder
+from replica_manager.large_values import MemoryBuffer, NewBuffer
 
 NO_EPOCH: Final = bytes(EPOCH_BYTES)
 STALE_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -65,13 +67,16 @@ class WrapperLimits:
 class WrapperSession:
     """One connection with one wrapper.  After a misbehaviour nothing is believed any more."""
 
-    def __init__(self, epoch: bytes, limits: WrapperLimits, former_epoch: bytes = NO_EPOCH) -> None:
+    def __init__(
+        self, epoch: bytes, limits: WrapperLimits, former_epoch: bytes = NO_EPOCH, new_buffer: NewBuffer = MemoryBuffer
+    ) -> None:
         """Begin before the echo.
 
         Args:
             epoch: 16 random bytes, new for every connection.
             limits: what the domain may send.
             former_epoch: the one of the last connection with this wrapper; it is a secret of the two.
+            new_buffer: collects a large answer while it arrives.
         """
         assert len(epoch) == EPOCH_BYTES
         self.epoch = epoch
@@ -85,7 +90,7 @@ class WrapperSession:
         """Bytes that belonged to a former connection."""
         self._former_epoch = former_epoch
         self._limits = limits
-        self._decoder: FrameDecoder[FromWrapper] = decode_from_wrapper(limits.frame_bytes_max)
+        self._decoder = LargeFrameDecoder(decode_from_wrapper(limits.frame_bytes_max), new_buffer)
         self._is_echo_found = False
         self._before_echo = b""
 

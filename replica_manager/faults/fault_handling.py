@@ -127,7 +127,8 @@ class FaultHandling:
             return
         if self._rest.is_blocking and self._rest.is_resting(record.sequence, self._awaited(record), now_ms):
             self.clock.restart(now_ms)
-        share = self.clock.share(now_ms)
+        result_bytes = max((len(reply) + len(update) for reply, update in record.values.values()), default=0)
+        share = self.clock.share(now_ms, record.payload_bytes + result_bytes)
         is_late = share >= 1 and now_ms >= self._patient_until_ms
         has_diverged = isinstance(outcome, Diverged)
         self._set_alert(has_diverged or share >= ALERT_SHARE or self._lacks_voters(), output)

@@ -24,6 +24,8 @@ WAIT_HALVING_MS = 30_000
 """The time that the cell has waited for votes, and that domains have worked, count half after this."""
 PATIENCE_MS = 10_000
 """The cell may have waited for so long of late, as `WAIT_HALVING_MS` has it: a quarter of the time, if it goes on."""
+MS_PER_MIB = 200
+"""Added to the limit for each full MiB of a request and its result."""
 SLOWNESS_MAX = 10
 """Patience ends only if it waited so many times longer than a domain here worked: service and load may be heavy."""
 
@@ -103,12 +105,16 @@ class StallClock:
         if self._voted_ms is not None:
             self._voted_ms = now_ms
 
-    def share(self, now_ms: int) -> float:
-        """Return how much of its time the watched number has used; from 1 on it stalls."""
+    def share(self, now_ms: int, byte_count: int = 0) -> float:
+        """Return how much of its time the watched number has used; from 1 on it stalls.
+
+        `byte_count` is the size of its request and result: replicas that move megabytes differ by seconds.
+        """
         if self._sequence == 0:
             return 0.0
         # A request on which nobody has voted may be one that hangs whoever executes it: more domains would hang too.
         if self._voted_ms is None:
             return 0.0
         waiting_ms = now_ms - self._voted_ms
-        return waiting_ms / self._limit_ms(self._waited_ms + waiting_ms)
+        limit_ms = self._limit_ms(self._waited_ms + waiting_ms) + (byte_count >> 20) * MS_PER_MIB
+        return waiting_ms / min(self._max_ms, limit_ms)

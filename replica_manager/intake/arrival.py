@@ -6,16 +6,25 @@ A limit per connection alone would allow their product: with thousands of connec
 HELD_BYTES_MAX = 256 * 1024 * 1024
 """Bytes over all connections of a listener."""
 PARTIAL_MS_MAX = 30_000
-"""A request must be complete this long after its first byte."""
+"""A request must be complete this long after its first byte, and a second for each `BYTES_PER_S_MIN` that came."""
+BYTES_PER_S_MIN = 8 * 1024
 
 
 class HeldBytes:
     """Counts for one listener."""
 
-    def __init__(self, bytes_max: int = HELD_BYTES_MAX) -> None:
-        """Allow `bytes_max` bytes at a time."""
+    def __init__(self, bytes_max: int = HELD_BYTES_MAX, spooled_bytes_max: int = HELD_BYTES_MAX) -> None:
+        """Allow `bytes_max` bytes in memory at a time, and `spooled_bytes_max` in files."""
         self.bytes_max = bytes_max
         self.byte_count = 0
+        self.spooled_bytes_max = spooled_bytes_max
+        self.spooled_bytes = 0
+
+    @property
+    def excess(self) -> str:
+        """Why a connection ends whose `Arrival.hold` has failed."""
+        limit = self.bytes_max if self.byte_count > self.bytes_max else self.spooled_bytes_max
+        return f"more than {limit} bytes of incomplete requests"
 
 
 class Arrival:
@@ -25,13 +34,17 @@ class Arrival:
         """Hold nothing yet of `held`."""
         self._held = held
         self._byte_count = 0
+        self._spooled_bytes = 0
         self._began_ms: float | None = None
+        self._read_ms = 0.0
 
-    def hold(self, byte_count: int) -> bool:
-        """Note how many bytes the connection holds; say whether all of them together are still allowed."""
-        self._held.byte_count += byte_count - self._byte_count
-        self._byte_count = byte_count
-        return self._held.byte_count <= self._held.bytes_max
+    def hold(self, byte_count: int, spooled_bytes: int = 0) -> bool:
+        """Note how many bytes the connection holds, and how many of them in files; say whether that is allowed."""
+        held = self._held
+        held.byte_count += byte_count - spooled_bytes - self._byte_count
+        held.spooled_bytes += spooled_bytes - self._spooled_bytes
+        self._byte_count, self._spooled_bytes = byte_count - spooled_bytes, spooled_bytes
+        return held.byte_count <= held.bytes_max and held.spooled_bytes <= held.spooled_bytes_max
 
     def note(self, *, is_partial: bool, is_new: bool, now_ms: float) -> None:
         """The connection was read from.
@@ -41,6 +54,7 @@ class Arrival:
             is_new: whether another one was completed, so that this one has just begun.
             now_ms: monotonic time.
         """
+        self._read_ms = now_ms
         if not is_partial:
             self._began_ms = None
         elif is_new or self._began_ms is None:
@@ -49,13 +63,15 @@ class Arrival:
     def restart_clock(self, now_ms: float) -> None:
         """The connection was not read from for a while: that is not the client's slowness."""
         if self._began_ms is not None:
-            self._began_ms = now_ms
+            self._began_ms = self._read_ms = now_ms
 
     def is_late(self, now_ms: float) -> bool:
-        """Whether the newest request should have been complete by now."""
-        return self._began_ms is not None and now_ms - self._began_ms > PARTIAL_MS_MAX
+        """Whether the newest request should have been complete by now, or has stopped coming."""
+        if self._began_ms is None:
+            return False
+        earned_ms = 1000 * ((self._byte_count + self._spooled_bytes) // BYTES_PER_S_MIN)
+        return now_ms - min(self._began_ms + earned_ms, self._read_ms) > PARTIAL_MS_MAX
 
     def end(self) -> None:
         """The connection is gone; idempotent."""
-        self._held.byte_count -= self._byte_count
-        self._byte_count = 0
+        self.hold(0)

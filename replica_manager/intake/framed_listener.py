@@ -6,6 +6,7 @@ from typing import cast
 
 from replica_manager.identifiers import ClientId
 from replica_manager.intake.arrival import Arrival, HeldBytes
+from replica_manager.intake.forwarding import IpAddress
 from replica_manager.intake.framed_messages import (
     HEADER_BYTES_MAX,
     ClientOpened,
@@ -15,10 +16,12 @@ from replica_manager.intake.framed_messages import (
     Reply,
     ToClient,
     decode_to_server,
-    encode,
+    frame_parts,
 )
+from replica_manager.intake.front_door import FrontDoor, peer_of
 from replica_manager.intake.port import IntakePort, Outcome, Submission
 from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
+from replica_manager.paced_writer import PacedWriter
 
 SILENT_MS_MAX = 300_000
 """After so long a connection that has never said anything is ended if its place is needed.  Not before: clients keep
@@ -35,7 +38,8 @@ class FramedConnection(asyncio.Protocol):
     def __init__(self, listener: "FramedListener") -> None:
         """Serve a connection of `listener`."""
         self._listener = listener
-        self._splitter = FrameSplitter(listener.request_bytes_max + HEADER_BYTES_MAX)
+        self._splitter = FrameSplitter(listener.request_bytes_max + HEADER_BYTES_MAX, listener.door.new_buffer)
+        self._port = listener.port
         self._arrival = Arrival(listener.held)
         self._transport: asyncio.Transport | None = None
         self._out: list[bytes] = []
@@ -54,12 +58,23 @@ class FramedConnection(asyncio.Protocol):
             return
         # Not isinstance: uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
+        self._writer = PacedWriter(self._transport)
+        self._port = self._listener.port_for(peer_of(transport))
+
+    def pause_writing(self) -> None:
+        """The client is behind."""
+        self._writer.pause()
+
+    def resume_writing(self) -> None:
+        """The client has caught up."""
+        self._writer.resume()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """End."""
         self._arrival.end()
         if self._transport is not None:
             self._transport = None
+            self._writer.discard()
             self._listener.release(self)
 
     def data_received(self, data: bytes) -> None:
@@ -104,16 +119,16 @@ class FramedConnection(asyncio.Protocol):
     def _note_arrival(self, *, is_new: bool) -> None:
         pending_bytes = self._splitter.pending_bytes
         self._arrival.note(is_partial=pending_bytes > 0, is_new=is_new, now_ms=self._listener.now_ms())
-        if not self._arrival.hold(pending_bytes):
-            self.reject(f"more than {self._listener.held.bytes_max} bytes of incomplete requests")
+        if not self._arrival.hold(pending_bytes, self._splitter.spooled_bytes):
+            self.reject(self._listener.held.excess)
 
     def _take(self, body: bytes) -> None:
         message = decode_to_server(body)
         self._has_spoken = True
         if isinstance(message, OpenClient):
-            self._listener.port.open_client(self, message.token)
+            self._port.open_client(self, message.token)
         else:
-            self._listener.port.submit(self, Submission(ClientId(message.client), message.number, message.payload))
+            self._port.submit(self, Submission(ClientId(bytes(message.client)), message.number, message.payload))
 
     def reject(self, reason: str) -> None:
         """End a connection that breaks the protocol."""
@@ -134,7 +149,12 @@ class FramedConnection(asyncio.Protocol):
     @property
     def unread_bytes(self) -> int:
         """Replies that the client has not taken."""
-        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+        return 0 if self._transport is None else self._writer.unsent_bytes
+
+    @property
+    def spooled_bytes(self) -> int:
+        """What of them is in files."""
+        return 0 if self._transport is None else self._writer.spooled_bytes
 
     def close(self) -> None:
         """The server stops."""
@@ -156,14 +176,13 @@ class FramedConnection(asyncio.Protocol):
             return
         if not self._out:
             self._listener.flush_soon(self)
-        self._out.append(encode(message))
+        self._out += frame_parts(message)
 
     def flush(self, now_ms: float) -> None:
         """Write what was to be sent in this turn of the event loop."""
         if self._transport is not None:
-            replies = b"".join(self._out)
-            self._transport.write(replies)
-            self._backlog.look(self.unread_bytes, len(replies), now_ms)
+            self._writer.write_all(self._out)
+            self._backlog.look(self.unread_bytes, sum(map(len, self._out)), now_ms)
             self._listener.unread.note(self)
         self._out.clear()
 
@@ -178,6 +197,7 @@ class FramedListener:
         connections_max: int,
         on_rejected: Callable[[str], None],
         now_ms: Callable[[], float],
+        door: FrontDoor | None = None,
     ) -> None:
         """Make a listener.
 
@@ -187,13 +207,17 @@ class FramedListener:
             connections_max: connections at a time; more are refused.
             on_rejected: hears why a connection was ended.
             now_ms: monotonic clock.
+            door: how clients are received.
         """
         self.port = port
+        self.port_for: Callable[[IpAddress | None], IntakePort] = lambda _peer: self.port
+        """Where the requests of a connection from an address go; its owner may set it."""
         self.request_bytes_max = request_bytes_max
         self.on_rejected = on_rejected
         self.now_ms = now_ms
-        self.held = HeldBytes()
-        self.unread = UnreadReplies()
+        self.door = door or FrontDoor()
+        self.held = HeldBytes(spooled_bytes_max=self.door.spool_bytes_max)
+        self.unread = UnreadReplies(spooled_bytes_max=self.door.spool_bytes_max)
         self._connections_max = connections_max
         self.connections: set[FramedConnection] = set()
         self._unflushed: list[FramedConnection] = []

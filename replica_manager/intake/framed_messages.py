@@ -6,6 +6,16 @@ that is repeated with the same number and payload, also to another server, is an
 
 import msgspec
 
+from replica_manager.large_values import (
+    LARGE_BYTES,
+    MemoryBuffer,
+    NewBuffer,
+    ValueBuffer,
+    decode_in_place,
+    encode_in_parts,
+    is_view,
+)
+
 LENGTH_BYTES = 4
 HEADER_BYTES_MAX = 256
 """Room for the fields around a payload."""
@@ -53,6 +63,7 @@ ToClient = ClientOpened | Reply
 _encoder = msgspec.msgpack.Encoder()
 _to_server: msgspec.msgpack.Decoder[ToServer] = msgspec.msgpack.Decoder(ToServer)
 _to_client: msgspec.msgpack.Decoder[ToClient] = msgspec.msgpack.Decoder(ToClient)
+_DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class FramedError(Exception):
@@ -68,18 +79,34 @@ def encode(message: ToServer | ToClient) -> bytes:
     return len(body).to_bytes(LENGTH_BYTES) + body
 
 
+def frame_parts(message: ToServer | ToClient) -> list[bytes]:
+    """Return the same as `encode` in consecutive parts; a large payload is one of them, and is not copied."""
+    if not isinstance(message, Request | Reply) or len(message.payload) <= LARGE_BYTES:
+        return [encode(message)]
+    parts = encode_in_parts(message)
+    return [sum(map(len, parts)).to_bytes(LENGTH_BYTES), *parts]
+
+
 class FrameSplitter:
     """Cuts a byte stream into the bodies of length-prefixed frames."""
 
-    def __init__(self, frame_bytes_max: int) -> None:
-        """Accept frames of at most `frame_bytes_max` bytes."""
+    def __init__(self, frame_bytes_max: int, new_buffer: NewBuffer = MemoryBuffer) -> None:
+        """Accept frames of at most `frame_bytes_max` bytes; `new_buffer` collects a large one while it arrives."""
+        self._new_buffer = new_buffer
+        self._large: ValueBuffer | None = None
+        self._large_bytes = 0
         self._frame_bytes_max = frame_bytes_max
         self._buffer = bytearray()
 
     @property
     def pending_bytes(self) -> int:
         """Bytes of the frame that is not complete."""
-        return len(self._buffer)
+        return len(self._buffer) if self._large is None else LENGTH_BYTES + len(self._large)
+
+    @property
+    def spooled_bytes(self) -> int:
+        """Those of them that occupy no memory."""
+        return 0 if self._large is None else len(self._large) - self._large.memory_bytes
 
     def feed(self, data: bytes) -> list[bytes]:
         """Take bytes; return the bodies that are complete.
@@ -87,9 +114,16 @@ class FrameSplitter:
         Raises:
             FramedError: a frame over the limit, behind its `bodies`.
         """
+        bodies: list[bytes] = []
+        if self._large is not None:
+            missing = self._large_bytes - len(self._large)
+            self._large.append(data[:missing])
+            if len(data) < missing:
+                return bodies
+            bodies.append(self._large.value())
+            self._large, data = None, data[missing:]
         buffer = self._buffer
         buffer += data
-        bodies: list[bytes] = []
         position, end = 0, len(buffer)
         while end - position >= LENGTH_BYTES:
             size = int.from_bytes(buffer[position : position + LENGTH_BYTES])
@@ -99,6 +133,10 @@ class FrameSplitter:
                 raise error
             stop = position + LENGTH_BYTES + size
             if stop > end:
+                if size > LARGE_BYTES:
+                    self._large, self._large_bytes = self._new_buffer(), size
+                    self._large.append(bytes(buffer[position + LENGTH_BYTES :]))
+                    position = end
                 break
             bodies.append(bytes(buffer[position + LENGTH_BYTES : stop]))
             position = stop
@@ -113,8 +151,8 @@ def decode_to_server(body: bytes) -> ToServer:
         FramedError: not a message of this protocol.
     """
     try:
-        return _to_server.decode(body)
-    except msgspec.DecodeError as error:
+        return decode_in_place(_to_server.decode, body) if is_view(body) else _to_server.decode(body)
+    except _DECODE_ERRORS as error:
         raise FramedError(str(error)) from error
 
 
@@ -125,6 +163,6 @@ def decode_to_client(body: bytes) -> ToClient:
         FramedError: not a message of this protocol.
     """
     try:
-        return _to_client.decode(body)
-    except msgspec.DecodeError as error:
+        return decode_in_place(_to_client.decode, body) if is_view(body) else _to_client.decode(body)
+    except _DECODE_ERRORS as error:
         raise FramedError(str(error)) from error

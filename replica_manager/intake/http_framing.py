@@ -1,95 +1,84 @@
-"""Finds where one HTTP/1.1 request ends and the next begins, strictly; the bytes themselves are forwarded unchanged.
+"""Finds where one HTTP/1.1 request ends and the next begins, strictly.  Pure.
 
-But for an offer to go on in HTTP/2 (`Upgrade: h2c`), which some clients add to every first request: it is between a
-client and the next server, so it is taken out here, and thereby not accepted (RFC 9110 section 7.8).
+Bodies are forwarded unchanged; `http_head` says what may change in a head.  Every replica must see the same message
+boundaries, so anything two parsers could read differently is refused: bare line feeds, folded lines, several or signed
+lengths, a length beside a transfer coding, codings other than `chunked`.  A request must pass two independent readers:
+this one and `httptools` (llhttp in strict mode).
 
-Every replica must see the same message boundaries, so anything two parsers could read differently is refused: bare
-line feeds, folded lines, several or signed lengths, a length beside a transfer coding, codings other than `chunked`.
-A request must pass two independent readers: this one and `httptools` (llhttp in strict mode).
-
-Source: RFC 9112 sections 2, 3, 5, 6, 7.1, 11.2.
+Source: RFC 9112 sections 2, 6, 7.1, 11.2.
 """
 
 import re
-from typing import NamedTuple
 
 import httptools
 
-HEAD_BYTES_MAX = 32 * 1024
-HEADERS_MAX = 100
-CHUNKS_MAX = 4096
-"""Of one request.  Clients that stream send kilobytes at a time; a megabyte in single bytes took 0.15 s to check."""
+from replica_manager.intake.http_head import (
+    CHUNKED,
+    HEAD_BYTES_MAX,
+    HEADERS_MAX,
+    TARGET_BYTES_MAX,
+    EditHeaders,
+    Head,
+    HttpRejected,
+    HttpRequest,
+    read_head,
+)
+from replica_manager.large_values import PIECE_BYTES, MemoryBuffer, NewBuffer, ValueBuffer
+
+__all__ = ["CHUNKS_MAX", "HEADERS_MAX", "HEAD_BYTES_MAX", "HttpFramer", "HttpRejected", "HttpRequest"]
+
+CHUNKS_MAX = 8192
+"""Small chunks of one request: a megabyte in single bytes took 0.15 s to check."""
+SMALL_CHUNK_BYTES = 512
 _CHUNK_LINE_BYTES_MAX = 256
 
 _EMPTY_LINES = re.compile(rb"(?:\r\n)++")
-_REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) ([\x21-\x7e]{1,16384}) HTTP/1\.([01])")
-_HEADER = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):([\x20-\x7e\x80-\xff\t]*)")
-"""The blanks around the value are in it: a pattern that told them apart took the cube of their number to refuse a line,
-hours for one of 32 KiB."""
 _CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,8})(?:[ \t]*;[\x20-\x7e\t]*)?")
-_DIGITS = re.compile(rb"[0-9]{1,15}")
+_UNENDED_TARGET = re.compile(rb"[A-Z]{1,16} [^ \r\n]*+")
 _NO_LINE_END = re.compile(rb"\x00|(?<!\r)\n")
-
-
-class HttpRejected(Exception):
-    """Raised when bytes are no request that is forwarded: the client's fault.  Nothing of it was executed.
-
-    The connection answers with `status` and ends, since the next boundary is unknown.
-    """
-
-    requests: "tuple[HttpRequest, ...]" = ()
-    """Complete requests before the offending bytes that no earlier call has returned."""
-
-    def __init__(self, status: int, reason: str) -> None:
-        """`status` is an HTTP status code, `reason` one sentence without the client's data."""
-        super().__init__(reason)
-        self.status = status
-        self.reason = reason
-
-
-class HttpRequest(NamedTuple):
-    """One complete request."""
-
-    raw: bytes
-    """The client's bytes, from the request line to the end of the body, without an offer of HTTP/2."""
-    is_last: bool
-    """Whether the connection ends after the reply."""
-
-
-class _Head(NamedTuple):
-    body_start: int
-    body_bytes: int
-    """Content-Length; -1: chunked."""
-    is_last: bool
-    expects_continue: bool
-    offers_http_2: bool
 
 
 class HttpFramer:
     """Cuts one client's byte stream into requests."""
 
-    def __init__(self, request_bytes_max: int) -> None:
-        """Accept requests of at most `request_bytes_max` bytes, head included."""
+    def __init__(
+        self, request_bytes_max: int, new_buffer: NewBuffer = MemoryBuffer, edit: EditHeaders | None = None
+    ) -> None:
+        """Accept requests of at most `request_bytes_max` bytes as the client sends them, head included.
+
+        Args:
+            request_bytes_max: the limit.
+            new_buffer: collects a long body while it arrives.
+            edit: changes the header lines of every request.
+        """
         self._request_bytes_max = request_bytes_max
+        self._new_buffer = new_buffer
+        self.edit = edit
         self._buffer = bytearray()
-        self._head: _Head | None = None
-        # Where to go on when more bytes come: read again from the start for every piece, a request in small pieces
-        # costs the square of its size.
+        self._request: _Request | None = None
+        # Where to go on when more bytes come: read again from the start for every piece, a head in small pieces costs
+        # the square of its size.
         self._head_searched = 0
-        self._chunk_line = 0
-        self._chunk_count = 0
         self.wants_continue = False
         """Whether the client waits for `100 Continue`; the reader of this clears it."""
+        self.is_verbatim = True
+        """Whether every byte so far is passed on as it came."""
 
     @property
     def is_between_requests(self) -> bool:
         """Whether no request has begun."""
-        return not self._buffer
+        return not self.pending_bytes
 
     @property
     def pending_bytes(self) -> int:
         """Bytes of the request that is not complete."""
-        return len(self._buffer)
+        return len(self._buffer) + (0 if self._request is None else self._request.taken_bytes)
+
+    @property
+    def spooled_bytes(self) -> int:
+        """Those of them that occupy no memory."""
+        collected = None if self._request is None else self._request.collected
+        return 0 if collected is None else len(collected) - collected.memory_bytes
 
     def feed(self, data: bytes, count_max: int | None = None) -> list[HttpRequest]:
         """Take bytes; return the requests that are complete, at most `count_max`: what is behind these is not read yet.
@@ -108,170 +97,157 @@ class HttpFramer:
         return requests
 
     def _next(self) -> HttpRequest | None:
-        if self._head is None:
-            self._head = self._read_head()
-            if self._head is None:
+        if self._request is None:
+            self._request = self._begin()
+            if self._request is None:
                 return None
-            self._chunk_line, self._chunk_count = self._head.body_start, 0
-            self.wants_continue = self._head.expects_continue
-        end = self._body_end(self._head)
-        # Also of a request that came in one piece: the limit must not depend on how the bytes arrive.
-        if (len(self._buffer) if end is None else end) > self._request_bytes_max:
-            raise HttpRejected(413, f"the request exceeds {self._request_bytes_max} bytes")
-        if end is None:
+            self.wants_continue = self._request.head.expects_continue
+        raw = self._request.take(self._buffer, self._new_buffer)
+        if raw is None:
             return None
-        raw = bytes(self._buffer[:end])
-        if self._head.offers_http_2:
-            raw = _without_offer(raw[: self._head.body_start]) + raw[self._head.body_start :]
-        request = HttpRequest(raw, self._head.is_last)
-        del self._buffer[:end]
-        self._head = None
+        request = HttpRequest(raw, self._request.head.is_last)
+        self._request = None
         self.wants_continue = False
-        _check_with_second_reader(raw)
         return request
 
-    # -- the head ----------------------------------------------------------------------------------------------
-
-    def _read_head(self) -> _Head | None:
+    def _begin(self) -> "_Request | None":
         buffer = self._buffer
         if (empty := _EMPTY_LINES.match(buffer)) is not None:  # RFC 9112 section 2.2: ignored before a request line
             del buffer[: empty.end()]
             self._head_searched = 0
+            self.is_verbatim = False
         begin = max(0, self._head_searched - 3)
         end = buffer.find(b"\r\n\r\n", begin, HEAD_BYTES_MAX)
         if end < 0:
-            if len(buffer) >= HEAD_BYTES_MAX:
-                raise HttpRejected(431, f"the head exceeds {HEAD_BYTES_MAX} bytes")
-            if _NO_LINE_END.search(buffer, begin):
-                raise HttpRejected(400, "a line does not end in CR LF")
+            self._refuse_hopeless_head(begin)
             self._head_searched = len(buffer)
             return None
         self._head_searched = 0
-        request_line, *lines = bytes(buffer[:end]).split(b"\r\n")
-        return self._interpret(request_line, lines, end + 4)
+        head = read_head(bytes(buffer[:end]), self.edit)
+        self.is_verbatim &= buffer.startswith(head.raw)
+        del buffer[: end + 4]
+        return _Request(head, end + 4, self._request_bytes_max)
 
-    def _interpret(self, request_line: bytes, lines: list[bytes], body_start: int) -> _Head:
-        found = _REQUEST_LINE.fullmatch(request_line)
-        if found is None:
-            raise HttpRejected(400, "the request line is malformed")
-        method, target, minor = found.groups()
-        if method == b"CONNECT" or not (target.startswith(b"/") or target == b"*"):
-            raise HttpRejected(400, "only requests for a path are served")
-        if len(lines) > HEADERS_MAX:
-            raise HttpRejected(431, f"more than {HEADERS_MAX} header lines")
-        headers = _read_headers(lines)
-        if minor == b"1" and len(headers.get(b"host", ())) != 1:
-            raise HttpRejected(400, "exactly one Host header is needed")
-        upgrades = [value.lower() for value in headers.get(b"upgrade", ())]
-        if upgrades not in ([], [b"h2c"]):
-            raise HttpRejected(400, "upgrades are not served")
-        if minor == b"0" and b"transfer-encoding" in headers:
-            raise HttpRejected(400, "a transfer coding in HTTP/1.0")
-        connection = b",".join(headers.get(b"connection", ())).lower()
-        # A client of HTTP/1.0 that asks for more waits for a reply that promises it, and replies are the service's.
-        is_last = b"close" in connection or minor == b"0"
-        body_bytes = self._body_bytes(headers)
-        return _Head(body_start, body_bytes, is_last, _expects_continue(headers), bool(upgrades))
-
-    def _body_bytes(self, headers: dict[bytes, list[bytes]]) -> int:
-        lengths = headers.get(b"content-length", [])
-        codings = headers.get(b"transfer-encoding", [])
-        if codings:
-            if lengths:
-                raise HttpRejected(400, "a length beside a transfer coding")
-            if [coding.lower() for coding in codings] != [b"chunked"]:
-                raise HttpRejected(501, "only the transfer coding chunked is served")
-            return -1
-        if not lengths:
-            return 0
-        if len(lengths) > 1 or _DIGITS.fullmatch(lengths[0]) is None:
-            raise HttpRejected(400, "the content length is not one number")
-        length = int(lengths[0])
-        if length > self._request_bytes_max:
-            raise HttpRejected(413, f"the request exceeds {self._request_bytes_max} bytes")
-        return length
-
-    # -- the body ----------------------------------------------------------------------------------------------
-
-    def _body_end(self, head: _Head) -> int | None:
-        if head.body_bytes >= 0:
-            end = head.body_start + head.body_bytes
-            return end if len(self._buffer) >= end else None
-        return self._chunks_end()
-
-    def _chunks_end(self) -> int | None:
+    def _refuse_hopeless_head(self, begin: int) -> None:
         buffer = self._buffer
-        while True:
-            position = self._chunk_line
-            line_end = buffer.find(b"\r\n", position, position + _CHUNK_LINE_BYTES_MAX)
+        if len(buffer) >= HEAD_BYTES_MAX:
+            if _UNENDED_TARGET.fullmatch(buffer, 0, HEAD_BYTES_MAX):
+                raise HttpRejected(414, f"the target exceeds {TARGET_BYTES_MAX} bytes")
+            raise HttpRejected(431, f"the head exceeds {HEAD_BYTES_MAX} bytes")
+        if _NO_LINE_END.search(buffer, begin):
+            raise HttpRejected(400, "a line does not end in CR LF")
+
+
+class _Request:
+    """A request whose head is read.  Positions count from the start of the framer's buffer."""
+
+    __slots__ = (
+        "_bytes_max",
+        "_is_in_chunk",
+        "_position",
+        "_reader",
+        "_small_chunks",
+        "collected",
+        "head",
+        "taken_bytes",
+    )
+
+    def __init__(self, head: Head, head_bytes: int, bytes_max: int) -> None:
+        self.head = head
+        self.taken_bytes = head_bytes
+        """What the client has sent of it before the start of the buffer."""
+        self.collected: ValueBuffer | None = None
+        self._bytes_max = bytes_max
+        self._position = max(0, head.body_bytes)
+        """Everything before it belongs to the body, whether it has arrived or not."""
+        self._is_in_chunk = False
+        """Whether the end of a chunk is expected at `_position`, or else a chunk line."""
+        self._small_chunks = 0
+        self._reader = _SecondReader()
+
+    def take(self, buffer: bytearray, new_buffer: NewBuffer) -> bytes | None:
+        """Remove from `buffer` what belongs to this request; return the request if that completes it."""
+        is_complete = self._scan_chunks(buffer) if self.head.body_bytes == CHUNKED else len(buffer) >= self._position
+        self._require_fit()
+        count = min(self._position, len(buffer))
+        if not is_complete and count < PIECE_BYTES:
+            return None
+        piece = bytes(buffer[:count]) if self.collected is not None else self.head.raw + buffer[:count]
+        del buffer[:count]
+        self._position -= count
+        self.taken_bytes += count
+        self._reader.check(piece, is_complete=is_complete)
+        if self.collected is None:
+            if is_complete:
+                return piece
+            self.collected = new_buffer()
+        self.collected.append(piece)
+        return self.collected.value() if is_complete else None
+
+    def _require_fit(self) -> None:
+        """Refuse a request as soon as it is known to be too large, however its bytes arrive."""
+        if self.taken_bytes + self._position > self._bytes_max:
+            raise HttpRejected(413, f"the request exceeds {self._bytes_max} bytes")
+
+    def _scan_chunks(self, buffer: bytearray) -> bool:
+        """Move `_position` as far as `buffer` tells; return whether it is at the end of the body."""
+        while not self._is_in_chunk or self._leave_chunk(buffer):
+            start = self._position
+            line_end = buffer.find(b"\r\n", start, start + _CHUNK_LINE_BYTES_MAX)
             if line_end < 0:
-                if len(buffer) - position >= _CHUNK_LINE_BYTES_MAX:
+                if len(buffer) - start >= _CHUNK_LINE_BYTES_MAX:
                     raise HttpRejected(400, "a chunk line is too long")
-                return None
-            found = _CHUNK_LINE.fullmatch(buffer, position, line_end)
+                return False
+            found = _CHUNK_LINE.fullmatch(buffer, start, line_end)
             if found is None:
                 raise HttpRejected(400, "a chunk line is malformed")
             size = int(found[1], 16)
             if size == 0:
-                return self._trailer_end(line_end)
-            if self._chunk_count == CHUNKS_MAX:
-                raise HttpRejected(413, f"the request has more than {CHUNKS_MAX} chunks")
-            position = line_end + 2 + size + 2
-            if position - 2 > self._request_bytes_max:
-                raise HttpRejected(413, f"the request exceeds {self._request_bytes_max} bytes")
-            if len(buffer) < position:
-                return None
-            if buffer[position - 2 : position] != b"\r\n":
-                raise HttpRejected(400, "a chunk does not end in CR LF")
-            self._chunk_line = position
-            self._chunk_count += 1
+                return self._end_chunks(buffer, line_end)
+            self._small_chunks += size < SMALL_CHUNK_BYTES
+            if self._small_chunks > CHUNKS_MAX:
+                raise HttpRejected(413, f"the request has more than {CHUNKS_MAX} small chunks")
+            self._position, self._is_in_chunk = line_end + 2 + size, True
+            self._require_fit()
+        return False
 
-    def _trailer_end(self, last_chunk_line_end: int) -> int | None:
-        buffer = self._buffer
-        if len(buffer) < last_chunk_line_end + 4:
-            return None
-        if buffer[last_chunk_line_end : last_chunk_line_end + 4] != b"\r\n\r\n":
+    def _leave_chunk(self, buffer: bytearray) -> bool:
+        end = self._position + 2
+        if len(buffer) < end:
+            return False
+        if buffer[self._position : end] != b"\r\n":
+            raise HttpRejected(400, "a chunk does not end in CR LF")
+        self._position, self._is_in_chunk = end, False
+        return True
+
+    def _end_chunks(self, buffer: bytearray, line_end: int) -> bool:
+        if len(buffer) < line_end + 4:
+            return False
+        if buffer[line_end : line_end + 4] != b"\r\n\r\n":
             raise HttpRejected(400, "trailers are not served")
-        return last_chunk_line_end + 4
+        self._position = line_end + 4
+        return True
 
 
-def _read_headers(lines: list[bytes]) -> dict[bytes, list[bytes]]:
-    headers: dict[bytes, list[bytes]] = {}
-    for line in lines:
-        found = _HEADER.fullmatch(line)
-        if found is None:
-            raise HttpRejected(400, "a header line is malformed")
-        headers.setdefault(found[1].lower(), []).append(found[2].strip(b" \t"))
-    return headers
+class _Completions:
+    def __init__(self) -> None:
+        self.count = 0
 
-
-def _without_offer(head: bytes) -> bytes:
-    """Take out what is meant for the next server alone: the offer, its settings, and the line that names them."""
-    offer = (b"upgrade", b"http2-settings", b"connection")
-    lines = head.split(b"\r\n")
-    return b"\r\n".join(line for line in lines if line.partition(b":")[0].lower() not in offer)
-
-
-def _expects_continue(headers: dict[bytes, list[bytes]]) -> bool:
-    expectations = [value.lower() for value in headers.get(b"expect", [])]
-    if expectations and expectations != [b"100-continue"]:
-        raise HttpRejected(417, "the expectation is not known")
-    return bool(expectations)
+    def on_message_complete(self) -> None:
+        self.count += 1
 
 
 class _SecondReader:
+    """Reads one request, piece by piece."""
+
     def __init__(self) -> None:
-        self.completed = 0
+        self._completions = _Completions()
+        self._parser = httptools.HttpRequestParser(self._completions)
 
-    def on_message_complete(self) -> None:
-        self.completed += 1
-
-
-def _check_with_second_reader(raw: bytes) -> None:
-    reader = _SecondReader()
-    try:
-        httptools.HttpRequestParser(reader).feed_data(raw)
-    except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-        raise HttpRejected(400, "the request is malformed") from error
-    if reader.completed != 1:
-        raise HttpRejected(400, "the end of the request is ambiguous")
+    def check(self, piece: bytes, *, is_complete: bool) -> None:
+        try:
+            self._parser.feed_data(piece)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            raise HttpRejected(400, "the request is malformed") from error
+        if self._completions.count != int(is_complete):
+            raise HttpRejected(400, "the end of the request is ambiguous")

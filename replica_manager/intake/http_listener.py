@@ -7,16 +7,19 @@ Source: design "Operator's view", Plain HTTP clients.
 """
 
 import asyncio
-import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import cast
 
 from replica_manager.identifiers import ClientId
 from replica_manager.intake.arrival import Arrival, HeldBytes
+from replica_manager.intake.client_stream import ClientStream, StreamError
+from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRequest
+from replica_manager.intake.http_replies import NOT_EXECUTED, REFUSALS, ends_connection, error_reply
 from replica_manager.intake.port import IntakePort, Outcome, Submission
 from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
+from replica_manager.large_values import is_view
 
 PIPELINED_MAX = 16
 """Requests of one connection that wait for their turn; above that nothing more is read, or taken for a request: a read
@@ -26,26 +29,6 @@ LINGER_MS_MAX = 5_000
 """So long a client may go on sending after it was told why its connection ends."""
 
 _STOPPING = "not executed, since this address is being closed; try again"
-_REASONS = {
-    400: "Bad Request",
-    413: "Content Too Large",
-    417: "Expectation Failed",
-    431: "Request Header Fields Too Large",
-    500: "Internal Server Error",
-    501: "Not Implemented",
-    502: "Bad Gateway",
-    503: "Service Unavailable",
-    504: "Gateway Timeout",
-}
-
-
-def error_reply(status: int, text: str, *, is_last: bool) -> bytes:
-    """Return a whole HTTP reply that the intake gives by itself."""
-    body = f"{status} {_REASONS[status]}: {text}\n".encode()
-    retry = "Retry-After: 1\r\n" if status == 503 else ""
-    ending = "Connection: close\r\n" if is_last else ""
-    head = f"HTTP/1.1 {status} {_REASONS[status]}\r\nContent-Type: text/plain\r\n{retry}{ending}"
-    return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
 
 class HttpConnection(asyncio.Protocol):
@@ -54,11 +37,10 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, listener: "HttpListener") -> None:
         """Serve a connection of `listener`."""
         self._listener = listener
-        self._framer = HttpFramer(listener.request_bytes_max)
+        self._framer = HttpFramer(listener.request_bytes_max, listener.door.new_buffer)
         self._arrival = Arrival(listener.held)
         self._transport: asyncio.Transport | None = None
         self._waiting: deque[HttpRequest] = deque()
-        self._waiting_bytes = 0
         self._is_paused = False
         """Whether there are as many as may wait: the framer may hold further ones."""
         self._client: ClientId | None = None
@@ -68,6 +50,8 @@ class HttpConnection(asyncio.Protocol):
         self._rejection: bytes | None = None
         """What the connection ends with, behind the replies that are due, maybe nothing; `None`: requests are taken."""
         self._has_client_ended = False
+        self._is_ending = False
+        """Whether the last reply is written."""
         self._is_lingering = False
         self._backlog = Backlog()
         self._active_ms = listener.now_ms()
@@ -78,16 +62,29 @@ class HttpConnection(asyncio.Protocol):
         """Begin."""
         # Not isinstance: uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
+        self._stream = ClientStream(self._transport, self._listener.door)
         if not self._listener.admit(self):
-            self._transport.write(error_reply(503, "too many connections", is_last=True))
+            self._stream.writer.write(error_reply(503, "too many connections", is_last=True))
             self._transport.close()
             self._transport = None
         elif self._listener.is_finishing:
             self.finish()  # it was accepted just before
+        elif not self._stream.is_open:
+            self._arrival.note(is_partial=True, is_new=True, now_ms=self._active_ms)
+
+    def pause_writing(self) -> None:
+        """The client is behind."""
+        self._stream.writer.pause()
+
+    def resume_writing(self) -> None:
+        """The client has caught up."""
+        self._stream.writer.resume()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """End."""
         self._transport = None
+        self._stream.writer.discard()
+        self._framer = HttpFramer(0)  # the cell may hold on to this connection until its request is decided
         self._arrival.end()
         self._listener.release(self)
 
@@ -96,9 +93,22 @@ class HttpConnection(asyncio.Protocol):
         if self._rejection is not None or self._transport is None:
             return
         self._active_ms = self._listener.now_ms()
+        try:
+            data = self._stream.receive(data)
+        except StreamError as error:
+            self._listener.on_rejected(str(error))
+            self._stop_reading(b"")
+            self._is_ending = True
+            self._transport.close()
+            return
+        if data and self._framer.edit is None:
+            self._framer.edit = self._listener.door.editor(self._stream.origin)
         self._take(data)
         if self._is_paused:
             self._transport.pause_reading()
+        elif self._stream.has_client_ended:
+            self._has_client_ended = True
+            self._rejection = self._rejection or b""
         self._maybe_submit()
 
     def _take(self, data: bytes) -> None:
@@ -109,21 +119,26 @@ class HttpConnection(asyncio.Protocol):
             requests = rejected.requests
             self._reject(rejected)
         self._waiting.extend(requests)
-        self._waiting_bytes += sum(len(request.raw) for request in requests)
         if not self._hold() and self._rejection is None:
-            limit = self._listener.held.bytes_max
-            self._reject(HttpRejected(503, f"more than {limit} bytes of incomplete requests"))
-        is_partial = self._framer.pending_bytes > 0
+            self._reject(HttpRejected(503, self._listener.held.excess))
+        is_partial = self._framer.pending_bytes > 0 or not self._stream.is_open
         self._arrival.note(is_partial=is_partial, is_new=bool(requests), now_ms=self._active_ms)
         self._is_paused = len(self._waiting) > PIPELINED_MAX
 
     def _hold(self) -> bool:
-        return self._arrival.hold(self._framer.pending_bytes + self._waiting_bytes)
+        held, spooled = self._framer.pending_bytes, self._framer.spooled_bytes
+        for request in self._waiting:
+            held += len(request.raw)
+            spooled += len(request.raw) if is_view(request.raw) else 0
+        return self._arrival.hold(held, spooled)
 
     def _reject(self, rejected: HttpRejected) -> None:
         """Answer what came before, then this, then nothing more."""
         self._listener.on_rejected(rejected.reason)
-        self._rejection = error_reply(rejected.status, rejected.reason, is_last=True)
+        self._stop_reading(error_reply(rejected.status, rejected.reason, is_last=True))
+
+    def _stop_reading(self, rejection: bytes) -> None:
+        self._rejection = rejection
         # Nothing more is parsed, and the connection may stay for a while: it holds no part of a request meanwhile.
         self._framer = HttpFramer(self._listener.request_bytes_max)
         self._hold()
@@ -131,15 +146,16 @@ class HttpConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """The client sends no more: answer what it sent, then close."""
         self._has_client_ended = True
-        if self._current is None and not self._waiting:
+        if self._is_lingering:
             return False
         self._rejection = self._rejection or b""
+        self._maybe_submit()
         return True
 
     # -- one request after another -----------------------------------------------------------------------------
 
     def _maybe_submit(self) -> None:
-        if self._current is not None or self._transport is None:
+        if self._current is not None or self._transport is None or self._is_ending:
             return
         if not self._waiting:
             if self._rejection is not None:
@@ -147,10 +163,9 @@ class HttpConnection(asyncio.Protocol):
             elif self._framer.wants_continue:
                 # Only now: before the replies to earlier requests it would be read as belonging to the first of them.
                 self._framer.wants_continue = False
-                self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                self._stream.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             return
         self._current = self._waiting.popleft()
-        self._waiting_bytes -= len(self._current.raw)
         self._hold()
         self._is_retried = False
         if self._is_paused:
@@ -169,13 +184,13 @@ class HttpConnection(asyncio.Protocol):
 
     def _end(self, rejection: bytes) -> None:
         """End the connection behind the last reply, and behind a rejection unless that is empty."""
-        assert self._transport is not None
-        self._transport.write(rejection)
+        self._is_ending = True
+        self._stream.writer.write(rejection)
         if rejection and not self._has_client_ended:
             # One turn later, when the system has taken the rejection.
             asyncio.get_running_loop().call_soon(self._linger)
         else:
-            self._transport.close()
+            self._stream.close()
 
     def _linger(self) -> None:
         """Send nothing more, but go on reading, and throw it away, until the client ends too or `sweep` ends it.
@@ -187,14 +202,13 @@ class HttpConnection(asyncio.Protocol):
         """
         if self._transport is None:
             return
-        if self.unread_bytes:
+        if self.unread_bytes or self._has_client_ended:
             # The client leaves earlier replies unread.  asyncio would end the stream behind them by itself, and nobody
             # could catch the error if the client resets the connection just then: it would end the server.
-            self._transport.close()
+            self._stream.close()
             return
         self._is_lingering = True
-        with contextlib.suppress(OSError):  # the client has reset it
-            self._transport.write_eof()
+        self._stream.write_eof()
 
     def _submit_current(self) -> None:
         assert self._current is not None
@@ -227,58 +241,50 @@ class HttpConnection(asyncio.Protocol):
                 # The connection was silent for so long that its id was evicted; the request was surely not executed.
                 self._client = None
                 self._maybe_retry()
-            case Outcome.TOO_LARGE:
-                self._refuse(413, "the request is too large")
-            case Outcome.SKIPPED:
-                self._refuse(500, "an operator skipped this request; it changed nothing")
-            case Outcome.MALFORMED:
-                self._refuse(400, "the servers do not take this for one HTTP request")
-            case Outcome.REPLY_LOST:
-                self._refuse(502, "executed, but its reply is no longer kept")
-            case Outcome.VOID:
-                self._refuse(502, "not executed: the replicas did not agree on its effects")
-            case Outcome.DISPUTED:
-                self._refuse(502, "executed; the replicas disagree on the reply")
-            case Outcome.UNDECIDED:
-                words = "no server answered in time; the request may have been executed, or may be yet"
-                self._refuse(504, words)
             case _:
-                self._refuse(503, "not executed; try again")
+                self._refuse(*REFUSALS.get(outcome, NOT_EXECUTED))
 
     def _maybe_retry(self) -> None:
         if self._is_retried:
-            self._refuse(503, "not executed; try again")
+            self._refuse(*NOT_EXECUTED)
         else:
             self._is_retried = True
             self._submit_current()
 
     def _refuse(self, status: int, text: str) -> None:
         """Answer the current request without the cell's help."""
-        assert self._current is not None
         reply = error_reply(status, text, is_last=False)
-        if self._current.raw.startswith(b"HEAD "):
+        if self._is_head_request:
             # A client that asked for the head takes no body (RFC 9110, 9.3.2): it would read one as the next reply.
             reply = reply[: reply.index(b"\r\n\r\n") + 4]
         self._answer(reply)
 
+    @property
+    def _is_head_request(self) -> bool:
+        return self._current is not None and self._current.raw[:5] == b"HEAD "
+
     def _answer(self, reply: bytes) -> None:
-        assert self._transport is not None
         assert self._current is not None
-        is_last = self._current.is_last
+        is_last = self._current.is_last or ends_connection(reply, is_head_request=self._is_head_request)
         self._current = None
         self._active_ms = self._listener.now_ms()
-        self._transport.write(reply)
+        self._stream.writer.write(reply)
         self._backlog.look(self.unread_bytes, len(reply), self._active_ms)
         if is_last:
-            self._transport.close()
-        else:
-            self._maybe_submit()
+            self._waiting.clear()
+            self._stop_reading(b"")
+        self._maybe_submit()
         self._listener.unread.note(self)
 
     @property
     def unread_bytes(self) -> int:
         """Replies that the client has not taken."""
-        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+        return 0 if self._transport is None else self._stream.writer.unsent_bytes
+
+    @property
+    def spooled_bytes(self) -> int:
+        """What of them is in files."""
+        return 0 if self._transport is None else self._stream.writer.spooled_bytes
 
     def reject(self, reason: str) -> None:
         """End the connection, and say why."""
@@ -303,11 +309,10 @@ class HttpConnection(asyncio.Protocol):
 
     def finish(self) -> None:
         """Submit nothing more; end the connection behind the reply that it waits for, or at once."""
-        if self._transport is None or self._transport.is_closing():
+        if self._transport is None or self._is_ending:
             return
         if self._waiting or self._framer.pending_bytes:
             self._waiting.clear()
-            self._waiting_bytes = 0
             self._is_paused = False
             self._transport.resume_reading()
             self._reject(HttpRejected(503, _STOPPING))
@@ -333,6 +338,7 @@ class HttpListener:
         connections_max: int,
         on_rejected: Callable[[str], None],
         now_ms: Callable[[], float],
+        door: FrontDoor | None = None,
     ) -> None:
         """Make a listener.
 
@@ -342,13 +348,15 @@ class HttpListener:
             connections_max: connections at a time; more are answered 503.
             on_rejected: hears why a connection was ended.
             now_ms: monotonic clock.
+            door: how clients are received.
         """
         self.port = port
         self.request_bytes_max = request_bytes_max
         self.on_rejected = on_rejected
         self.now_ms = now_ms
-        self.held = HeldBytes()
-        self.unread = UnreadReplies()
+        self.door = door or FrontDoor()
+        self.held = HeldBytes(spooled_bytes_max=self.door.spool_bytes_max)
+        self.unread = UnreadReplies(spooled_bytes_max=self.door.spool_bytes_max)
         self._connections_max = connections_max
         self.is_finishing = False
         """Whether requests are not taken any more."""

@@ -4,8 +4,10 @@ Every replica must see the same message boundaries.  Without this check a framed
 strict HTTP framing refuses, and have a domain's web server read two requests where the cell ordered one.
 """
 
+from replica_manager.intake.forwarding import without_claims
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected
 from replica_manager.intake.port import IntakePort, Outcome, ReplySink, Submission
+from replica_manager.large_values import MemoryBuffer, NewBuffer, pieces_of
 
 
 class HttpPayloads:
@@ -22,15 +24,41 @@ class HttpPayloads:
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
         """See `IntakePort.submit`; a payload that is no HTTP request is refused here, and the connection stays."""
-        is_readable = len(submission.payload) <= self._request_bytes_max
-        if is_readable and not is_one_request(submission.payload, self._request_bytes_max):
-            sink.replied(submission.client, submission.number, Outcome.MALFORMED, b"")
-        else:
+        if len(submission.payload) > self._request_bytes_max:
             self._port.submit(sink, submission)
+        elif is_one_request(submission.payload, self._request_bytes_max):
+            self._port.submit(sink, self._as_ordered(submission))
+        else:
+            sink.replied(submission.client, submission.number, Outcome.MALFORMED, b"")
+
+    def _as_ordered(self, submission: Submission) -> Submission:
+        return submission
 
     def forget(self, sink: ReplySink) -> None:
         """See `IntakePort.forget`."""
         self._port.forget(sink)
+
+
+class UntrustedPayloads(HttpPayloads):
+    """Also removes what a framed client that is no trusted proxy says about the address and scheme of its clients.
+
+    Its own address is not put in their place: it may differ from server to server, and a repetition must not.
+    """
+
+    def __init__(self, port: IntakePort, request_bytes_max: int, new_buffer: NewBuffer) -> None:
+        """As `HttpPayloads`; a large request is copied to a buffer."""
+        super().__init__(port, request_bytes_max)
+        self._new_buffer = new_buffer
+
+    def _as_ordered(self, submission: Submission) -> Submission:
+        framer = HttpFramer(self._request_bytes_max, self._new_buffer, without_claims)
+        (request,) = (request for piece in pieces_of(submission.payload) for request in framer.feed(piece))
+        return submission._replace(payload=request.raw)
+
+
+class _Discarding(MemoryBuffer):
+    def append(self, data: bytes) -> None:
+        pass
 
 
 def is_one_request(payload: bytes, request_bytes_max: int) -> bool:
@@ -38,8 +66,12 @@ def is_one_request(payload: bytes, request_bytes_max: int) -> bool:
 
     What follows the first request is not read: the server stands still meanwhile, and a megabyte has room for 55,000.
     """
+    framer, read_bytes = HttpFramer(request_bytes_max, _Discarding), 0
     try:
-        requests = HttpFramer(request_bytes_max).feed(payload, count_max=1)
+        for piece in pieces_of(payload):
+            read_bytes += len(piece)
+            if framer.feed(piece, count_max=1):
+                return framer.is_verbatim and framer.is_between_requests and read_bytes == len(payload)
     except HttpRejected:
-        return False
-    return [request.raw for request in requests] == [payload]
+        pass
+    return False

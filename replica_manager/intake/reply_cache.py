@@ -8,9 +8,14 @@ from typing import NamedTuple
 
 from replica_manager.identifiers import ClientId
 from replica_manager.intake.port import ReplySink
+from replica_manager.large_values import is_view
 
 REPLY_BYTES_MAX = 64 * 1024 * 1024
 """Bytes of all kept replies; a repetition of an older request is answered `REPLY_LOST`."""
+SPOOLED_BYTES_MAX = 1024 * 1024 * 1024
+"""The same for large replies, which are in files.  Apart, or one download would push out every other reply."""
+SPOOLED_ENTRIES_MAX = 32
+"""Each holds a file descriptor."""
 
 
 class Waiting(NamedTuple):
@@ -31,6 +36,7 @@ class ReplyCache:
         self._bytes_max = bytes_max
         self._replies: OrderedDict[ClientId, tuple[int, bytes]] = OrderedDict()
         self.byte_count = 0
+        self._spooled: ReplyCache | None = None
 
     def __len__(self) -> int:
         """Return the number of kept replies."""
@@ -38,6 +44,14 @@ class ReplyCache:
 
     def keep(self, client: ClientId, sequence: int, reply: bytes) -> None:
         """Keep the stable reply of `sequence`, unless a newer one of this client is there."""
+        if not is_view(reply):
+            self._keep(client, sequence, reply)
+            return
+        if self._spooled is None:
+            self._spooled = ReplyCache(SPOOLED_ENTRIES_MAX, SPOOLED_BYTES_MAX)
+        self._spooled._keep(client, sequence, reply)
+
+    def _keep(self, client: ClientId, sequence: int, reply: bytes) -> None:
         old = self._replies.get(client)
         if old is not None:
             if old[0] > sequence:
@@ -53,4 +67,6 @@ class ReplyCache:
     def find(self, client: ClientId, sequence: int) -> bytes | None:
         """Return the reply that was stable for `sequence`, if it is kept."""
         kept = self._replies.get(client)
-        return kept[1] if kept is not None and kept[0] == sequence else None
+        if kept is not None and kept[0] == sequence:
+            return kept[1]
+        return None if self._spooled is None else self._spooled.find(client, sequence)

@@ -4,6 +4,7 @@ A limit per connection would allow their product, with thousands of connections 
 off clients that read as fast as they can, since a proxy has the replies to all its clients come over one connection.
 """
 
+from collections.abc import Callable
 from typing import Protocol
 
 UNREAD_BYTES_MAX = 256 * 1024 * 1024
@@ -23,6 +24,11 @@ class Reader(Protocol):
     @property
     def unread_bytes(self) -> int:
         """What was written and is still here."""
+        ...
+
+    @property
+    def spooled_bytes(self) -> int:
+        """What of that is in files."""
         ...
 
     def reject(self, reason: str) -> None:
@@ -60,17 +66,38 @@ class Backlog:
 
 
 class UnreadReplies:
-    """Counts for one listener."""
+    """Counts for one listener: replies in memory, and replies in files."""
 
-    def __init__(self, bytes_max: int = UNREAD_BYTES_MAX) -> None:
-        """Allow `bytes_max` bytes at a time."""
-        self._bytes_max = bytes_max
-        self._unread: dict[Reader, int] = {}
-        self.byte_count = 0
+    def __init__(self, bytes_max: int = UNREAD_BYTES_MAX, spooled_bytes_max: int = UNREAD_BYTES_MAX) -> None:
+        """Allow `bytes_max` bytes in memory at a time, and `spooled_bytes_max` in files."""
+        self._in_memory = _Bound(bytes_max, lambda reader: reader.unread_bytes - reader.spooled_bytes)
+        self._in_files = _Bound(spooled_bytes_max, lambda reader: reader.spooled_bytes)
+
+    @property
+    def byte_count(self) -> int:
         """Of all, as far as was looked: what was read since may be in it."""
+        return self._in_memory.byte_count + self._in_files.byte_count
 
     def note(self, reader: Reader) -> None:
-        """Something was written to `reader`; end whoever is furthest behind if it is too much of all together."""
+        """Something was written to `reader`; end the one that is furthest behind if it is too much of all together."""
+        self._in_memory.note(reader)
+        if reader.spooled_bytes:
+            self._in_files.note(reader)
+
+    def forget(self, reader: Reader) -> None:
+        """Its connection has ended."""
+        self._in_memory.forget(reader)
+        self._in_files.forget(reader)
+
+
+class _Bound:
+    def __init__(self, bytes_max: int, measure: Callable[[Reader], int]) -> None:
+        self._bytes_max = bytes_max
+        self._measure = measure
+        self._unread: dict[Reader, int] = {}
+        self.byte_count = 0
+
+    def note(self, reader: Reader) -> None:
         self._look(reader)
         if self.byte_count <= self._bytes_max:
             return
@@ -83,11 +110,10 @@ class UnreadReplies:
 
     def _look(self, reader: Reader) -> None:
         self.forget(reader)
-        unread = reader.unread_bytes
+        unread = self._measure(reader)
         if unread:
             self._unread[reader] = unread
             self.byte_count += unread
 
     def forget(self, reader: Reader) -> None:
-        """Its connection has ended."""
         self.byte_count -= self._unread.pop(reader, 0)

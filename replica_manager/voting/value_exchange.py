@@ -12,6 +12,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
 from replica_manager.cell.cell_state import CellState
+from replica_manager.cell.entries import FRAGMENTS_SINCE
 from replica_manager.cell.roles import Role
 from replica_manager.core_output import CoreOutput, NamedEvent
 from replica_manager.execution.feed import Feed
@@ -24,7 +25,7 @@ from replica_manager.voting.voter import Voter
 MISSING_MAX = 256
 """Values that are asked for at a time, the oldest numbers first."""
 VALUE_BYTES_MAX = 16 * 1024 * 1024 - 1024
-"""Reply and update of one request, so that they fit into a frame between servers."""
+"""Reply and update of one request, so that they fit into a frame between servers; version 3 sends more in parts."""
 
 
 @dataclass(slots=True)
@@ -84,7 +85,7 @@ class ValueExchange:
         if not receivers or record.stable_digest is None or self._server != min(self._voters(record), default=None):
             return
         for receiver in sorted(receivers):
-            _send(receiver, record.sequence, record.values[record.stable_digest], output)
+            _send(receiver, record.sequence, record.values[record.stable_digest], self._cell.version, output)
 
     def _voters(self, record: RequestRecord) -> set[int]:
         """Live servers whose domain has voted for the stable digest: they have the value."""
@@ -97,7 +98,7 @@ class ValueExchange:
         record = self._requests.get(asked.sequence)
         value = None if record is None else record.values.get(asked.digest)
         if value is not None:
-            _send(server, asked.sequence, value, output)
+            _send(server, asked.sequence, value, self._cell.version, output)
 
     # -- receiving ---------------------------------------------------------------------------------------------
 
@@ -159,9 +160,9 @@ class ValueExchange:
         output.sends.append((receiver, FetchResult(record.sequence, record.stable_digest)))
 
 
-def _send(receiver: int, sequence: int, value: tuple[bytes, bytes], output: CoreOutput) -> None:
+def _send(receiver: int, sequence: int, value: tuple[bytes, bytes], version: int, output: CoreOutput) -> None:
     size = len(value[0]) + len(value[1])
-    if size > VALUE_BYTES_MAX:
+    if size > VALUE_BYTES_MAX and version < FRAGMENTS_SINCE:
         detail = f"the value of {sequence} has {size} bytes, between servers at most {VALUE_BYTES_MAX}"
         output.events.append(NamedEvent("limit_reached", {"limit": "value_bytes", "detail": detail}))
         return

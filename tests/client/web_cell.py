@@ -37,11 +37,13 @@ isolation = "none"
 
 [limits]
 client_table_entries_max = {clients_max}
+{limits}
 
 [service]
 listen = "http"
 command = ["env", "PYTHONPATH={root}", "{python}", "-P", "-m", "exec_wrapper", "--link", "unix:{{channel}}",
-    "tests.client.token_service"]
+    "{service}"]
+{rest}
 """
 
 
@@ -63,25 +65,35 @@ class WebCell(NullCell):
 
 
 @contextmanager
-def restarted_server(cell: "WebCell", server: int) -> Iterator[None]:
-    """Run a server that was killed again, as its unit would, until the end of the block."""
+def restarted_server(cell: "WebCell", server: int) -> Iterator[int]:
+    """Run a server that was killed again, as its unit would, until the end of the block; yield its process id."""
     words = [sys.executable, "-P", "-m", "replica_manager", "server", "run", "--id", str(server), "-c", str(cell.file)]
     with (cell.file.parent / f"again-{server}.log").open("w") as output:
         process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=ROOT)
     try:
-        yield
+        yield process.pid
     finally:
         process.terminate()
         process.wait(PATIENCE_S)
 
 
 @contextmanager
-def web_cell(network_kind: str = "loopback", clients_max: int = 50_000) -> Iterator[WebCell]:
+def web_cell(
+    network_kind: str = "loopback",
+    clients_max: int = 50_000,
+    *,
+    service: str = "tests.client.token_service",
+    limits: str = "",
+    rest: str = "",
+) -> Iterator[WebCell]:
     """Run a new cell; end it and remove its state afterwards.
 
     Args:
         network_kind: `loopback`, or `namespaces`, which needs root.
         clients_max: clients that the cell remembers.
+        service: the module of the adapter.
+        limits: more lines of `[limits]`.
+        rest: more lines of `[service]`, and further sections.
     """
     with tempfile.TemporaryDirectory(prefix="spare-web-") as name:
         directory = Path(name)
@@ -93,6 +105,9 @@ def web_cell(network_kind: str = "loopback", clients_max: int = 50_000) -> Itera
             pid=os.getpid(),
             network=network_kind,
             clients_max=clients_max,
+            service=service,
+            limits=limits,
+            rest=rest,
         )
         file.write_text(text + (_loopback_members() if network_kind == "loopback" else ""))
         config = load(file)

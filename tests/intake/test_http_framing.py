@@ -55,7 +55,7 @@ def test_boundaries_do_not_depend_on_how_bytes_arrive(messages: list[bytes], siz
         b"POST /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nab\r\n0\r\n\r\n",
         b"POST /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX: y\r\n\r\n",
         b"CONNECT a:1 HTTP/1.1\r\nHost: x\r\n\r\n",
-        b"GET http://a/ HTTP/1.1\r\nHost: x\r\n\r\n",
+        b"GET http://user@a/ HTTP/1.1\r\nHost: x\r\n\r\n",
         b"GET /a HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n",
         b"GET /a HTTP/1.1\r\nHost: x\r\nUpgrade: h2c, websocket\r\nConnection: upgrade\r\n\r\n",
         b"POST /a HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
@@ -120,7 +120,10 @@ def test_the_chunks_of_a_request_are_counted_however_they_arrive(piece_bytes: in
     assert frame_pieces(most + most) == [most, most]
     with pytest.raises(HttpRejected) as rejected:
         frame_pieces(too_many)
-    assert (rejected.value.status, rejected.value.reason) == (413, f"the request has more than {CHUNKS_MAX} chunks")
+    assert (rejected.value.status, rejected.value.reason) == (
+        413,
+        f"the request has more than {CHUNKS_MAX} small chunks",
+    )
 
 
 def test_what_is_behind_the_wanted_requests_is_read_later() -> None:

@@ -61,7 +61,7 @@ def test_a_client_that_pipelines_more_than_may_wait_is_read_again_when_they_are_
 def test_thousands_of_tiny_requests_are_not_looked_at_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Votes and heartbeats wait for the same loop: peers would take the server for crashed."""
     looked_at = []
-    monkeypatch.setattr(http_framing, "_check_with_second_reader", looked_at.append)
+    monkeypatch.setattr(http_framing._SecondReader, "check", lambda _self, piece, **_: looked_at.append(piece))
 
     async def scenario(served: Served) -> None:
         served.port.held = []
@@ -323,7 +323,8 @@ def test_every_outcome_without_a_reply_has_a_status_and_the_connection_goes_on(o
     [
         (post(b"x" * (REQUEST_BYTES_MAX + 1)), 413),
         (b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n" + b"1\r\na\r\n" * REQUEST_BYTES_MAX, 413),
-        (b"GET /" + b"a" * HEAD_BYTES_MAX, 431),
+        (b"GET /" + b"a" * HEAD_BYTES_MAX, 414),
+        (b"GET / HTTP/1.1\r\nA: " + b"a" * HEAD_BYTES_MAX, 431),
         (b"GET / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: gzip\r\n\r\n", 501),
         (b"GET / HTTP/1.1\r\nHost: x\r\nExpect: magic\r\n\r\n", 417),
         (b"\x16\x03\x01\x02\x00\x01\x00\n\n", 400),

@@ -2,7 +2,8 @@
 
 import contextlib
 import socket
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -38,10 +39,35 @@ if TYPE_CHECKING:
     show_default=True,
     help="Requests under way; more are answered 503.",
 )
+@click.option(
+    "--tls-certificate",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Serve HTTPS with this PEM certificate chain, read again when it changes.  [default: as in [http]]",
+)
+@click.option("--tls-key", type=click.Path(dir_okay=False, path_type=Path), help="The key of --tls-certificate.")
+@click.option("--no-tls", is_flag=True, help="Serve plain HTTP although [http] names a certificate.")
+@click.option(
+    "--trusted-proxy",
+    "trusted_proxies",
+    multiple=True,
+    metavar="NETWORK",
+    help="Believe what this address or network says of its clients; may be repeated.  [default: as in [http]]",
+)
+@click.option(
+    "--proxy-protocol/--no-proxy-protocol",
+    default=None,
+    help="Connections of trusted proxies begin with a PROXY protocol header.  [default: as in [http]]",
+)
 @config_option
 @click.pass_obj
 def proxy(
-    settings: Settings, listen: str, inside: bool, deadline_s: float, connections_max: int, requests_max: int
+    settings: Settings,
+    listen: str,
+    inside: bool,
+    deadline_s: float,
+    connections_max: int,
+    requests_max: int,
+    **http_options: Any,
 ) -> None:
     """Serve HTTP to unmodified clients, and repeat their requests to another server when one dies.
 
@@ -49,10 +75,10 @@ def proxy(
     cell's servers, so a request is executed at most once however often it is repeated.  The cell has
     `[service] listen = "http"`, or a service that takes HTTP requests as payloads.
 
-    What a client sees: 503 with Retry-After means surely not executed; 502, executed, but the reply is lost;
-    504, unknown.
+    What a client sees: 503 with Retry-After means surely not executed; 502, no reply, and its text says whether the
+    request was executed; 504, unknown.
     """
-    config = settings.load()
+    config = _with_http_options(settings.load(), **http_options)
     address = _parsed(listen)
     proxied = _settings(config, deadline_s, connections_max, requests_max)
     from replica_manager.client.proxy_server import run_proxy
@@ -61,6 +87,40 @@ def proxy(
         here = None if inside else stack.enter_context(_bind(address))
         _enter_clients_network(config, is_needed=inside)
         event_loop.run(run_proxy(proxied, here or stack.enter_context(_bind(address)), progress()))
+
+
+def _with_http_options(
+    config: "Config",
+    *,
+    tls_certificate: Path | None,
+    tls_key: Path | None,
+    no_tls: bool,
+    trusted_proxies: tuple[str, ...],
+    proxy_protocol: bool | None,
+) -> "Config":
+    """Return `config` with what the command line says in place of `[http]`."""
+    from msgspec.structs import replace
+
+    from replica_manager.config_http import network_problem
+
+    http = config.http
+    if (tls_certificate is None) != (tls_key is None) or (no_tls and tls_certificate):
+        raise click.UsageError("give --tls-certificate together with --tls-key, or --no-tls, or none of them")
+    if no_tls or tls_certificate:
+        http = replace(http, tls_certificate=str(tls_certificate or ""), tls_key=str(tls_key or ""))
+    for text in trusted_proxies:
+        if problem := network_problem(text):
+            raise click.BadParameter(problem, param_hint="--trusted-proxy")
+    http = replace(
+        http,
+        trusted_proxies=list(trusted_proxies) or http.trusted_proxies,
+        proxy_protocol=http.proxy_protocol if proxy_protocol is None else proxy_protocol,
+    )
+    if http.proxy_protocol and not http.trusted_proxies:
+        raise click.UsageError("--proxy-protocol needs --trusted-proxy: only a trusted proxy may name a client")
+    if trusted_proxies and not http.forwarded_headers and not http.proxy_protocol:
+        raise click.UsageError("--trusted-proxy has no effect without forwarded_headers = true in [http]")
+    return replace(config, http=http)
 
 
 def _parsed(text: str) -> "Address":
@@ -76,17 +136,18 @@ def _settings(config: "Config", deadline_s: float, connections_max: int, request
     from replica_manager.client.errors import NoFramedPort
     from replica_manager.client.failover_values import FailoverSettings
     from replica_manager.client.proxy_server import ProxySettings
+    from replica_manager.intake.front_door import FrontDoor
     from replica_manager.member_addresses import framed_address
-    from replica_manager.server_settings import request_bytes_max
 
     addresses = [found for server in config.server if (found := framed_address(config, server.id)) is not None]
     if not addresses:
         raise NoFramedPort(config.cell.name)
     return ProxySettings(
         addresses,
-        request_bytes_max(config),
+        config.limits.request_bytes_max,
         connections_max,
         FailoverSettings(deadline_ms=round(deadline_s * 1000), open_requests_max=requests_max),
+        FrontDoor.of(config),
     )
 
 

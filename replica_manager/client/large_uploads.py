@@ -1,0 +1,66 @@
+"""Lets the proxy send large requests one after another.
+
+All requests to a server share one connection.  Large ones that were sent together would keep small ones waiting, and
+their deadlines would pass while they wait for each other.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+from replica_manager.client.proxy_port import RequestSender
+from replica_manager.identifiers import ClientId
+from replica_manager.intake.port import Outcome
+from replica_manager.large_values import LARGE_BYTES
+
+OnDecided = Callable[[Outcome, bytes], None]
+
+
+class _Upload(NamedTuple):
+    client: ClientId
+    payload: bytes
+    on_decided: OnDecided
+
+
+class LargeUploads:
+    """A `RequestSender` before another one."""
+
+    def __init__(
+        self, sender: RequestSender, bytes_max: int, call_soon: Callable[[Callable[[], None]], object]
+    ) -> None:
+        """Let `bytes_max` bytes of large requests wait; `call_soon` calls later in the same thread."""
+        self._sender = sender
+        self._bytes_max = bytes_max
+        self._call_soon = call_soon
+        self._uploads: deque[_Upload] = deque()
+        """The first one is sent."""
+
+    def open_client(self, on_opened: Callable[[ClientId | None], None]) -> None:
+        """Ask for a client id."""
+        self._sender.open_client(on_opened)
+
+    def retire(self, client: ClientId) -> None:
+        """Use an id no more."""
+        self._sender.retire(client)
+
+    def submit(self, client: ClientId, payload: bytes, on_decided: OnDecided) -> None:
+        """Send the next request of an id, now or when its turn has come."""
+        if len(payload) <= LARGE_BYTES:
+            self._sender.submit(client, payload, on_decided)
+        elif self._uploads and len(payload) + sum(len(one.payload) for one in self._uploads) > self._bytes_max:
+            self._call_soon(lambda: on_decided(Outcome.UNAVAILABLE, b""))
+        else:
+            self._uploads.append(_Upload(client, payload, on_decided))
+            if len(self._uploads) == 1:
+                self._sender.submit(client, payload, self._on_decided)
+
+    def _on_decided(self, outcome: Outcome, reply: bytes) -> None:
+        decided = [(self._uploads.popleft(), outcome, reply)]
+        if outcome in (Outcome.UNAVAILABLE, Outcome.UNDECIDED):
+            # The cell has not answered within a deadline: the others do not wait for one of their own each.
+            decided += [(upload, Outcome.UNAVAILABLE, b"") for upload in self._uploads]
+            self._uploads.clear()
+        if self._uploads:
+            self._sender.submit(self._uploads[0].client, self._uploads[0].payload, self._on_decided)
+        for upload, its_outcome, its_reply in decided:
+            upload.on_decided(its_outcome, its_reply)

@@ -1,0 +1,54 @@
+"""What the values of `[http]` must fulfil."""
+
+from ipaddress import ip_network
+from pathlib import Path
+
+from replica_manager.config import Config
+from replica_manager.config_findings import Report
+from replica_manager.config_positions import KeyPath
+from replica_manager.errors import CertificateUnusable
+
+CERTIFICATE: KeyPath = ("http", "tls_certificate")
+KEY: KeyPath = ("http", "tls_key")
+TRUSTED: KeyPath = ("http", "trusted_proxies")
+
+
+def network_problem(text: str) -> str:
+    """Return why `text` is no address or network, or an empty text."""
+    try:
+        ip_network(text)
+    except ValueError as error:
+        return f"{error}; write an address such as 10.0.0.5, or a network such as 10.0.0.0/24"
+    return ""
+
+
+def check_http(config: Config, report: Report) -> None:
+    """Report values that contradict each other, or have no effect."""
+    http = config.http
+    for problem in filter(None, map(network_problem, http.trusted_proxies)):
+        report.error(TRUSTED, problem)
+    if bool(http.tls_certificate) != bool(http.tls_key):
+        given, missing = (CERTIFICATE, KEY) if http.tls_certificate else (KEY, CERTIFICATE)
+        report.error(given, f"needs {missing[-1]}", "both may name the same file", uses=(missing,))
+    if http.proxy_protocol and not http.trusted_proxies:
+        message = "needs trusted_proxies: only a trusted proxy may name a client"
+        report.error(("http", "proxy_protocol"), message, "list the load balancer there", uses=(TRUSTED,))
+    if http.trusted_proxies and not http.forwarded_headers:
+        message = "the service does not learn what these proxies say of their clients"
+        report.warning(TRUSTED, message, "set forwarded_headers = true", uses=(("http", "forwarded_headers"),))
+    if config.service.listen != "http" and report.is_given(("http",)):
+        message = 'applies to `spare proxy` alone, since the servers have listen = "framed"'
+        report.warning(("http",), message, uses=(("service", "listen"),))
+
+
+def check_certificate(config: Config, report: Report) -> None:
+    """Report a certificate that cannot be used on this machine."""
+    from replica_manager.intake.site_certificate import SiteCertificate
+
+    http = config.http
+    if not http.tls_certificate or not http.tls_key:
+        return
+    try:
+        SiteCertificate(Path(http.tls_certificate), Path(http.tls_key))
+    except CertificateUnusable as error:
+        report.error(CERTIFICATE if error.file == Path(http.tls_certificate) else KEY, str(error), error.hint)

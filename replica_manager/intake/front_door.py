@@ -1,0 +1,54 @@
+"""How a server or the proxy receives its clients: `[http]` of the configuration, and where large values wait."""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from ipaddress import ip_network
+from pathlib import Path
+
+from replica_manager.config import Config
+from replica_manager.intake.forwarding import ForwardedHeaders, IpAddress, IpNetwork, Origin, is_among, parse_ip
+from replica_manager.intake.http_head import EditHeaders
+from replica_manager.intake.site_certificate import SiteCertificate
+from replica_manager.large_values import MemoryBuffer, NewBuffer
+
+
+@dataclass(frozen=True, slots=True)
+class FrontDoor:
+    """Settings of a listener; by default plain HTTP, passed on as it comes."""
+
+    forwards_headers: bool = False
+    trusted_proxies: Sequence[IpNetwork] = ()
+    has_proxy_protocol: bool = False
+    """Whether connections of trusted proxies begin with a PROXY protocol header."""
+    certificate: SiteCertificate | None = None
+    new_buffer: NewBuffer = MemoryBuffer
+    spool_bytes_max: int = 1024 * 1024 * 1024
+
+    @classmethod
+    def of(cls, config: Config, new_buffer: NewBuffer = MemoryBuffer) -> "FrontDoor":
+        """Return what a checked configuration says.
+
+        Raises:
+            CertificateUnusable: it names a certificate that cannot be used.
+        """
+        http = config.http
+        certificate = SiteCertificate(Path(http.tls_certificate), Path(http.tls_key)) if http.tls_certificate else None
+        trusted = tuple(ip_network(text) for text in http.trusted_proxies)
+        return cls(
+            http.forwarded_headers, trusted, http.proxy_protocol, certificate, new_buffer, config.limits.spool_bytes_max
+        )
+
+    def trusts(self, address: IpAddress | None) -> bool:
+        """Return whether `address` is that of a trusted proxy."""
+        return is_among(address, self.trusted_proxies)
+
+    def editor(self, origin: Origin) -> EditHeaders | None:
+        """Return what changes the header lines of requests from `origin`; None: nothing does."""
+        return ForwardedHeaders(origin, self.trusted_proxies) if self.forwards_headers else None
+
+
+def peer_of(transport: asyncio.BaseTransport) -> IpAddress | None:
+    """Return the address of the other end; None: the connection is gone already."""
+    name = transport.get_extra_info("peername")
+    return parse_ip(name[0]) if isinstance(name, tuple) else None

@@ -1,0 +1,65 @@
+"""The replies that the intake gives by itself, and what it needs to know of the service's.  Pure."""
+
+import re
+
+from replica_manager.intake.port import Outcome
+
+REPLY_HEAD_BYTES_MAX = 64 * 1024
+"""The connection ends behind a reply whose head is longer: that is right whatever the head says."""
+
+NOT_EXECUTED = (503, "not executed; try again")
+REFUSALS = {
+    Outcome.TOO_LARGE: (413, "the request is too large"),
+    Outcome.SKIPPED: (500, "an operator skipped this request; it changed nothing"),
+    Outcome.MALFORMED: (400, "the servers do not take this for one HTTP request"),
+    Outcome.REPLY_LOST: (502, "executed, but its reply is no longer kept"),
+    Outcome.VOID: (502, "not executed: the replicas did not agree on its effects"),
+    Outcome.DISPUTED: (502, "executed; the replicas disagree on the reply"),
+    Outcome.UNDECIDED: (504, "no server answered in time; the request may have been executed, or may be yet"),
+}
+"""Status and text for an outcome without a reply; `NOT_EXECUTED` for the others."""
+
+_REASONS = {
+    400: "Bad Request",
+    413: "Content Too Large",
+    414: "URI Too Long",
+    417: "Expectation Failed",
+    431: "Request Header Fields Too Large",
+    500: "Internal Server Error",
+    501: "Not Implemented",
+    502: "Bad Gateway",
+    503: "Service Unavailable",
+    504: "Gateway Timeout",
+}
+_STATUS_LINE = re.compile(rb"HTTP/1\.([01]) ([0-9]{3})")
+_HEAD_END = re.compile(rb"\r\n\r\n")
+_CLOSES = re.compile(rb"\r\nconnection:[^\r]*close")
+_HAS_LENGTH = re.compile(rb"\r\n(?:content-length:|transfer-encoding:[^\r]*chunked)")
+
+
+def error_reply(status: int, text: str, *, is_last: bool) -> bytes:
+    """Return a whole HTTP reply that the intake gives by itself."""
+    body = f"{status} {_REASONS[status]}: {text}\n".encode()
+    retry = "Retry-After: 1\r\n" if status == 503 else ""
+    ending = "Connection: close\r\n" if is_last else ""
+    head = f"HTTP/1.1 {status} {_REASONS[status]}\r\nContent-Type: text/plain\r\n{retry}{ending}"
+    return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
+
+
+def ends_connection(reply: bytes, *, is_head_request: bool) -> bool:
+    """Return whether a client that gets `reply` waits for the end of the connection, or expects it.
+
+    Source: RFC 9112 sections 6.3 and 9.3.
+    """
+    start = 0
+    while (status_line := _STATUS_LINE.match(reply, start)) is not None:
+        head_end = _HEAD_END.search(reply, start, REPLY_HEAD_BYTES_MAX)
+        if head_end is None:
+            return True
+        minor, status = status_line.groups()
+        if not status.startswith(b"1"):
+            head = bytes(reply[start : head_end.start()]).lower()
+            has_no_body = is_head_request or status in (b"204", b"304")
+            return minor == b"0" or bool(_CLOSES.search(head)) or not (has_no_body or _HAS_LENGTH.search(head))
+        start = head_end.end()
+    return False

@@ -1,0 +1,96 @@
+"""The operator's certificate for HTTPS, read again when its files change.
+
+A connection keeps the certificate with which it began.  Files that cannot be used change nothing: the former
+certificate stays, and the operator is told.
+"""
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cryptography import x509
+
+from replica_manager.errors import CertificateUnusable
+
+LOOK_INTERVAL_S = 1.0
+
+_Stamp = tuple[int, int, int] | None
+
+
+class SiteCertificate:
+    """A certificate chain and its key, as PEM files."""
+
+    def __init__(self, certificate: Path, key: Path) -> None:
+        """Read the files.
+
+        Raises:
+            CertificateUnusable: they are missing, damaged, or do not belong together.
+        """
+        self._files = (certificate, key)
+        self._read = self._seen = self._stamps()
+        self.context, self.expires = _load(certificate, key)
+
+    def _stamps(self) -> list[_Stamp]:
+        return [_stamp_of(file) for file in self._files]
+
+    def maybe_reload(self) -> bool:
+        """Read the files if they have changed, and not since the last call; return whether the certificate is new.
+
+        The pause lets a renewal replace both files before either is read.
+
+        Raises:
+            CertificateUnusable: the new files cannot be used; once for each change.
+        """
+        former, self._seen = self._seen, self._stamps()
+        if self._seen != former or self._seen == self._read:
+            return False
+        self._read = self._seen
+        context, expires = _load(*self._files)
+        if expires <= datetime.now(UTC) < self.expires:
+            raise CertificateUnusable(self._files[0], f"it expired at {expires:%Y-%m-%d %H:%M} UTC")
+        self.context, self.expires = context, expires
+        return True
+
+    async def watch(self, on_reloaded: Callable[[str], None], on_refused: Callable[[str], None]) -> None:
+        """Follow the files for ever; report until when a new certificate is valid, or why it is not used."""
+        while True:
+            await asyncio.sleep(LOOK_INTERVAL_S)
+            try:
+                if self.maybe_reload():
+                    on_reloaded(f"{self.expires:%Y-%m-%d %H:%M} UTC")
+            except CertificateUnusable as error:
+                on_refused(f"{error}; the former certificate stays in use")
+
+
+def _stamp_of(file: Path) -> _Stamp:
+    try:
+        status = file.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_size, status.st_ctime_ns
+
+
+def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime]:
+    def refuse_passphrase() -> bytes:
+        raise CertificateUnusable(key, "the key is encrypted")
+
+    try:
+        expires = x509.load_pem_x509_certificate(certificate.read_bytes()).not_valid_after_utc
+    except OSError as error:
+        raise CertificateUnusable(certificate, error.strerror or str(error)) from error
+    except (ValueError, x509.InvalidVersion) as error:
+        raise CertificateUnusable(certificate, "it holds no certificate in PEM format") from error
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    context.set_alpn_protocols(["http/1.1"])
+    try:
+        context.load_cert_chain(certificate, key, refuse_passphrase)
+    except ssl.SSLError as error:
+        detail = error.reason or "no key in PEM format, or an incomplete chain"
+        raise CertificateUnusable(key, f"it is no usable key of {certificate} ({detail})") from error
+    except OSError as error:
+        raise CertificateUnusable(key, error.strerror or str(error)) from error
+    return context, expires

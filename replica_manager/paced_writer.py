@@ -1,0 +1,85 @@
+"""Writes to a transport without copying large values into its buffer: they leave piece by piece, as it takes them."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from replica_manager.large_values import LARGE_BYTES, PIECE_BYTES, view_of
+
+
+class PacedWriter:
+    """The sending side of one connection; its protocol passes on `pause_writing` and `resume_writing`."""
+
+    def __init__(self, transport: asyncio.Transport, encrypt: Callable[[bytes], bytes] = bytes) -> None:
+        """Write to `transport` what `encrypt` makes of each piece."""
+        self._transport = transport
+        self._encrypt = encrypt
+        self._queue: deque[tuple[bytes, bool]] = deque()
+        """What is left of each value, and whether it is a view of a file."""
+        self._queued_bytes = 0
+        self.spooled_bytes = 0
+        """Unsent bytes that occupy no memory."""
+        self._is_paused = False
+        self._on_drained: Callable[[], None] | None = None
+
+    @property
+    def unsent_bytes(self) -> int:
+        """What was written and is still in this process."""
+        return self._queued_bytes + self._transport.get_write_buffer_size()
+
+    def write(self, data: bytes) -> None:
+        """Send `data` behind everything that was written before."""
+        if not self._queue and len(data) <= LARGE_BYTES:
+            self._transport.write(self._encrypt(data))
+            return
+        is_spooled = isinstance(data, memoryview) and not isinstance(data.obj, bytes)
+        self._queue.append((view_of(data), is_spooled))
+        self._queued_bytes += len(data)
+        self.spooled_bytes += len(data) if is_spooled else 0
+        self._drain()
+
+    def write_all(self, parts: Iterable[bytes]) -> None:
+        """Send the parts in order; small ones that follow each other leave in one write."""
+        small: list[bytes] = []
+        for part in parts:
+            if len(part) > LARGE_BYTES:
+                self.write(b"".join(small))
+                self.write(part)
+                small.clear()
+            else:
+                small.append(part)
+        self.write(b"".join(small))
+
+    def when_drained(self, action: Callable[[], None]) -> None:
+        """Call `action` as soon as the transport has been handed everything."""
+        self._on_drained = action
+        self._drain()
+
+    def pause(self) -> None:
+        """The transport's buffer is full."""
+        self._is_paused = True
+
+    def resume(self) -> None:
+        """The transport takes more."""
+        self._is_paused = False
+        # Later: a transport that is closed from within its own write callback reports its end twice (asyncio).
+        asyncio.get_running_loop().call_soon(self._drain)
+
+    def discard(self) -> None:
+        """The connection is gone."""
+        self._queue.clear()
+        self._queued_bytes = self.spooled_bytes = 0
+        self._on_drained = None
+
+    def _drain(self) -> None:
+        while self._queue and not self._is_paused and not self._transport.is_closing():
+            rest, is_spooled = self._queue.popleft()
+            if len(rest) > PIECE_BYTES:
+                self._queue.appendleft((rest[PIECE_BYTES:], is_spooled))
+            piece = rest[:PIECE_BYTES]
+            self._queued_bytes -= len(piece)
+            self.spooled_bytes -= len(piece) if is_spooled else 0
+            self._transport.write(self._encrypt(piece))
+        if not self._queue and self._on_drained is not None:
+            action, self._on_drained = self._on_drained, None
+            action()
