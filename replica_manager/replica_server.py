@@ -41,7 +41,8 @@ from replica_manager.execution.feed import Power, PowerAction
 from replica_manager.execution.local_domains import LocalDomains
 from replica_manager.faults.fencing import Fencing
 from replica_manager.identifiers import DomainId
-from replica_manager.intake.port import ReplySink, Submission
+from replica_manager.intake.port import Outcome, ReplySink, Submission
+from replica_manager.intake_pause import IntakePause
 from replica_manager.log_keeping import LogKeeping, LogStep
 from replica_manager.manager_core import ManagerCore
 from replica_manager.ordering.agreement_driver import AgreementDriver
@@ -152,6 +153,7 @@ class ReplicaServer:
         """What is done about silent servers; only without witnesses."""
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
         """How far the import of a state into the first domains is; its owner sets it."""
+        self.pause = IntakePause(lambda: core.admission.waiting_count, events.record)
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None
         self.refresh_count = 0
@@ -215,7 +217,10 @@ class ReplicaServer:
         self._touch()
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
-        """Order a request."""
+        """Order a request, unless the intake is paused."""
+        if self.pause.is_paused:
+            sink.replied(submission.client, submission.number, Outcome.UNAVAILABLE, b"")
+            return
         self.core.submit(sink, submission, self._clock.wall_us(), self._random.take(RANDOM_BYTES))
         self._touch()
 

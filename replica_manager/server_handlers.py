@@ -51,6 +51,7 @@ class ServerHandlers:
             "explain": self.explain,
             "checkpoint": self.checkpoint,
             "export": self._server.exports.export,
+            "pause": self._server.pause.hold,
             "stop": self.stop,
             "events": events_handler(self._server.events),
         }

@@ -90,7 +90,7 @@ def up(
     With --import every domain of a new cell begins with the state in FILE, and is compared with it before the cell
     counts as started.
     """
-    config = _checked(settings.path)
+    config = checked_config(settings.path)
     _require_one_machine(config)
     _require_restart_options(config, without, fresh=fresh, accept_loss=accept_loss)
     from replica_manager.control.cell_directories import require_own
@@ -280,7 +280,7 @@ def _findings(path: Path) -> "list[Finding]":
     return check_file(path, image_problem)
 
 
-def _checked(path: Path) -> "Config":
+def checked_config(path: Path) -> "Config":
     """Return the configuration; say its warnings.
 
     Raises:

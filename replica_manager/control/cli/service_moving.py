@@ -1,0 +1,230 @@
+"""`spare service import|dump|migrate|upgrade`.  The guide is docs/moving-a-service.md."""
+
+import shlex
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from replica_manager.control.cli.cell import checked_config, down, up
+from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.control.cli.options import Settings, config_option, plan_options
+from replica_manager.control.cli.output import progress
+from replica_manager.control.cli.questions import confirm_plan
+
+if TYPE_CHECKING:
+    from replica_manager.config import Config
+    from replica_manager.services.moving import Commands, Mover, Target
+
+_FILE = click.Path(path_type=Path, dir_okay=False)
+_DIRECTORY = click.Path(path_type=Path, file_okay=False)
+
+
+def _split_commands(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> "Commands":
+    try:
+        commands = [shlex.split(value) for value in values]
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+    if not all(commands):
+        raise click.BadParameter("give the name of a management command")
+    return commands
+
+
+_run_option = click.option(
+    "--run",
+    "commands",
+    multiple=True,
+    metavar="'NAME [ARGUMENTS]'",
+    callback=_split_commands,
+    help="A management command that runs once on the data; may be repeated.",
+)
+_image_option = click.option("--image", metavar="NAME", default="", help="The image to use instead of the cell's.")
+
+
+@click.command("import")
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False, exists=True), required=False)
+@click.option("--sql", multiple=True, metavar="FILE", help="An SQL dump; it may be compressed with gzip.")
+@click.option("--files", multiple=True, metavar="[PATH=]DIR", help="The content of the state directory PATH.")
+@_run_option
+@click.option("--to", "state", type=_FILE, help="Write this state file and start no cell.")
+@click.option("--fresh", is_flag=True, help="Discard the state of an earlier run of the cell first.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
+@config_option
+@click.pass_context
+def import_command(
+    context: click.Context,
+    directory: Path | None,
+    sql: tuple[str, ...],
+    files: tuple[str, ...],
+    commands: "Commands",
+    state: Path | None,
+    fresh: bool,
+    yes: bool,
+) -> int:
+    """Start a new cell with the SQL dump and the files of an existing site.
+
+    DIRECTORY is what `spare service dump` wrote; for other data use --sql and --files. The sources are only read. A
+    store without a source keeps the content of the image.
+    """
+    from replica_manager.services.moving import find_sources, scratch_directory
+
+    if directory is None and not sql and not files:
+        raise click.UsageError("Give --sql, --files, or a directory that `spare service dump` wrote.")
+    if state is not None and fresh:
+        raise click.UsageError("--to starts no cell, so --fresh has no effect.")
+    config = context.obj.load() if state else _new_cell(context.obj, fresh=fresh)
+    mover = _mover(config)
+    sources = find_sources(mover.description, directory, sql, files)
+    if state is not None:
+        return _report(state, mover.import_site(sources, commands, _target(config, state)))
+    with scratch_directory(context.obj.path.parent) as scratch:
+        digest = mover.import_site(sources, commands, _target(config, scratch / "imported.state"))
+        return _start(context, scratch / "imported.state", digest, fresh=fresh, yes=yes)
+
+
+@click.command()
+@click.argument("directory", type=_DIRECTORY)
+@click.option("--from", "state", type=_FILE, help="A state file to read instead of the running cell.")
+@_image_option
+@config_option
+@click.pass_obj
+def dump(settings: Settings, directory: Path, state: Path | None, image: str) -> int:
+    """Write the service's data as an ordinary SQL dump and files.
+
+    DIRECTORY is created, with mode 0700. The data is the state that the replicas agree on at one position of the order;
+    the cell goes on serving.
+    """
+    from replica_manager.control.state_transfer import export_state
+    from replica_manager.services.moving import require_absent, scratch_directory
+
+    config = settings.load()
+    require_absent(directory)
+    mover = _mover(config, image or ("" if state else _running_images(config)[0]))
+    with scratch_directory(directory.parent) as scratch:
+        if state is None:
+            state = scratch / "exported.state"
+            export_state(config, state, progress())
+        click.echo("\n".join(map(str, mover.dump(state, directory))))
+    return ExitCode.OK
+
+
+@click.command()
+@click.argument("old", type=_FILE)
+@click.argument("new", type=_FILE)
+@_run_option
+@_image_option
+@config_option
+@click.pass_obj
+def migrate(settings: Settings, old: Path, new: Path, commands: "Commands", image: str) -> int:
+    """Migrate the state file OLD to the cell file's image, and write the state file NEW.
+
+    Without --run, the command named `migrate` runs, if the description has one. No cell is changed.
+    """
+    config = settings.load()
+    mover = _mover(config, image)
+    return _report(new, mover.migrate(old, commands or mover.default_commands(), _target(config, new)))
+
+
+@click.command()
+@_run_option
+@click.option("--keep-in", type=_DIRECTORY, help="For both state files.  [default: upgrades/ beside the cell file]")
+@config_option
+@plan_options
+@click.pass_context
+def upgrade(context: click.Context, commands: "Commands", keep_in: Path | None, yes: bool, dry_run: bool) -> int:
+    """Move a running one-machine cell to the cell file's image, with a migration of its data.
+
+    Build the new image first. Clients get 503 while the state is exported and migrated; if that fails, the cell serves
+    again unchanged. Otherwise it is stopped and started with the migrated state. The old state is kept as a file.
+    Without --run, the command named `migrate` runs, if the description has one.
+    """
+    from replica_manager.control.paused_cell import paused, require_still_paused
+    from replica_manager.control.state_transfer import export_state
+
+    config = _one_machine(context.obj, "use `spare state export` and `spare service migrate`")
+    old_images, mover = _running_images(config), _mover(config)
+    commands = commands or mover.default_commands()
+    mover.require_commands(commands)
+    stem = (keep_in or context.obj.path.parent / "upgrades").absolute() / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    old, new = Path(f"{stem}-before.state"), Path(f"{stem}-after.state")
+    plan = [
+        f"refuse new requests, and export the state to {old}",
+        f"run {', '.join(command[0] for command in commands) or 'no command'} on a copy, with {mover.image_id}",
+        f"stop the cell, delete its logs and disks, and start it with {new}",
+    ]
+    if not confirm_plan(plan, yes=yes, dry_run=dry_run):
+        return ExitCode.OK
+    stem.parent.mkdir(0o700, parents=True, exist_ok=True)
+    with paused(config):
+        export_state(config, old, progress())
+        digest = mover.migrate(old, commands, _target(config, new))
+        _require_importable(config, new, digest)
+        require_still_paused(config)
+        # Printed now, so that the operator has it whatever interrupts the next steps.
+        click.echo(f'To go back, set image = "{old_images[0]}" under [service] in {context.obj.path}, and run:')
+        click.echo(f"  spare cell down && spare state import --fresh {shlex.quote(str(old))}")
+        context.invoke(down, purge=False, runtime_dir=None, yes=True, dry_run=False)
+    return _start(context, new, digest, fresh=True, yes=True)
+
+
+def _one_machine(settings: Settings, alternative: str) -> "Config":
+    if settings.load().cell.kind != "one-machine":
+        raise click.UsageError(f"For a cell of several hosts, {alternative}; see docs/moving-a-service.md.")
+    return checked_config(settings.path)
+
+
+def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
+    """Return the configuration; refuse now what `cell up` would refuse after a long import."""
+    from replica_manager.cell_paths import CellPaths
+    from replica_manager.control.cell_up import has_served, is_running
+
+    config = _one_machine(settings, "write a state file with --to")
+    if is_running(config) or (has_served(CellPaths.of(config)) and not fresh):
+        raise click.UsageError(
+            f"The cell {config.cell.name} already has a state. To replace it, run `spare cell down` and add --fresh."
+        )
+    return config
+
+
+def _require_importable(config: "Config", state: Path, digest: str) -> None:
+    from replica_manager.control.cell_import import read_import
+
+    read_import(config, state, digest, progress())
+
+
+def _start(context: click.Context, state: Path, digest: str, *, fresh: bool, yes: bool) -> int:
+    code: int = context.invoke(
+        up, import_file=state, digest=digest, fresh=fresh, without=(), accept_loss=False, yes=yes, dry_run=False
+    )
+    return code
+
+
+def _mover(config: "Config", image: str = "") -> "Mover":
+    from replica_manager.boot_image import open_catalog
+    from replica_manager.services.moving import Mover
+
+    name = image or config.service.image or config.server[0].image
+    if not name:
+        raise click.UsageError("The cell file names no image; this command is for services that have a description.")
+    catalog = open_catalog(config)
+    return Mover(catalog, catalog.resolve(name, is_fault_injection_allowed=True), progress())
+
+
+def _running_images(config: "Config") -> list[str]:
+    from replica_manager.control.orders import order
+
+    domains = order(config, "status").get("domains", ())
+    return sorted({domain["image"] for domain in domains if domain["image"]}) or [config.service.image]
+
+
+def _target(config: "Config", path: Path) -> "Target":
+    from replica_manager.services.moving import Target
+
+    return Target(path.absolute(), config.cell.name, config.limits.state_part_bytes_max)
+
+
+def _report(state: Path, digest: str) -> int:
+    click.echo(f"wrote {state}\ndigest {digest}")
+    click.echo(f"Start a cell with it: spare state import {shlex.quote(str(state))}", err=True)
+    return ExitCode.OK

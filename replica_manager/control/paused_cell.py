@@ -1,0 +1,38 @@
+"""Holds the intake of every server of a one-machine cell paused; see `replica_manager.intake_pause`."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from replica_manager.cell_paths import CellPaths
+from replica_manager.config import Config
+from replica_manager.control.control_client import ControlClient
+from replica_manager.control.errors import ControlUnavailable, RequestRefused
+from replica_manager.control.orders import TIMEOUT_S
+
+
+@contextmanager
+def paused(config: Config) -> Iterator[bool]:
+    """Pause all servers and wait for the requests under way.  Gives whether all of them were paused already.
+
+    Raises:
+        ControlUnavailable: a server does not answer; it might come back and take requests.
+        RequestRefused: a request stays open.
+    """
+    with ExitStack() as stack:
+        were_paused = []
+        for server in config.server:
+            try:
+                client = stack.enter_context(ControlClient(CellPaths.of(config).control_socket(server.id), TIMEOUT_S))
+                were_paused.append(next(client.stream("pause"))["was_paused"])
+            except ControlUnavailable as error:
+                hint = "every server must be running; see spare status"
+                raise ControlUnavailable(f"server {server.id} does not answer", hint) from error
+        yield all(were_paused)
+
+
+def require_still_paused(config: Config) -> None:
+    """Raise `RequestRefused` if a server has restarted since `paused` was entered, and so may have taken requests."""
+    with paused(config) as was_paused:
+        if not was_paused:
+            message = "a server restarted after the export and may have taken requests; the cell was left as it is"
+            raise RequestRefused("failed", message, "run the command again")

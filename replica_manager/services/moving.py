@@ -1,0 +1,270 @@
+"""Converts between state files and the ordinary form of a service's data, in a throw-away instance of its image.
+
+The ordinary form is a directory with `mariadb.sql` or `postgresql.sql`, and `files/PATH` for each state directory.
+Inputs are only read, and an output gets its name only when it is complete.
+"""
+
+import contextlib
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
+
+from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, StoreSpec, parse_description
+from exec_wrapper.adapters.http_messages import encode_request
+from images.catalog import Catalog, Image
+from replica_manager.services.errors import ServiceError
+from replica_manager.services.instance import Instance
+from replica_manager.services.wrapper_client import WrapperClient
+from replica_manager.state_files.fitting import require_service
+from replica_manager.state_files.state_disk import OpenStateFile, StateFileWriter
+from replica_manager.state_files.state_file import IMPORT_POINT, StateHead
+
+DEFAULT_MIGRATION: Final = "migrate"
+_MOUNT: Final = "/run/spare-moving"
+_ADAPTER: Final = ("python3", "-m", "exec_wrapper.adapters")
+_START_TIMEOUT_S: Final = 24 * 3600.0
+"""A start restores the whole state, which may be large."""
+_OUTPUT_LINES: Final = 12
+
+Commands = Sequence[Sequence[str]]
+"""Management commands of the description: each is a name followed by arguments."""
+
+
+class Target(NamedTuple):
+    """The state file to write, and the cell that is to take it."""
+
+    path: Path
+    cell: str
+    part_bytes_max: int
+
+
+class Mover:
+    """The conversions for one image."""
+
+    def __init__(self, catalog: Catalog, image: Image, tell: Callable[[str], None]) -> None:
+        """Read the image's description.  `tell` takes progress lines.
+
+        Raises:
+            ServiceError: the image was not built from a service description, or the user is not root.
+        """
+        if not image.manifest.has_generic_adapter:
+            hint = "For other services, use `spare state export` and `spare state import`."
+            raise ServiceError(f"The image {image.image_id} was not built from a service description.", hint)
+        self._catalog, self._image, self._tell = catalog, image, tell
+        self.image_id = image.image_id
+        with Instance(catalog, image) as instance:
+            self.description = parse_description(instance.run(["cat", str(DESCRIPTION_PATH)]).stdout.decode())
+
+    def import_site(self, sources: Mapping[str, Path], commands: Commands, target: Target) -> str:
+        """Write a state file from a dump or directory for each named store; return its digest.
+
+        The other stores keep the content that the image's set-up gave them.
+        """
+        self.require_commands(commands)
+        binds = {path: f"{_MOUNT}/{name}" for name, path in sources.items()}
+        if len(binds) < len(sources):
+            raise ServiceError("One path is given for two stores.", "Give each state directory its own source.")
+        with _writer(target) as writer, Instance(self._catalog, self._image, binds=binds) as instance:
+            for store in self.description.stores:
+                self._tell(f"{label(store)}: {sources.get(store.name, 'not given; keeping the content of the image')}")
+            _run(instance, "Loading", "load", _MOUNT)
+            return self._finish(instance, commands, writer, target, service_time_us=0)
+
+    def migrate(self, state: Path, commands: Commands, target: Target) -> str:
+        """Write the state that results from running `commands` once on the file `state`; return its digest."""
+        self.require_commands(commands)
+        with _writer(target) as writer, self._instance_with(state, target.path.parent) as (instance, head, _):
+            return self._finish(instance, commands, writer, target, head.service_time_us)
+
+    def dump(self, state: Path, directory: Path) -> list[Path]:
+        """Create `directory` with the ordinary form of the file `state`; return the path of each store."""
+        require_absent(directory)
+        with self._instance_with(state, directory.parent) as (instance, _, scratch):
+            _run(instance, "Dumping", "dump", f"{_MOUNT}/stores")
+            complete = scratch / "complete"
+            complete.mkdir(0o700)
+            for store in self.description.stores:
+                path = complete / ordinary_path(store)
+                path.parent.mkdir(parents=True, exist_ok=True)
+                (scratch / "stores" / store.name).rename(path)
+            _sync_tree(complete)
+            require_absent(directory)
+            complete.rename(directory)
+        return [directory / ordinary_path(store) for store in self.description.stores]
+
+    def default_commands(self) -> Commands:
+        """Return the migration of the description, if it has one."""
+        return [[command.name] for command in self.description.commands if command.name == DEFAULT_MIGRATION]
+
+    def require_commands(self, commands: Commands) -> None:
+        """Raise `ServiceError` unless the image has these commands."""
+        known = [command.name for command in self.description.commands]
+        for name, *_ in commands:
+            if name not in known:
+                hint = f"It has: {', '.join(known) or 'none'}. Add a [[command]] to the description and rebuild."
+                raise ServiceError(f"The image {self.image_id} has no command {name!r}.", hint)
+
+    @contextlib.contextmanager
+    def _instance_with(self, state: Path, parent: Path) -> Iterator[tuple[Instance, StateHead, Path]]:
+        """Give an instance that has the state, and the directory under `parent` that it sees as `_MOUNT`."""
+        with OpenStateFile(state) as opened, scratch_directory(parent) as scratch:
+            found = opened.verify()
+            require_service(found, str(state), self.description.name)
+            with (scratch / "state").open("wb") as file:
+                file.writelines(map(found.part, range(found.part_count)))
+            with Instance(self._catalog, self._image, binds={scratch: _MOUNT}) as instance:
+                self._tell(f"restoring the state in an instance of {self.image_id}")
+                _run(instance, "Restoring the state", "set-state", f"{_MOUNT}/state")
+                (scratch / "state").unlink()
+                yield instance, found.head, scratch
+
+    def _finish(
+        self, instance: Instance, commands: Commands, writer: StateFileWriter, target: Target, service_time_us: int
+    ) -> str:
+        """Run the commands, start the service, and write its state as a replica gives it."""
+        for command in commands:
+            self._tell(f"running {command[0]}")
+            for line in _run(instance, f"The command {command[0]}", "run", *command).splitlines():
+                self._tell(f"  {line}")
+        self._tell("starting the service with the new state")
+        wrapper = instance.start().connect(_START_TIMEOUT_S, part_bytes_max=target.part_bytes_max)
+        hello, now_us = wrapper.hello, time.time_ns() // 1000
+        limits = (hello.state_format, target.part_bytes_max)
+        writer.begin(StateHead(target.cell, hello.service, *limits, IMPORT_POINT, now_us, service_time_us))
+        parts = wrapper.take_state()
+        part = next(parts)
+        for following in parts:
+            writer.add(part, is_last=False)
+            part = following
+        writer.add(part, is_last=True)
+        self._check_pages(wrapper, instance)
+        writer.finish()
+        return writer.content_digest.hex()
+
+    def _check_pages(self, wrapper: WrapperClient, instance: Instance) -> None:
+        """Request the warm-up pages.  Their writes are thrown away with the instance."""
+        for request in self.description.warm_up:
+            status = int(wrapper.execute(encode_request(request, self.description.host)).reply.split(None, 2)[1])
+            self._tell(f"  {request.method} {request.path}: {status}")
+            if status >= 500:
+                message = f"With the new state, the service answers {request.path} with status {status}."
+                raise ServiceError(message, "A migration may be missing. The log ends:\n" + _tail(instance.console()))
+
+
+def find_sources(
+    description: Description, directory: Path | None, sql: Sequence[str], files: Sequence[str]
+) -> dict[str, Path]:
+    """Return the source of each store that has one, by the store's name.
+
+    Args:
+        description: of the service.
+        directory: in the ordinary form; it must have every store that `sql` and `files` do not give.
+        sql: dumps, as `FILE` or `KIND=FILE`.
+        files: directories, as `DIR` or `PATH=DIR`, where `PATH` is a state directory or the end of one.
+
+    Raises:
+        ServiceError: a source is missing, or does not belong to exactly one store.
+    """
+    sources: dict[str, Path] = {}
+    for option, values in (("--sql", sql), ("--files", files)):
+        stores = [store for store in description.stores if _is_directory(store) == (option == "--files")]
+        for value in values:
+            store, path = _assign(option, value, stores)
+            if sources.setdefault(store.name, path) != path:
+                raise ServiceError(f"{label(store)} is given twice.")
+    for store in description.stores:
+        if directory is not None:
+            sources.setdefault(store.name, directory / ordinary_path(store))
+        source = sources.get(store.name)
+        if source is not None and not (source.is_dir() if _is_directory(store) else source.is_file()):
+            kind = "directory" if _is_directory(store) else "file"
+            raise ServiceError(f"{source} is not a {kind}.", f"It should hold the content of {label(store)}.")
+    return {name: path.resolve() for name, path in sources.items()}
+
+
+def label(store: StoreSpec) -> str:
+    """Return what the operator calls a store: its path, or the kind of its database."""
+    return str(store.options["path"]) if _is_directory(store) else store.kind
+
+
+def ordinary_path(store: StoreSpec) -> Path:
+    """Return where a dump has the store."""
+    return Path("files", label(store).lstrip("/")) if _is_directory(store) else Path(f"{store.name}.sql")
+
+
+def require_absent(path: Path) -> None:
+    """Raise `ServiceError` unless `path` can be created."""
+    if os.path.lexists(path):
+        raise ServiceError(f"{path} already exists; nothing was written.", "Give a new name.")
+    if not path.parent.is_dir():
+        raise ServiceError(f"The directory {path.parent} does not exist.", "Create it first.")
+
+
+@contextlib.contextmanager
+def scratch_directory(parent: Path) -> Iterator[Path]:
+    """Give a private directory on the disk that will hold the output."""
+    with tempfile.TemporaryDirectory(prefix=".spare-moving-", dir=parent) as name:
+        yield Path(name).absolute()
+
+
+def _assign(option: str, value: str, stores: Sequence[StoreSpec]) -> tuple[StoreSpec, Path]:
+    wanted, separator, path = ("", "", value) if os.path.lexists(value) else value.partition("=")
+    if not separator:
+        wanted, path = Path(value).resolve().name, value
+    ending = PurePosixPath(wanted).parts
+    matches = [store for store in stores if ending and PurePosixPath(label(store)).parts[-len(ending) :] == ending]
+    if not separator and len(stores) == 1:
+        matches = list(stores)
+    if len(matches) != 1:
+        choices = ", ".join(f"{option} {label(store)}={path}" for store in stores)
+        hint = f"Use one of: {choices}" if stores else f"The service has no store that takes {option}."
+        raise ServiceError(f"{option} {value} does not name exactly one store.", hint)
+    return matches[0], Path(path)
+
+
+def _is_directory(store: StoreSpec) -> bool:
+    return store.kind == "files"
+
+
+@contextlib.contextmanager
+def _writer(target: Target) -> Iterator[StateFileWriter]:
+    require_absent(target.path)
+    with contextlib.closing(StateFileWriter(target.path, may_overwrite=False)) as writer:
+        yield writer
+
+
+def _run(instance: Instance, what: str, *arguments: str) -> str:
+    """Run an offline operation of the adapter; return its standard output."""
+    done = instance.run([*_ADAPTER, *arguments], check=False, timeout_s=None)
+    output, log = (_printable(stream) for stream in (done.stdout, done.stderr))
+    if done.returncode:
+        causes = [line.removeprefix("E: ") for line in log.splitlines() if line.startswith("E: ")]
+        cause = causes[-1] if causes else f"exit code {done.returncode}"
+        shows_output = arguments[0] == "run" or not causes
+        raise ServiceError(
+            f"{what} failed: {cause}", f"The output ends:\n{_tail(output + log)}" if shows_output else ""
+        )
+    return output
+
+
+def _printable(data: bytes) -> str:
+    return "".join(char for char in data.decode(errors="replace") if char.isprintable() or char in "\n\t")
+
+
+def _tail(text: str) -> str:
+    return "\n".join(_printable(text.encode()).splitlines()[-_OUTPUT_LINES:])
+
+
+def _sync_tree(root: Path) -> None:
+    """The operator may delete the cell as soon as the dump is reported."""
+    for directory, _, names in os.walk(root):
+        for path in (Path(directory), *(Path(directory, name) for name in names)):
+            if not path.is_symlink():
+                descriptor = os.open(path, os.O_RDONLY)
+                try:
+                    os.fsync(descriptor)
+                finally:
+                    os.close(descriptor)
