@@ -4,8 +4,9 @@ PYTHON_BIN := .venv/bin
 # Cells and tests start many processes; without bytecode each would compile the whole product again.
 unexport PYTHONDONTWRITEBYTECODE
 
-TEST_IMAGES := key-value key-value+treacherous rubis-mariadb
-IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+rounded-bids rubis-postgres
+TEST_IMAGES := key-value key-value+treacherous rubis-mariadb dokuwiki
+IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+rounded-bids rubis-postgres \
+  wordpress mediawiki django
 build_images = for image in $(1); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
 
 .PHONY: help setup images demo test test-long check lint fast-tests format sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
@@ -16,7 +17,7 @@ help:  ## Say what the commands do
 setup:  ## Install Debian packages and the virtual environment .venv
 	@.ci/setup
 
-images: setup  ## Build every image of virtual machines that is not there yet (four minutes)
+images: setup  ## Build every image of virtual machines that is not there yet
 	@$(call build_images,$(IMAGES))
 
 demo: setup  ## Serve RUBiS from a one-machine cell of real virtual machines, under load; report in var/demo

@@ -25,7 +25,7 @@ from replica_manager.recording.recording_file import Recording
 from tests.operations.live_cell import SERVICE, LiveCell
 from tests.upgrade.json_keys import KeyCollector
 from tests.upgrade.recordings import RELEASES, content, unpack_stored
-from tests.upgrade.stored_files import APPENDS, KEYS, require_every_write, restore_cell
+from tests.upgrade.stored_files import APPENDS, KEYS, configure, require_every_write, restore_cell
 
 pytestmark = pytest.mark.parametrize("version", RELEASES)
 
@@ -60,6 +60,8 @@ def test_the_cell_restarts_with_every_write_and_prints_the_same_json_keys(
 ) -> None:
     cell = make_cell()
     restore_cell(cell, stored)
+    # By default the cell resolves a held request by itself, and `spare resolve` would have nothing to print.
+    configure(cell, cell.file.read_text().replace("[cell]\n", '[cell]\nheld_requests = "wait"\n'))
     assert is_contained(facts["events"], cell.events())
     assert "restarting the cell from its disks" in cell.ok("cell", "up")
     require_every_write(cell)
