@@ -21,7 +21,7 @@ from replica_manager.identifiers import ClientId
 from replica_manager.intake.port import IntakePort, Outcome, Submission
 from replica_manager.replica_server import ReplicaServer
 
-TICK_S = 0.5
+PERIODIC_TICK_S = 0.5
 OPEN_TIMEOUT_S = 30.0
 JOB_TIMEOUT_S = 3600.0
 """Only a request that the cell never decides lasts this long; later jobs must not wait for it indefinitely."""

@@ -50,6 +50,7 @@ from replica_manager.file_limit import admit_connections
 from replica_manager.hypervisor.hypervisor import DomainSpec, HypervisorError
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.identifiers import DomainId
+from replica_manager.intake.client_payloads import ClientPayloads
 from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
@@ -82,6 +83,7 @@ from replica_manager.server_settings import (
     first_members,
     lower_timestamp,
 )
+from replica_manager.service_requests import PERIODIC_TICK_S, ServiceRequests
 from replica_manager.set_aside import FORMER_CELL, SetAside
 from replica_manager.standing import Standing
 from replica_manager.state_export import StateSource
@@ -542,10 +544,13 @@ class ServerAssembly:
     async def _open_control(self) -> None:
         handlers = ServerHandlers(self._config, self.server, self.storage, self._channel.transport, self._stop)
         faults = FaultCommands(self._config, self._clock, self.domains, self._specs, self.events)
+        service = ServiceRequests(self._config, self.server, self._clock.wall_us)
+        self._spawn(_every(PERIODIC_TICK_S, service.tick))
         control = ControlSocket(
             self._paths.control_socket(self._id),
             handlers.by_name()
             | OperatorOrders(self.server, self._leave).by_name()
+            | {"run_command": service.run_command}
             | {"inject": faults.inject, "set_aside": self._set_aside.list_all, "prune": self._set_aside.prune},
             self._record,
         )
@@ -561,7 +566,9 @@ class ServerAssembly:
         """Listen for clients; a cell that serves HTTP listens for those of the framed protocol beside it."""
         public, framed = public_address(self._config, self._id), framed_address(self._config, self._id)
         if self._config.service.listen == "framed":
-            await self._open_listener(self._listeners.framed(self.server, self._admit_connections(1)), public)
+            await self._open_listener(
+                self._listeners.framed(ClientPayloads(self.server), self._admit_connections(1)), public
+            )
             return
         connections_max = self._admit_connections(1 if framed is None else 2)
         if framed is not None:

@@ -1,0 +1,58 @@
+"""Runs in an instance of a service's image: the service alone, without shim and capture, for comparison.
+
+A database is loaded from an ordinary dump, so that it has no capture triggers, and MariaDB writes no binary log.
+"""
+
+import signal
+import subprocess
+import sys
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+from exec_wrapper.adapters.adapter import make_state
+from exec_wrapper.adapters.description import Description, Process, StoreSpec, read_description
+from exec_wrapper.adapters.service import Service
+
+READY = "the service runs alone"
+
+
+def main() -> None:
+    description = read_description()
+    databases = [spec for spec in description.stores if spec.kind != "files"]
+    _dump(description, databases)
+    service = Service(replace(description, processes=[_plain(process) for process in description.processes]))
+    service.start_databases()
+    for spec in databases:
+        with _dump_path(spec).open("rb") as dump:
+            subprocess.run(_client(spec), stdin=dump, stdout=subprocess.DEVNULL, check=True)
+    service.start_application()
+    sys.stderr.write(READY + "\n")
+    signal.pause()
+
+
+def _dump(description: Description, databases: list[StoreSpec]) -> None:
+    with closing(Service(description)) as service, closing(make_state(description)) as state:
+        service.start_databases()
+        state.open()
+        for spec in databases:
+            state.stores[spec.name].dump(_dump_path(spec))
+
+
+def _dump_path(spec: StoreSpec) -> Path:
+    return Path("/root", spec.name + ".sql")
+
+
+def _plain(process: Process) -> Process:
+    more = ["--skip-log-bin", "--init-connect="] if process.name == "mariadb" else []
+    return replace(process, preload=False, command=[*process.command, *more])
+
+
+def _client(spec: StoreSpec) -> list[str]:
+    if spec.kind == "mariadb":
+        return ["mariadb", spec.options["database"]]
+    return ["psql", "--set=ON_ERROR_STOP=1", "--username", spec.options["user"], spec.options["database"]]
+
+
+if __name__ == "__main__":
+    main()
