@@ -10,7 +10,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +18,7 @@ from exec_wrapper.adapters.description import Description
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.disk import build_disk, missing_disk_tools
-from images.errors import BuildToolMissing, DiskFull, ImageCorrupt
+from images.errors import BuildFailed, BuildToolMissing, DiskFull, ImageCorrupt
 from images.initrd import Kernel, build_initrd, read_busybox, read_kernel
 from images.layers import LayerStore
 from images.locking import exclusive
@@ -45,6 +45,7 @@ FREE_MIB_MIN: Final = 1024
 """What a build needs besides three times the recipe's disk."""
 _TOOLS: Final = {"mmdebstrap": "mmdebstrap", "unshare": "util-linux", "setpriv": "util-linux"}
 _REMOVAL_TRIES: Final = 5
+_OUTPUT_LINES_SHOWN: Final = 12
 _SHIM_SOURCE: Final = f"{GUEST_ROOT}/exec_wrapper/adapters/shim.c"
 
 
@@ -173,7 +174,8 @@ def _run_steps(
             workshop.directory.chmod(0o700)  # from here on it holds secrets
         overlay = workshop.directory / "overlay.tar"
         write_overlay(overlay, (*wheels.files, *inputs.files, *shim), recipe.source_date_epoch)
-        assemble_rootfs(base, overlay, result / ROOTFS_FILE, workshop)
+        with _named_step_errors() if definition.service else nullcontext():
+            assemble_rootfs(base, overlay, result / ROOTFS_FILE, workshop)
     with progress.step("initial file system"):
         busybox = read_busybox(result / ROOTFS_FILE)
         (result / INITRD_FILE).write_bytes(build_initrd(kernel, recipe.modules, busybox))
@@ -274,6 +276,20 @@ def _check_space(directory: Path, definition: ImageDefinition) -> None:
             f"Building {definition.name} needs about {needed_mib} MiB, but {directory} has only {free_mib} MiB left.",
             "Free some space, or put the catalog on another file system.",
         )
+
+
+@contextmanager
+def _named_step_errors() -> Iterator[None]:
+    """Give the adapter's own sentence about a failed set-up, and the output before it, instead of mmdebstrap's."""
+    try:
+        yield
+    except BuildFailed as error:
+        at = next((index for index, line in enumerate(error.output) if line.startswith("E: ")), None)
+        if at is None:
+            raise
+        reason = error.output[at].removeprefix("E: ").removesuffix("; see its output above")
+        output = "".join(f"\n  {line}" for line in error.output[:at][-_OUTPUT_LINES_SHOWN:])
+        raise BuildFailed(reason, f"{error.hint} Before the error:{output}", error.output) from error
 
 
 @contextmanager

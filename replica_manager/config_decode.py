@@ -207,6 +207,8 @@ def _suggest(wanted: Any, value: Any) -> str:
         return f"write {value} without quotes"
     if base is bool and isinstance(value, str) and value.lower() in ("true", "false"):
         return f"write {value.lower()} without quotes"
+    if isinstance(value, dict) and typing.get_origin(base) is typing.Union:
+        return "write a key that contains a dot in quotes"
     if typing.get_origin(base) is list and isinstance(value, str):
         return f'write ["{value}"]'
     return ""

@@ -17,6 +17,8 @@ def with_image_defaults(config: Config, report: Report) -> Config:
         return config
     if not report.is_given(("service", "determinism")):
         config = replace(config, service=replace(config.service, determinism="best-effort"))
+    if not report.is_given(("http", "forwarded_headers")):
+        config = replace(config, http=replace(config.http, forwarded_headers=True))
     return config
 
 

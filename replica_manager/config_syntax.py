@@ -109,6 +109,12 @@ def _goes_on(line: str, message: str, *, is_rest: bool) -> bool:
 
 def _hint(message: str, line: str) -> str:
     value = line.partition("=")[2].strip()
+    if "\N{NO-BREAK SPACE}" in line:
+        return "the line contains a no-break space; type an ordinary one"
+    if line.startswith("```"):
+        return "delete this line of Markdown"
+    if "\r" in line:
+        return "save the file with LF or CRLF line endings"
     if message == "Invalid value" and re.fullmatch(r"[A-Za-z_./:-][\w./:-]*", value):
         return {"True": "write true", "False": "write false"}.get(value, f'text needs quotes: "{value}"')
     if message.startswith("Unclosed array"):

@@ -164,7 +164,9 @@ def _check_work(service: ServiceDescription, report: Report) -> None:
                 report.error((key, index, "command"), "the command is empty", 'write ["PROGRAM", "ARGUMENT"]')
     for index, periodic in enumerate(service.periodic):
         path: KeyPath = ("periodic", index)
-        if (periodic.path is None) == (not periodic.command):
+        if (periodic.path, periodic.command) in [(one.path, one.command) for one in service.periodic[:index]]:
+            report.error(path, "an earlier [[periodic]] does the same work", uses=((*path, "path"), (*path, "command")))
+        elif (periodic.path is None) == (not periodic.command):
             report.error(path, "needs either `path` or `command`", uses=((*path, "path"), (*path, "command")))
         elif periodic.command and periodic.command[0] not in commands and not report.is_partial:
             name = periodic.command[0]

@@ -9,6 +9,7 @@ import click
 
 from replica_manager.control.cli.exit_codes import ExitCode
 from replica_manager.control.cli.image_approval import approve, history, keygen, revoke
+from replica_manager.control.cli.image_prune import prune
 from replica_manager.control.cli.image_roll import add, roll
 from replica_manager.control.cli.options import DEFAULT_FILE, Settings, config_option, output_option
 from replica_manager.control.cli.output import bytes_text, console, print_json, table
@@ -32,7 +33,7 @@ def image() -> None:
     """Build, check, approve and roll out what virtual machines and containers are booted from."""
 
 
-for _command in (keygen, approve, revoke, history, roll, add):
+for _command in (keygen, approve, revoke, history, roll, add, prune):
     image.add_command(_command)
 
 

@@ -72,11 +72,12 @@ def check(description: Path, output: str) -> int:
     findings = check_description(path)
     error_count = sum(finding.severity == "error" for finding in findings)
     if output == "json":
-        print_json({"file": str(path), "findings": [asdict(finding) for finding in findings]})
+        print_json({"file": str(path), "ok": not error_count, "findings": [asdict(finding) for finding in findings]})
     else:
         for finding in findings:
             click.echo(_wrapped(finding.render(str(path))))
-        click.echo(f"{path}: {error_count or 'no'} {'error' if error_count == 1 else 'errors'}")
+        summary = f"{error_count} {'error' if error_count == 1 else 'errors'}" if error_count else "no mistakes found"
+        click.echo(f"{path}: {summary}", err=True)
     return ExitCode.USAGE if error_count else ExitCode.OK
 
 

@@ -22,6 +22,8 @@ _SCRATCH: Final = (
     *("/var/lib/nginx", "/var/log", "/var/tmp"),  # noqa: S108 - in the guest
 )
 """Directories outside the stores whose content does not reach replies."""
+_WORKER_REPLACED: Final = "exited on signal 9 (SIGKILL)"
+"""What php-fpm logs when the adapter replaces its worker after the warm-up."""
 _LISTED_FILES_MAX: Final = 20
 _CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
@@ -53,7 +55,8 @@ def get(settings: Settings, path: str, place: Path, directory: Path | None) -> i
         head, _, body = wrapper.execute(_request(path, site.description.url)).reply.partition(b"\r\n\r\n")
         _tell(head.decode(errors="replace") + "\n")
         click.echo(body, nl=False)
-        _tell("\nLog:\n" + "".join(f"  {line}\n" for line in instance.console().splitlines()))
+        log = (line for line in instance.console().splitlines() if _WORKER_REPLACED not in line)
+        _tell("\nLog:\n" + "".join(f"  {line}\n" for line in log))
         _tell_stray_files(site, instance)
     return ExitCode.OK if int(head.split()[1]) < 400 else ExitCode.ERROR
 

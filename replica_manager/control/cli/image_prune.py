@@ -1,0 +1,66 @@
+"""`spare image prune`: delete images that newer ones have replaced."""
+
+import contextlib
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.control.cli.options import Settings, config_option, plan_options
+from replica_manager.control.cli.questions import confirm_plan
+
+if TYPE_CHECKING:
+    from images.catalog import Image
+    from replica_manager.config import Config
+
+
+@click.command()
+@click.option("--keep", type=click.IntRange(1), default=2, show_default=True, help="Newest images to keep per name.")
+@plan_options
+@config_option
+@click.pass_obj
+def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
+    """Delete older images from the cell's catalog.
+
+    An image stays if the configuration names it or a disk of this cell is based on it. Other cells are not examined:
+    do not prune a catalog that they use too.
+    """
+    from replica_manager.boot_image import open_catalog
+
+    config = settings.load()
+    unused = unused_images(config, keep)
+    if not unused:
+        click.echo("nothing to delete")
+    elif confirm_plan([f"delete {image.image_id}" for image in unused], yes=yes, dry_run=dry_run):
+        for image in unused:
+            open_catalog(config).remove(image)
+            click.echo(f"deleted {image.image_id}")
+    return ExitCode.OK
+
+
+def unused_images(config: "Config", kept_count: int) -> list["Image"]:
+    """Return the images that the cell does not need, other than the `kept_count` newest of each name.
+
+    Raises:
+        OSError: a storage directory cannot be read, so it is unknown which images its disks need.
+    """
+    from images.errors import ImageError
+    from replica_manager.boot_image import boot_image, open_catalog
+
+    needed = set()
+    for server in config.server:
+        with contextlib.suppress(ImageError):
+            needed.add(boot_image(config, server.id, server.image).image_id)
+        for directory in filter(Path.exists, map(Path, server.storage)):
+            needed.update(map(_image_of, directory.iterdir()))
+    return [image for image in open_catalog(config).superseded(kept_count) if image.image_id not in needed]
+
+
+def _image_of(disk: Path) -> str:
+    """Return the image on which an entry of a storage directory is based; empty if it is no disk."""
+    from replica_manager.hypervisor.container_disk import base_of_container_disk
+    from replica_manager.hypervisor.disk_overlay import backing_file
+
+    base = base_of_container_disk(disk) if disk.is_dir() else backing_file(disk)
+    return base.parent.name if base else ""

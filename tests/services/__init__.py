@@ -1,0 +1,1 @@
+"""Wrapped services, seen from the host."""

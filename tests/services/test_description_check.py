@@ -1,0 +1,110 @@
+"""Every mistake in a service description is reported once, with its line."""
+
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from images.services.schema import ServiceDescription
+from images.services.templates import TEMPLATES, template_names
+from replica_manager.config_decode import section_type
+from replica_manager.config_findings import ConfigError
+from replica_manager.services.description_check import check_description, load_description
+
+TOP = 'name = "shop"\nstate = ["/var/lib/shop"]\n'
+PHP = '[php]\nroot = "/srv/shop"\n'
+GUIDE = Path(__file__).parents[2] / "docs" / "wrap-your-service.md"
+
+
+def written(directory: Path, text: str) -> Path:
+    path = directory / "service.toml"
+    path.write_bytes(text.encode())
+    return path
+
+
+@pytest.mark.parametrize(
+    ("text", "line", "words"),
+    [
+        (TOP, 1, "nothing answers HTTP requests"),
+        (TOP + PHP + '[gunicorn]\napp = "a"\ndirectory = "/a"', 5, "[php] already answers"),
+        (TOP + '[http]\nsocket = "127.0.0.1:80"', 3, "no process listens"),
+        (TOP + "[php]\n", 3, "`root` is missing"),
+        (TOP + PHP + "packages = []", 5, "it belongs at the top of the file"),
+        (TOP + 'pakages = ["a2"]\n' + PHP, 3, "did you mean `packages`?"),
+        (TOP + 'packages = [\n"php-gd",\n"php; rm"]\n' + PHP, 5, "Debian package name"),
+        (TOP + 'url = "http://shop:99999"\n' + PHP, 3, "port 99999"),
+        (TOP + 'url = "https://shop/path"\n' + PHP, 3, "https://HOST"),
+        (TOP + '[php]\nroot = "/srv; autoindex on"', 4, "without blanks"),
+        (TOP + '[php]\nroot = "/srv/../etc"', 4, "/var/lib/site"),
+        (TOP + PHP + 'static = { "media" = "/a" }', 5, "the form /static/"),
+        (TOP + PHP + "deny = ['(']", 5, "not a regular expression"),
+        (TOP + "refuse = ['^POST /a']\n" + PHP, 3, "write the method first"),
+        (TOP + PHP + "[php.ini]\nsession.name = 'a'", 6, "in quotes"),
+        (TOP + PHP + '[mariadb]\ndatabase = "a"\nsettings = { binlog_format = "statement" }', 7, "cannot be changed"),
+        (TOP + 'release = "trixie"\n' + PHP + '[postgresql]\ndatabase = "a"', 6, "needs the release"),
+        ('name = "a"\nstate = ["/srv/a", "/srv/a/b"]\n' + PHP, 2, "overlaps /srv/a"),
+        ('name = "a"\nstate = ["/var/lib"]\n' + PHP, 2, "cannot be state"),
+        ('name = "a"\nstate = ["/var/lib/mysql"]\n' + PHP, 2, "use [mariadb]"),
+        (TOP + 'secrets = ["key", "key"]\n' + PHP, 3, "used twice"),
+        (TOP + 'secrets = ["path"]\n' + PHP, 3, "variable PATH"),
+        (TOP + 'environment = { LD_PRELOAD = "x" }\n' + PHP, 3, "the adapter sets"),
+        (TOP + PHP + '[[file]]\npath = "/a"', 5, "either `content` or `source`"),
+        (TOP + PHP + '[[file]]\npath = "/a"\nsource = "missing"', 7, "no file or directory"),
+        (TOP + PHP + '[[file]]\npath = "/a"\nsource = "."', 7, "contains the site's secrets"),
+        (TOP + PHP + '[[file]]\npath = "/tmp/a"\ncontent = ""', 6, "empty when a domain starts"),
+        (TOP + PHP + '[step]\nname = "a"\nrun = "b"', 5, "double brackets"),
+        (TOP + PHP + '[[command]]\nname = "a"\ncommand = "ls"', 7, 'write ["ls"]'),
+        (TOP + PHP + "[[periodic]]\nevery_s = 5", 5, "either `path` or `command`"),
+        (TOP + PHP + '[[periodic]]\nevery_s = 5\ncommand = ["a"]', 7, "no [[command]] `a`"),
+        (TOP + PHP + '[[periodic]]\nevery_s = 5\npath = "/a"\n' * 2, 8, "the same work"),
+        (TOP + "memory_mib =\N{NO-BREAK SPACE}512\n" + PHP, 3, "no-break space"),
+    ],
+)
+def test_a_mistake_is_reported_once_with_its_line(tmp_path: Path, text: str, line: int, words: str) -> None:
+    (finding,) = check_description(written(tmp_path, text))
+    assert (finding.severity, finding.line) == ("error", line)
+    assert words in finding.render("service.toml")
+
+
+def test_all_mistakes_are_reported_at_once(tmp_path: Path) -> None:
+    text = 'name = "Shop"\nmemory_mib = big\nstate = ["var"]\n[php]\nroot = "/a"\ndeny = ["["]\nini = 3\n'
+    with pytest.raises(ConfigError) as raised:
+        load_description(written(tmp_path, text))
+    assert [finding.line for finding in raised.value.findings] == [1, 2, 3, 6, 7]
+
+
+def test_a_file_saved_on_windows_means_the_same(tmp_path: Path) -> None:
+    text = TOP + PHP + "[[step]]\nname = 'a'\nrun = '''\ncd /\nls\n'''\n"
+    expected = load_description(written(tmp_path, text))
+    assert load_description(written(tmp_path, "\N{BYTE ORDER MARK}" + text.replace("\n", "\r\n"))) == expected
+
+
+def test_a_service_without_a_store_gets_a_warning(tmp_path: Path) -> None:
+    path = written(tmp_path, 'name = "a"\n' + PHP)
+    assert [finding.severity for finding in check_description(path)] == ["warning"]
+    assert load_description(path).name == "a"
+
+
+@pytest.mark.parametrize("name", template_names())
+def test_a_shipped_description_is_correct_and_short(name: str) -> None:
+    path = TEMPLATES / name / "service.toml"
+    assert check_description(path) == []
+    assert len(path.read_text().splitlines()) <= 60
+
+
+def test_the_guide_documents_every_key_and_no_other() -> None:
+    sections = re.findall(r"^### (.*)\n((?:(?!#).*\n)*)", GUIDE.read_text().partition("## Reference")[2], re.MULTILINE)
+    documented = {
+        name: set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE))
+        for heading, text in sections
+        for name in re.findall(r"\[(\w+)\]", heading) or [""]
+    }
+    expected: dict[str, set[str]] = {"": set()}
+    for field in msgspec.structs.fields(ServiceDescription):
+        section, _ = section_type(field)
+        if section is None:
+            expected[""].add(field.name)
+        else:
+            expected[field.name] = set(section.__struct_fields__)
+    assert documented == expected

@@ -1,0 +1,97 @@
+"""`spare service new` and `check`, the site's secrets, and what a description compiles to."""
+
+import json
+import stat
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from images.catalog import Catalog
+from images.errors import RecipeInvalid
+from images.overlay import collect_inputs
+from images.recipe import ImageDefinition, canonical_recipe
+from images.services.compiler import compile_description, define_service
+from images.services.secrets import ensure_secrets
+from images.services.templates import TEMPLATES, template_names
+from replica_manager.config_check import load
+from replica_manager.control.cli.service import service
+from replica_manager.services.errors import ServiceError
+from replica_manager.services.new_site import create_site
+from replica_manager.services.site import Site, open_site
+
+
+def new_site(directory: Path, template: str = "php") -> Site:
+    create_site(directory, template, "libvirt")
+    return open_site(directory, Catalog(directory / "images"))
+
+
+def definition_of(site: Site) -> ImageDefinition:
+    return define_service(site.description, site.directory, site.secrets_directory)
+
+
+@pytest.mark.parametrize("template", template_names())
+@pytest.mark.parametrize("driver", ["libvirt", "lxc", "subprocess"])
+def test_a_new_site_has_a_valid_description_and_cell(tmp_path: Path, template: str, driver: str) -> None:
+    directory = tmp_path / "2nd Site!"
+    result = CliRunner().invoke(service, ["new", str(directory), "--from", template, "--driver", driver])
+    assert "spare proxy --listen 127.0.0.1:8080" in result.output
+    config = load(directory / "spare.toml")
+    assert (config.cell.name, config.hypervisor.driver) == ("nd-site", driver)
+    assert definition_of(open_site(directory, Catalog(tmp_path))).name == config.service.image
+
+
+def test_nothing_is_written_if_one_file_exists(tmp_path: Path) -> None:
+    (tmp_path / "spare.toml").write_text("mine")
+    with pytest.raises(ServiceError, match=r"spare\.toml already exists"):
+        create_site(tmp_path, "php", "libvirt")
+    assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [("spare.toml", "mine")]
+
+
+def test_each_site_has_private_secrets_that_no_recipe_contains(tmp_path: Path) -> None:
+    first, second = new_site(tmp_path / "a", "wordpress"), new_site(tmp_path / "b", "wordpress")
+    password = first.secret("admin_password")
+    assert password != second.secret("admin_password")
+    paths = (first.secrets_directory, first.secrets_directory / "admin_password")
+    assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o700, 0o600]
+    definition = definition_of(first)
+    assert first.secret("admin_password") == password
+    assert password not in canonical_recipe(definition).decode() + repr(definition)
+    assert collect_inputs(definition).digest != collect_inputs(definition_of(second)).digest
+
+
+def test_a_secret_of_the_operator_is_kept_and_an_empty_one_refused(tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("correct horse\r\n")
+    assert ensure_secrets(tmp_path, ["password"])["password"] == b"correct horse"
+    (tmp_path / "password").write_text("\n")
+    with pytest.raises(RecipeInvalid, match="non-empty line"):
+        ensure_secrets(tmp_path, ["password"])
+
+
+def test_the_secrets_of_a_shipped_description_stay_out_of_the_package(tmp_path: Path) -> None:
+    for place in ("dokuwiki", TEMPLATES / "dokuwiki"):
+        assert open_site(place, Catalog(tmp_path)).secrets_directory.is_relative_to(tmp_path)
+
+
+def test_a_source_directory_is_copied_with_its_executable_bits(tmp_path: Path) -> None:
+    site = new_site(tmp_path)
+    for name in ("bin/tool", ".git/config"):
+        path = tmp_path / "site" / name
+        path.parent.mkdir()
+        path.touch(0o700)
+    files = {file.path: file.mode for file in definition_of(site).recipe.files if file.path.startswith("/srv")}
+    assert files == {"/srv/site/bin/tool": "0755", "/srv/site/index.php": "0644"}
+
+
+def test_presets_add_their_processes_and_stores(tmp_path: Path) -> None:
+    compiled = compile_description(new_site(tmp_path, "wordpress").description)
+    assert [process.name for process in compiled.processes] == ["mariadb", "php-fpm", "nginx"]
+    assert {"mariadb", "var-lib-php-sessions"} < {store.name for store in compiled.stores}
+
+
+def test_check_gives_its_findings_as_json_and_fails(tmp_path: Path) -> None:
+    (tmp_path / "service.toml").write_text('name = "a"\n[php]\nroot = 1\n')
+    result = CliRunner().invoke(service, ["check", str(tmp_path), "-o", "json"], standalone_mode=False)
+    document = json.loads(result.output)
+    assert (result.return_value, document["ok"]) == (2, False)
+    assert [(finding["line"], finding["path"]) for finding in document["findings"]] == [(3, "php.root")]
