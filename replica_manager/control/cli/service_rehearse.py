@@ -1,0 +1,79 @@
+"""`spare service rehearse`: find nondeterminism before a cell does."""
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import click
+
+from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.control.cli.image import ProgressLine, directory_option, site_catalog
+from replica_manager.control.cli.options import Settings, config_option, output_option
+from replica_manager.control.cli.output import print_json, progress
+
+CRAWL_COUNT: Final = 100
+_FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
+
+
+@click.command()
+@click.argument("description", default=".")
+@click.option("--har", type=_FILE, help="Replay a HAR file that a browser has exported.")
+@click.option("--recording", type=_FILE, help="Replay a recording of a cell.")
+@click.option(
+    "--crawl",
+    type=click.IntRange(min=0),
+    metavar="COUNT",
+    help=f"Follow links for COUNT requests.  [default: {CRAWL_COUNT}; 0 with --har or --recording]",
+)
+@click.option("--path", "paths", multiple=True, help="Also start the crawl here; may be repeated.")
+@click.option("--state", type=_FILE, help="Start from a file of `spare state export`.")
+@directory_option
+@config_option
+@output_option
+@click.pass_obj
+def rehearse(
+    settings: Settings,
+    description: str,
+    har: Path | None,
+    recording: Path | None,
+    crawl: int | None,
+    paths: tuple[str, ...],
+    state: Path | None,
+    directory: Path | None,
+    output: str,
+) -> int:
+    """Replay requests on three instances and report where they diverge.
+
+    DESCRIPTION is a TOML file, a directory with service.toml (default: the current one), or the name of an example. The
+    image is built if necessary, and no cell is involved. The exit code is 1 if there is a divergence. The guide is
+    docs/rehearsal.md.
+    """
+    from replica_manager.services.instance import Instance
+    from replica_manager.services.rehearsal.report import render_text, to_document
+    from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
+    from replica_manager.services.rehearsal.traffic import Traffic
+    from replica_manager.services.site import description_path, open_site
+    from replica_manager.state_files.state_disk import OpenStateFile
+
+    for path in paths:
+        if not path.startswith("/"):
+            raise click.UsageError(f"--path must start with a slash, as in /{path}")
+    if crawl is None:
+        crawl = CRAWL_COUNT if paths or (har is None and recording is None) else 0
+    traffic = Traffic(recording, har, crawl, paths)
+    place = Path(description) if description_path(Path(description)).exists() else description
+    catalog = site_catalog(settings, directory, place)
+    site = open_site(place, catalog)
+    with ExitStack() as stack:
+        initial = None
+        if state is not None:
+            file = stack.enter_context(OpenStateFile(state)).verify()
+            parts = map(file.part, range(file.part_count))
+            initial = InitialState(parts, file.head.state_format, file.head.service_time_us)
+        image = site.build(catalog, ProgressLine().show)
+        result = Rehearsal(lambda: Instance(catalog, image), progress()).run(traffic, initial)
+    if output == "json":
+        print_json(to_document(result))
+    else:
+        click.echo(render_text(result))
+    return ExitCode.ERROR if result.divergences else ExitCode.OK

@@ -1,0 +1,158 @@
+"""What a rehearsal reports.  No I/O."""
+
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import NamedTuple
+
+
+class Explanation(NamedTuple):
+    """What a cause means, and what the operator can do."""
+
+    summary: str
+    remedy: str
+
+
+class Cause(Enum):
+    """Why instances differ, or which limit a service touches.  The values are part of the JSON output."""
+
+    CLOCK = "real-clock"
+    RANDOM = "randomness"
+    MEMORY = "state-in-memory"
+    ORDER = "unspecified-order"
+    PROCESS = "process-identity"
+    STATIC_BINARY = "static-binary"
+    UNLISTED_FILE = "unlisted-file"
+    BACKGROUND = "background-work"
+    UNCAPTURED = "uncaptured-change"
+    OUTSIDE_CALL = "outside-call"
+    FAILED_REQUEST = "failed-request"
+    FAILURE = "instance-failure"
+    COVERAGE = "low-coverage"
+
+    @property
+    def explanation(self) -> Explanation:
+        """The text for operators."""
+        return _EXPLANATIONS[self]
+
+
+_EXPLANATIONS = {
+    Cause.CLOCK: Explanation(
+        "the service reads the real time instead of the agreed time",
+        "Use the language's clock functions. The ctime and atime of files, and the times of directories, are real.",
+    ),
+    Cause.RANDOM: Explanation(
+        "random data that does not come from the request's seed",
+        "Draw from the system's random source in each request. Generators seeded at process start, /proc and SQL "
+        "UUID() are out of the shim's reach. If the page is not needed, list it under `refuse`.",
+    ),
+    Cause.MEMORY: Explanation(
+        "the service keeps state in memory between requests",
+        "Move sessions, counters and caches into the database or a `state` directory.",
+    ),
+    Cause.ORDER: Explanation(
+        "the same items appear in a different order",
+        "Add an ORDER BY on a unique key, or sort the set before using it.",
+    ),
+    Cause.PROCESS: Explanation(
+        "the output contains a memory address",
+        "Switch debug output off, and do not print objects that lack a text form.",
+    ),
+    Cause.STATIC_BINARY: Explanation(
+        "a static or Go program runs, which ignores the agreed time and random stream",
+        "Use a dynamically linked program, unless this one needs neither time nor randomness and writes no state.",
+    ),
+    Cause.UNLISTED_FILE: Explanation(
+        "the service writes a file outside its `state` directories",
+        "Add the directory to `state`, unless the service can lose the file at any time.",
+    ),
+    Cause.BACKGROUND: Explanation(
+        "a thread or process changes the state after its request has ended",
+        "Do the work inside the request, or in a [[periodic]] job. In a cell, such a change ends the replica.",
+    ),
+    Cause.UNCAPTURED: Explanation(
+        "the state changed, but no update has that change",
+        "Close memory-mapped files before the request ends.",
+    ),
+    Cause.OUTSIDE_CALL: Explanation(
+        "the service calls another host, but a domain has no network",
+        "Switch off update checks, mail and remote services. The call always fails in a cell.",
+    ),
+    Cause.FAILED_REQUEST: Explanation(
+        "the adapter answered with an error in place of the service",
+        "Fix the page, or list it under `refuse`.",
+    ),
+    Cause.FAILURE: Explanation("an instance has failed", "Look at the service with `spare service shell`."),
+    Cause.COVERAGE: Explanation(
+        "the replay may not have reached the intended pages",
+        "Capture the traffic on a new site with the same secrets, or pass the state it started from with --state.",
+    ),
+}
+
+
+class Difference(NamedTuple):
+    """One value that differs between the warm instance and another one."""
+
+    place: str
+    """`reply body`, `reply head`, or a store's label for a row or file."""
+    expected: bytes | None
+    """The warm instance's value; None if it has no such row or file."""
+    actual: bytes | None
+
+    @property
+    def offset(self) -> int:
+        """The position of the first differing byte."""
+        first, second = self.expected or b"", self.actual or b""
+        low, high = 0, min(len(first), len(second))
+        while low < high:
+            middle = (low + high + 1) // 2
+            low, high = (middle, high) if first[low:middle] == second[low:middle] else (low, middle - 1)
+        return low
+
+
+class Excerpt(NamedTuple):
+    """The bytes around the start of a `Difference`."""
+
+    place: str
+    offset: int
+    start: int
+    """The position of the excerpts in their values."""
+    expected: bytes | None
+    actual: bytes | None
+
+    @classmethod
+    def of(cls, difference: Difference, before: int = 16, after: int = 48) -> "Excerpt":
+        """Cut a difference down to what a report shows."""
+        place, expected, actual = difference
+        offset = difference.offset
+        start, end = max(offset - before, 0), offset + after
+        return cls(place, offset, start, expected and expected[start:end], actual and actual[start:end])
+
+
+@dataclass
+class Finding:
+    """A divergence or a warning."""
+
+    cause: Cause
+    number: int
+    """Of the request, counted from 1; 0 if the finding concerns none."""
+    request: str
+    """Its method and target."""
+    evidence: str = ""
+    instances: list[str] = field(default_factory=list)
+    """Those that differ from the warm one.  The excerpts are from the first."""
+    excerpts: list[Excerpt] = field(default_factory=list)
+
+
+@dataclass
+class Result:
+    """The outcome of a rehearsal."""
+
+    service: str = ""
+    request_count: int = 0
+    write_count: int = 0
+    statuses: dict[int, int] = field(default_factory=dict)
+    """How often the warm instance answered with each status."""
+    divergences: list[Finding] = field(default_factory=list)
+    warnings: list[Finding] = field(default_factory=list)
+    is_complete: bool = True
+    """False if the rehearsal stopped early: after too many divergences, or because an instance kept failing."""

@@ -1,0 +1,101 @@
+"""One observed instance, which can be put at any position of the transcript."""
+
+import filecmp
+import hashlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from exec_wrapper.adapters.description import DESCRIPTION_PATH, read_description
+from exec_wrapper.adapters.stores.fields import read_fields
+from replica_manager.services.instance import Instance
+from replica_manager.services.rehearsal.findings import Difference
+from replica_manager.services.rehearsal.observer import Observer
+from replica_manager.services.rehearsal.transcript import Execution, Request, Transcript, read_parts, write_parts
+
+DIFFERENCES_MAX: Final = 3
+"""Rows and files that are reported for one update or state."""
+_DESCRIBE: Final = ("python3", "-m", "exec_wrapper.adapters.stores.describe")
+
+
+class Replica:
+    """Methods raise `InstanceFailed`; `restart` and `fill` make the replica usable again."""
+
+    def __init__(self, name: str, instance: Instance, transcript: Transcript) -> None:
+        """Start the instance.  The caller closes it after `close`."""
+        self.name = name
+        self.instance = instance
+        self._transcript = transcript
+        self.wrapper = instance.start().connect()
+        self.description = read_description(instance.path(str(DESCRIPTION_PATH)))
+        self._observer: Observer | None = None
+
+    def close(self) -> None:
+        """Stop observing."""
+        if self._observer is not None:
+            self._observer.close()
+            self._observer = None
+
+    def restart(self) -> None:
+        """Replace every process.  The state is that of the last `fill` or sync."""
+        self.close()
+        self.instance.kill()
+        self.wrapper = self.instance.start().connect()
+
+    def execute(self, request: Request) -> Execution:
+        """Execute the next request."""
+        self._observer = self._observer or Observer(self.instance.init_pid(), self.description)
+        self._observer.begin()
+        executed = self.wrapper.execute(*request)
+        return Execution(executed.reply, executed.update, self._observer.end())
+
+    def apply_until(self, cursor: int) -> None:
+        """Apply the warm instance's updates, as a passive replica does."""
+        for number in range(self.wrapper.cursor, cursor):
+            self.wrapper.apply([(number, self._transcript.update(number))])
+
+    def fill(self, cursor: int) -> None:
+        """Take the warm instance's state at `cursor`, durably, from a snapshot and the updates since."""
+        start = max(known for known in self._transcript.snapshot_cursors if known <= cursor)
+        self.wrapper.set_state(start, self._transcript.snapshot(start))
+        self.apply_until(cursor)
+        self.wrapper.sync()
+
+    def compare_update(self, number: int, update: bytes) -> list[Difference]:
+        """Return the first rows and files in which an update differs from that of the warm instance."""
+        path = self._transcript.path("actual", 0)
+        path.write_bytes(update)
+        return self._compare("update", self._transcript.path("update", number), path)
+
+    def compare_state(self) -> list[Difference]:
+        """Return the same for the present state, which must be at the cursor of a snapshot."""
+        path = self._transcript.path("actual", 0)
+        write_parts(path, self.wrapper.take_state())
+        return self._compare("state", self._transcript.path("state", self.wrapper.cursor), path)
+
+    def _compare(self, kind: str, expected: Path, actual: Path) -> list[Difference]:
+        filecmp.clear_cache()
+        if filecmp.cmp(expected, actual, shallow=False):
+            return []
+        listings = [self._describe(kind, path, side) for side, path in enumerate((expected, actual))]
+        first, second = ({label: hashlib.sha256(value).digest() for label, value in _items(path)} for path in listings)
+        labels = [label for label in first | second if first.get(label) != second.get(label)][:DIFFERENCES_MAX]
+        if not labels:
+            return [Difference(f"order of the changes in the {kind}", *map(_labels, listings))]
+        first, second = ({label: value for label, value in _items(path) if label in labels} for path in listings)
+        return [Difference(label, first.get(label), second.get(label)) for label in labels]
+
+    def _describe(self, kind: str, path: Path, side: int) -> Path:
+        listing = self._transcript.path("listing", side)
+        with path.open("rb") as source, listing.open("wb") as target:
+            self.instance.run([*_DESCRIBE, kind], stdin=source, stdout=target)
+        return listing
+
+
+def _items(listing: Path) -> Iterator[tuple[str, bytes]]:
+    fields = read_fields(read_parts(listing))
+    return ((label.decode(), value) for label, value in zip(fields, fields, strict=True))
+
+
+def _labels(listing: Path) -> bytes:
+    return "\n".join(label for label, _ in _items(listing)).encode()

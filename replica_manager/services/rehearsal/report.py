@@ -1,0 +1,103 @@
+"""The result of a rehearsal as text for 80 columns, and as JSON.  No I/O."""
+
+import textwrap
+from collections.abc import Iterator
+from typing import Any, Final
+
+from replica_manager.services.rehearsal.findings import Excerpt, Finding, Result
+from replica_manager.services.rehearsal.messages import printable
+
+WIDTH: Final = 80
+_LABEL_WIDTH: Final = 16
+_CONTEXT_WIDTH: Final = 20
+_REQUEST_WIDTH: Final = 3 * WIDTH
+
+
+def render_text(result: Result) -> str:
+    """Return the report for people."""
+    blocks = [list(_finding_lines("Divergence", finding)) for finding in result.divergences]
+    blocks += [list(_finding_lines("Warning", finding)) for finding in result.warnings]
+    return "\n\n".join("\n".join(lines) for lines in [*blocks, _summary_lines(result)])
+
+
+def to_document(result: Result) -> dict[str, Any]:
+    """Return the report for programs."""
+    return {
+        "service": result.service,
+        "complete": result.is_complete,
+        "requests": result.request_count,
+        "writes": result.write_count,
+        "statuses": result.statuses,
+        "divergences": list(map(_finding_document, result.divergences)),
+        "warnings": list(map(_finding_document, result.warnings)),
+    }
+
+
+def _finding_document(finding: Finding) -> dict[str, Any]:
+    differences = [
+        {
+            "place": excerpt.place,
+            "offset": excerpt.offset,
+            "excerpt_offset": excerpt.start,
+            "expected": None if excerpt.expected is None else printable(excerpt.expected),
+            "actual": None if excerpt.actual is None else printable(excerpt.actual),
+        }
+        for excerpt in finding.excerpts
+    ]
+    return {
+        "cause": finding.cause.value,
+        **finding.cause.explanation._asdict(),
+        "evidence": finding.evidence,
+        "number": finding.number,
+        "request": finding.request,
+        "instances": finding.instances,
+        "differences": differences,
+    }
+
+
+def _finding_lines(title: str, finding: Finding) -> Iterator[str]:
+    yield f"{title} at request {finding.number}" if finding.number else title
+    is_long = len(finding.request) > _REQUEST_WIDTH
+    yield from _field("request", finding.request[:_REQUEST_WIDTH] + "..." * is_long)
+    yield from _field("instances", ", ".join(finding.instances))
+    for excerpt in finding.excerpts:
+        yield from _excerpt_lines(excerpt, finding.instances[0])
+    explanation = finding.cause.explanation
+    yield from _field("likely cause" if finding.instances else "cause", f"{finding.cause.value}: {explanation.summary}")
+    yield from _field("evidence", finding.evidence)
+    yield from _field("next step", explanation.remedy)
+
+
+def _excerpt_lines(excerpt: Excerpt, instance: str) -> Iterator[str]:
+    has_both = excerpt.expected is not None and excerpt.actual is not None
+    yield from _field("differs in", f"{excerpt.place}, from byte {excerpt.offset}" if has_both else excerpt.place)
+    shared = excerpt.offset - excerpt.start
+    context = printable((excerpt.expected or b"")[:shared])[-_CONTEXT_WIDTH:]
+    for name, value in (("warm", excerpt.expected), (instance, excerpt.actual)):
+        text = "(absent)" if value is None else context + printable(value[shared:])
+        yield f"  {name:<{_LABEL_WIDTH - 2}}{text}"[:WIDTH]
+    if has_both:
+        yield " " * (_LABEL_WIDTH + len(context)) + "^"
+
+
+def _field(label: str, text: str) -> list[str]:
+    """Wrap text that may come from the service; control characters must not reach the terminal."""
+    text = "".join(character if character.isprintable() else "?" for character in text)
+    first, rest = f"  {label}".ljust(_LABEL_WIDTH), " " * _LABEL_WIDTH
+    return textwrap.wrap(text, WIDTH, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False)
+
+
+def _summary_lines(result: Result) -> list[str]:
+    statuses = ", ".join(f"{count} x {status}" for status, count in result.statuses.items())
+    counts = f"{_count(len(result.divergences), 'divergence')}, {_count(len(result.warnings), 'warning')}"
+    sentences = [
+        f"Replayed {_count(result.request_count, 'request')}; {result.write_count} changed the state.",
+        f"Statuses: {statuses}." if statuses else "",
+        "" if result.is_complete else "The rehearsal stopped early. Fix these findings and run it again.",
+        f"{result.service}: {counts}",
+    ]
+    return [line for sentence in sentences for line in textwrap.wrap(sentence, WIDTH)]
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number or 'no'} {noun}{'' if number == 1 else 's'}"

@@ -1,0 +1,280 @@
+"""Runs the same requests on three instances, one after the other, and compares them.
+
+    warm          executes every request; its results are the reference
+    state-filled  executes every request, and takes the warm instance's state before requests 1, 5, 17, 65, ...
+    woken         alternates between applying the warm instance's updates and executing
+
+An instance that diverges is given the warm instance's state, so that one cause is not reported for all later requests.
+If the differing bytes do not show their cause, a fourth instance repeats the request after restarts.
+"""
+
+import secrets
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from exec_wrapper.adapters.description import Description
+from exec_wrapper.adapters.http_messages import ERROR_HEADER
+from exec_wrapper.adapters.operator_requests import OperatorRequest
+from exec_wrapper.wire import SEED_BYTES
+from replica_manager.services.errors import InstanceFailed
+from replica_manager.services.instance import Instance
+from replica_manager.services.rehearsal.diagnosis import (
+    Diagnosis,
+    cause_from_evidence,
+    cause_from_trials,
+    compare_replies,
+)
+from replica_manager.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
+from replica_manager.services.rehearsal.messages import encode_request, printable, request_line, split_reply
+from replica_manager.services.rehearsal.replica import Replica
+from replica_manager.services.rehearsal.transcript import Execution, Request, Transcript
+
+WARM, FILLED, WOKEN = "warm", "state-filled", "woken"
+DIVERGENCES_MAX: Final = 20
+_WARNINGS_PER_CAUSE_MAX: Final = 5
+_STRETCH_COUNT: Final = 8
+"""The woken instance applies every other stretch of the requests."""
+_TRIAL_COUNT: Final = 3
+_REAL_TIME_GAP_S: Final = 2.0
+"""A replay is at least this much later than the first execution, so that a clock in whole seconds differs."""
+_BACKGROUND_WAIT_S: Final = 1.0
+_STRAY_CHANGE: Final = "changed between requests"
+_SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
+
+
+class InitialState(NamedTuple):
+    """A state to start from, in place of the image's first state."""
+
+    parts: Iterable[bytes]
+    state_format: int
+    timestamp_us: int
+    """The agreed time of its newest request."""
+
+
+class _Stopped(Exception):
+    """Raised when going on would tell nothing new.  The findings so far are reported."""
+
+
+class _Unexplained(NamedTuple):
+    """A divergence that needs trials."""
+
+    finding: Finding
+    differences: list[Difference]
+
+
+class Rehearsal:
+    """One rehearsal.  During `run`, the traffic uses `description`, `send` and `warn`."""
+
+    description: Description
+
+    def __init__(self, make_instance: Callable[[], Instance], report: Callable[[str], None] = lambda _: None) -> None:
+        """`make_instance` returns a new instance of the service's image; `report` takes lines of progress."""
+        self._make_instance = make_instance
+        self._report = report
+        self._result = Result()
+        self._statuses: Counter[int] = Counter()
+        self._unexplained: list[_Unexplained] = []
+        self._timestamp_us = 0
+
+    def run(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None = None) -> Result:
+        """Rehearse the requests that `traffic` sends, and each periodic job once.
+
+        Raises:
+            InstanceFailed: the service does not start, or does not take `state`.
+        """
+        with tempfile.TemporaryDirectory(prefix="spare-rehearsal-", dir=_SCRATCH) as directory:
+            self._transcript = Transcript(Path(directory))
+            try:
+                self._run_warm(traffic, state)
+                self._run_filled()
+                self._run_woken()
+            except _Stopped:
+                self._result.is_complete = False
+            self._run_trials()
+        self._result.statuses = dict(sorted(self._statuses.items()))
+        self._result.divergences.sort(key=lambda finding: finding.number)
+        return self._result
+
+    def send(self, payload: bytes, timestamp_us: int | None = None, seed: bytes | None = None) -> bytes:
+        """Execute a request on the warm instance and return its reply.  Time and seed default to those of a cell."""
+        self._timestamp_us = timestamp_us or max(time.time_ns() // 1000, self._timestamp_us + 1)
+        request = Request(payload, self._timestamp_us, seed or secrets.token_bytes(SEED_BYTES))
+        number = self._transcript.cursor
+        if number > 4 * (self._transcript.snapshot_cursors[-1] - 1) and number > 4:
+            self._transcript.add_snapshot(self._warm.wrapper.take_state())
+        execution = self._execute(self._warm, number, request)
+        self._transcript.append(request, execution)
+        self._record_limits(number, request_line(payload), execution)
+        return execution.reply
+
+    def warn(self, cause: Cause, evidence: str, number: int = 0, request: str = "") -> None:
+        """Add a warning, unless it repeats one."""
+        known = [warning.evidence for warning in self._result.warnings if warning.cause is cause]
+        if len(known) < _WARNINGS_PER_CAUSE_MAX and (evidence not in known or not evidence):
+            self._result.warnings.append(Finding(cause, number, request, evidence))
+
+    # ── the instances ──
+
+    @contextmanager
+    def _started(self, name: str) -> Iterator[Replica]:
+        self._report(f"starting the {name} instance")
+        with self._make_instance() as instance, closing(Replica(name, instance, self._transcript)) as replica:
+            yield replica
+
+    def _run_warm(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None) -> None:
+        with self._started(WARM) as self._warm:
+            self.description = self._warm.description
+            self._result.service = self.description.name
+            if state is not None:
+                self._warm.wrapper.set_state(1, state.parts, state.state_format)
+                self._timestamp_us = state.timestamp_us
+            self._transcript.add_snapshot(self._warm.wrapper.take_state())
+            traffic(self)
+            for job in self.description.periodic:
+                self.send(OperatorRequest(job.name, [], is_periodic=True).encode())
+            time.sleep(_BACKGROUND_WAIT_S)  # Only a further request notices what background work has changed.
+            self.send(encode_request("GET", "/", [("Host", self.description.host)]))
+            self._transcript.add_snapshot(self._warm.wrapper.take_state())
+
+    def _run_filled(self) -> None:
+        cursors = sorted(set(self._transcript.snapshot_cursors))
+        with self._started(FILLED) as replica:
+            for start, end in zip(cursors, cursors[1:], strict=False):  # noqa: RUF007
+                replica.fill(start)
+                self._compare_state(replica)
+                for number in range(start, end):
+                    self._replay(replica, number)
+                self._compare_state(replica)
+
+    def _run_woken(self) -> None:
+        end = self._transcript.cursor
+        length = -(-(end - 1) // _STRETCH_COUNT)
+        with self._started(WOKEN) as replica:
+            replica.fill(1)
+            for number in range(1, end):
+                if (number - 1) // length % 2:
+                    self._replay(replica, number)
+                else:
+                    self._apply(replica, number)
+            self._compare_state(replica)
+
+    def _run_trials(self) -> None:
+        if not self._unexplained:
+            return
+        causes: dict[tuple[str, str], Diagnosis] = {}
+        with self._started("diagnostic") as replica:
+            for finding, differences in self._unexplained:
+                key = (finding.request.partition("?")[0], differences[0].place)
+                with suppress(InstanceFailed):  # The finding keeps its provisional cause.
+                    if key not in causes:
+                        causes[key] = cause_from_trials(self._is_repeatable(replica, finding.number), differences)
+                    finding.cause, finding.evidence = causes[key]
+
+    def _is_repeatable(self, replica: Replica, number: int) -> bool:
+        self._report(f"repeating request {number} after restarts")
+        if not replica.instance.is_running:
+            replica.restart()
+        replica.fill(number)
+        results = set()
+        for _ in range(_TRIAL_COUNT):
+            replica.restart()
+            results.add(replica.execute(self._transcript.request(number))[:2])
+            if len(results) > 1:
+                return False
+        return True
+
+    # ── one step ──
+
+    def _execute(self, replica: Replica, number: int, request: Request) -> Execution:
+        try:
+            return replica.execute(request)
+        except InstanceFailed as error:
+            self._recover(replica, number, request, error)
+        try:
+            return replica.execute(request)
+        except InstanceFailed as error:
+            raise _Stopped from error
+
+    def _apply(self, replica: Replica, number: int) -> None:
+        try:
+            replica.apply_until(number + 1)
+        except InstanceFailed as error:
+            self._recover(replica, number, self._transcript.request(number), error)
+            replica.fill(number + 1)
+
+    def _recover(self, replica: Replica, number: int, request: Request, error: InstanceFailed) -> None:
+        """Report why an instance has ended, and start it again before request `number`."""
+        _, is_stray, changed = str(error).partition(_STRAY_CHANGE + ": ")
+        if is_stray:
+            last = request_line(self._transcript.request(number - 1).payload) if number > 1 else ""
+            evidence = f"after this request or an earlier one, these changed: {changed}"
+            finding = Finding(Cause.BACKGROUND, number - 1, last, evidence)
+        else:
+            finding = Finding(Cause.FAILURE, number, request_line(request.payload), str(error))
+        self._add_divergence(replica, finding)
+        replica.restart()
+        replica.fill(number)
+
+    def _replay(self, replica: Replica, number: int) -> None:
+        request, expected = self._transcript.request(number), self._transcript.execution(number)
+        time.sleep(min(max(expected.observation.end_s + _REAL_TIME_GAP_S - time.time(), 0), _REAL_TIME_GAP_S))
+        actual = self._execute(replica, number, request)
+        differences = compare_replies(expected.reply, actual.reply)
+        if actual.update != expected.update:
+            differences += replica.compare_update(number, actual.update)
+            replica.fill(number + 1)
+        if differences:
+            diagnosis = cause_from_evidence(differences, expected.observation, actual.observation)
+            cause, evidence = diagnosis or (Cause.RANDOM, "")
+            finding = Finding(cause, number, request_line(request.payload), evidence)
+            self._add_divergence(replica, finding, differences, is_explained=diagnosis is not None)
+
+    def _compare_state(self, replica: Replica) -> None:
+        """All updates so far were equal, so a difference was made outside them."""
+        if differences := replica.compare_state():
+            number = replica.wrapper.cursor - 1
+            has_background_work = any(finding.cause is Cause.BACKGROUND for finding in self._result.divergences)
+            cause = Cause.BACKGROUND if has_background_work else Cause.UNCAPTURED
+            evidence = f"the states differ after {number} requests, although the updates were equal"
+            self._add_divergence(replica, Finding(cause, number, "", evidence), differences)
+
+    # ── findings ──
+
+    def _add_divergence(
+        self, replica: Replica, finding: Finding, differences: Iterable[Difference] = (), is_explained: bool = True
+    ) -> None:
+        for known in self._result.divergences:
+            is_same_request = (known.number, known.request) == (finding.number, finding.request)
+            is_same_change = not differences and (known.cause, known.evidence) == (finding.cause, finding.evidence)
+            if is_same_change or (is_same_request and bool(known.excerpts) == bool(differences)):
+                known.instances += [] if replica.name in known.instances else [replica.name]
+                return
+        finding.instances, finding.excerpts = [replica.name], list(map(Excerpt.of, differences))
+        self._result.divergences.append(finding)
+        if not is_explained:
+            self._unexplained.append(_Unexplained(finding, list(differences)))
+        if len(self._result.divergences) >= DIVERGENCES_MAX:
+            raise _Stopped
+
+    def _record_limits(self, number: int, request: str, execution: Execution) -> None:
+        reply, observation = split_reply(execution.reply), execution.observation
+        self._statuses[reply.status] += 1
+        self._result.request_count += 1
+        self._result.write_count += bool(execution.update)
+        for program in sorted(observation.static_programs):
+            self.warn(Cause.STATIC_BINARY, program, number, request)
+        for path in sorted(observation.written):
+            self.warn(Cause.UNLISTED_FILE, path, number, request)
+        if observation.has_called_outside:
+            self.warn(Cause.OUTSIDE_CALL, "", number, request)
+        if reply.status >= 500 and reply.headers(ERROR_HEADER.decode().lower()):
+            marker = f"request {number} is undone: "
+            logged = [
+                line.partition(marker)[2] for line in self._warm.instance.console().splitlines() if marker in line
+            ]
+            self.warn(Cause.FAILED_REQUEST, logged[-1] if logged else printable(reply.body.strip()), number, request)

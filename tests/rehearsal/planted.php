@@ -1,0 +1,46 @@
+<?php
+// Each value of ?page= is one source of divergence, or touches one stated limit.
+$data = '/var/lib/dokuwiki/data';
+switch ($_GET['page'] ?? '') {
+case 'clock':
+    $file = tmpfile();
+    echo 'Generated at ', date('Y-m-d H:i:s', fstat($file)['ctime']);
+    break;
+case 'random':
+    file_put_contents("$data/token", 'token ' . file_get_contents('/proc/sys/kernel/random/uuid'));
+    break;
+case 'memory':
+    $memory = shm_attach(1);
+    shm_put_var($memory, 1, $count = shm_has_var($memory, 1) ? shm_get_var($memory, 1) + 1 : 1);
+    echo "Visit $count";
+    break;
+case 'static':
+    echo 'Key ', bin2hex(shell_exec('/bin/busybox head -c 16 /dev/urandom'));
+    break;
+case 'order':
+    $salt = file_get_contents('/proc/sys/kernel/random/boot_id') . readlink('/proc/self/ns/pid') . stat('/proc/1')['ctime'];
+    $items = range(1, 30);
+    usort($items, fn($first, $second) => strcmp(md5($salt . $first), md5($salt . $second)));
+    echo implode(', ', $items);
+    break;
+case 'upload':
+    file_put_contents('/var/tmp/upload', 'content');
+    break;
+case 'download':
+    echo @file_get_contents('/var/tmp/upload');
+    break;
+case 'background':
+    // The job waits for the end of the request: until then, the shim's page holds a number.
+    $wait = 'until /usr/bin/cmp -s -n 8 /run/spare/shim-page /dev/zero; do sleep 0.01; done; sleep 0.1';
+    exec("($wait; echo done >> $data/job) > /dev/null 2>&1 &");
+    break;
+case 'look-up':
+    // What a resolver does in a domain.  This stays in the instance's own network namespace.
+    @fwrite(stream_socket_client('udp://127.0.0.1:53'), 'query');
+    break;
+case 'link':
+    link("$data/token", "$data/second");
+    break;
+default:
+    echo 'At ', date('c'), ': ', bin2hex(random_bytes(8));
+}
