@@ -3,8 +3,8 @@
 $data = '/var/lib/dokuwiki/data';
 switch ($_GET['page'] ?? '') {
 case 'clock':
-    $file = tmpfile();
-    echo 'Generated at ', date('Y-m-d H:i:s', fstat($file)['ctime']);
+    preg_match('/btime (\d+)/', file_get_contents('/proc/stat'), $boot);
+    echo 'Generated at ', date('Y-m-d H:i:s', $boot[1] + (int) ceil((float) file_get_contents('/proc/uptime')));
     break;
 case 'random':
     file_put_contents("$data/token", 'token ' . file_get_contents('/proc/sys/kernel/random/uuid'));
@@ -18,7 +18,7 @@ case 'static':
     echo 'Key ', bin2hex(shell_exec('/bin/busybox head -c 16 /dev/urandom'));
     break;
 case 'order':
-    $salt = file_get_contents('/proc/sys/kernel/random/boot_id') . readlink('/proc/self/ns/pid') . stat('/proc/1')['ctime'];
+    $salt = file_get_contents('/proc/1/stat');
     $items = range(1, 30);
     usort($items, fn($first, $second) => strcmp(md5($salt . $first), md5($salt . $second)));
     echo implode(', ', $items);

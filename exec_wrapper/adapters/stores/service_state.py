@@ -80,24 +80,9 @@ class ServiceState:
 
     # ── start and stop ──
 
-    def prepare(self) -> None:
-        """Read the journal.  `open` does so too; calling this first reports a damaged journal sooner."""
-        if self._pending is not None:
-            return
-        try:
-            self._directory.mkdir(parents=True, exist_ok=True)
-            sync_directory(self._directory.parent)
-            (self._directory / _NEXT_JOURNAL).unlink(missing_ok=True)
-            if (self._directory / _JOURNAL).exists():
-                self._journal = Journal.recover(self._directory / _JOURNAL)
-                self._cursor = self._journal.cursor
-            self._pending = PendingChanges(self._directory)
-        except OSError as error:
-            raise JournalError("cannot use %s: %s" % (self._directory, error.strerror)) from error
-
-    def open(self, rebuild: bool = True) -> None:
+    def open(self) -> None:
         """Open the stores and rebuild them from the journal.  Without a journal, their content is that of cursor 1."""
-        self.prepare()
+        self._read_journal()
         if self._journal is not None:
             self.reopen()
             return
@@ -123,6 +108,18 @@ class ServiceState:
         self._journal = self._pending = None
         self._close_stores()
 
+    def _read_journal(self) -> None:
+        try:
+            self._directory.mkdir(parents=True, exist_ok=True)
+            sync_directory(self._directory.parent)
+            (self._directory / _NEXT_JOURNAL).unlink(missing_ok=True)
+            if (self._directory / _JOURNAL).exists():
+                self._journal = Journal.recover(self._directory / _JOURNAL)
+                self._cursor = self._journal.cursor
+            self._pending = PendingChanges(self._directory)
+        except OSError as error:
+            raise JournalError("cannot use %s: %s" % (self._directory, error.strerror)) from error
+
     def _close_stores(self) -> None:
         for store in self.stores.values():
             with suppress(StoreError):  # Its server may have ended.
@@ -142,7 +139,7 @@ class ServiceState:
             raise StrayChange("a store changed between requests: %s" % error) from error
         if self._rejected:
             update = join_updates({name: change.update for name, change in self._rejected.items()})
-            labels = [label for label, _ in self.describe_update(update)]
+            labels = list({label.removesuffix(" (metadata)"): None for label, _ in self.describe_update(update)})
             more = " and %d more" % (len(labels) - 3) if len(labels) > 3 else ""
             raise StrayChange("a store changed between requests: %s%s" % (", ".join(labels[:3]), more))
 

@@ -76,7 +76,7 @@ def cause_from_trials(is_repeatable: bool, differences: Sequence[Difference]) ->
 
 
 def _real_time_at(difference: Difference, observation: Observation) -> str:
-    seconds = range(int(observation.start_s), int(observation.end_s) + 2)
+    seconds = range(int(observation.start_s) - 1, int(observation.end_s) + 2)
     for match in _matches_at(_EPOCH, difference):
         if int(match[1]) in seconds:
             return match[0].decode()

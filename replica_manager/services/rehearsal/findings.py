@@ -38,7 +38,7 @@ class Cause(Enum):
 _EXPLANATIONS = {
     Cause.CLOCK: Explanation(
         "the service reads the real time instead of the agreed time",
-        "Use the language's clock functions. The ctime and atime of files, and the times of directories, are real.",
+        "Use the language's clock functions. Times from /proc, or from a process without the shim, are real.",
     ),
     Cause.RANDOM: Explanation(
         "random data that does not come from the request's seed",

@@ -22,9 +22,9 @@ _DROPPED_HEADERS: Final = frozenset(
     {"host", "content-length", "transfer-encoding", "connection", "accept-encoding"}
     | {"x-forwarded-for", "x-forwarded-proto"}
 )
-_TOKEN_NAME: Final = r"[\w-]{0,40}(?:token|nonce|csrf|sectok)[\w-]{0,40}"
+_FIELD: Final = r"[\w-]{0,40}(?:token|nonce|csrf|sectok)[\w-]{0,40}"
 _TOKEN: Final = re.compile(
-    rf"""\b({_TOKEN_NAME})(?:["'][^<>]{{0,200}}?\b(?:value|content)=["']|["']?\s?[=:(]\s?["']?)([\w+/\\.-]{{8,}})""".encode(),
+    rf"""\b({_FIELD})(?:["'][^<>]{{0,200}}?\b(?:value|content)=["']|["']?\s?[=:(]\s?["']?)([\w+/\\.-]{{8,}})""".encode(),
     re.IGNORECASE,
 )
 _HINT: Final = 'Export it from the network tab of a browser with "Save all as HAR".'

@@ -47,7 +47,7 @@ def encode_request(method: str, target: str, headers: Iterable[tuple[str, str]],
 def request_line(payload: bytes) -> str:
     """Return the method and target of a request, or the name of a job.  Headers and bodies may hold passwords."""
     if payload.startswith(PREFIX) and (request := decode_operator_request(payload)):
-        return f"{'periodic job' if request.is_periodic else 'command'} {printable(request.name.encode())}"
+        return printable(f"{request.kind} {request.name}".encode())
     line = payload[:_REQUEST_LINE_BYTES_MAX].partition(b"\r\n")[0]
     return printable(line.removesuffix(b" HTTP/1.1").removesuffix(b" HTTP/1.0"))
 

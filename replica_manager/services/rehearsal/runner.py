@@ -14,12 +14,13 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.http_messages import ERROR_HEADER
-from exec_wrapper.adapters.operator_requests import OperatorRequest
+from exec_wrapper.adapters.operator_requests import JOB, OperatorRequest
 from exec_wrapper.wire import SEED_BYTES
 from replica_manager.services.errors import InstanceFailed
 from replica_manager.services.instance import Instance
@@ -39,6 +40,8 @@ DIVERGENCES_MAX: Final = 20
 _WARNINGS_PER_CAUSE_MAX: Final = 5
 _STRETCH_COUNT: Final = 8
 """The woken instance applies every other stretch of the requests."""
+_SNAPSHOT_FACTOR: Final = 4
+"""States are taken after 4, 16, 64, ... requests, because the length of a crawl is not known in advance."""
 _TRIAL_COUNT: Final = 3
 _REAL_TIME_GAP_S: Final = 2.0
 """A replay is at least this much later than the first execution, so that a clock in whole seconds differs."""
@@ -105,7 +108,7 @@ class Rehearsal:
         self._timestamp_us = timestamp_us or max(time.time_ns() // 1000, self._timestamp_us + 1)
         request = Request(payload, self._timestamp_us, seed or secrets.token_bytes(SEED_BYTES))
         number = self._transcript.cursor
-        if number > 4 * (self._transcript.snapshot_cursors[-1] - 1) and number > 4:
+        if number - 1 >= _SNAPSHOT_FACTOR * max(self._transcript.snapshot_cursors[-1] - 1, 1):
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
         execution = self._execute(self._warm, number, request)
         self._transcript.append(request, execution)
@@ -124,7 +127,14 @@ class Rehearsal:
     def _started(self, name: str) -> Iterator[Replica]:
         self._report(f"starting the {name} instance")
         with self._make_instance() as instance, closing(Replica(name, instance, self._transcript)) as replica:
-            yield replica
+            try:
+                yield replica
+            except InstanceFailed as error:
+                if not self._transcript.snapshot_cursors:
+                    raise
+                cause = Cause.BACKGROUND if _STRAY_CHANGE in str(error) else Cause.FAILURE
+                self._add_divergence(replica, Finding(cause, 0, "", str(error)))
+                raise _Stopped from error
 
     def _run_warm(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None) -> None:
         with self._started(WARM) as self._warm:
@@ -135,16 +145,16 @@ class Rehearsal:
                 self._timestamp_us = state.timestamp_us
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
             traffic(self)
+            time.sleep(_BACKGROUND_WAIT_S)  # The next request notices what background work has changed meanwhile.
             for job in self.description.periodic:
-                self.send(OperatorRequest(job.name, [], is_periodic=True).encode())
-            time.sleep(_BACKGROUND_WAIT_S)  # Only a further request notices what background work has changed.
+                self.send(OperatorRequest(JOB, job.name).encode())
             self.send(encode_request("GET", "/", [("Host", self.description.host)]))
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
 
     def _run_filled(self) -> None:
-        cursors = sorted(set(self._transcript.snapshot_cursors))
+        cursors = self._transcript.snapshot_cursors
         with self._started(FILLED) as replica:
-            for start, end in zip(cursors, cursors[1:], strict=False):  # noqa: RUF007
+            for start, end in pairwise(cursors):
                 replica.fill(start)
                 self._compare_state(replica)
                 for number in range(start, end):
@@ -195,10 +205,7 @@ class Rehearsal:
             return replica.execute(request)
         except InstanceFailed as error:
             self._recover(replica, number, request, error)
-        try:
-            return replica.execute(request)
-        except InstanceFailed as error:
-            raise _Stopped from error
+        return replica.execute(request)
 
     def _apply(self, replica: Replica, number: int) -> None:
         try:
