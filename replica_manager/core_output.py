@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from exec_wrapper.wire import StatePart, ToWrapper
 from replica_manager.cell.effects import RequestResolved, StateCompared, StateRefused
+from replica_manager.cell.entries import CellEntry
 from replica_manager.execution.feed import PowerAction
 from replica_manager.identifiers import ClientId, DomainId
 from replica_manager.intake.port import Outcome, ReplySink
@@ -104,3 +105,5 @@ class CoreOutput:
     """No domain of this server can vote any more: have it leave the cell."""
     must_restart: bool = False
     """Too few domains are left: this server has to start again with its log, as all others do."""
+    large_proposals: list[CellEntry] = field(default_factory=list)
+    """Entries with a large value, not encoded; `take_output` turns them into `proposals`."""

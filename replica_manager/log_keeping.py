@@ -11,7 +11,6 @@ from typing import NamedTuple
 from agreement.storage import Write
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell_checkpoints import delete_checkpoints_before, put_checkpoint
-from replica_manager.large_values import LARGE_BYTES
 from replica_manager.standing import Standing
 
 
@@ -38,6 +37,8 @@ class LogKeeping:
         """What `log_bytes` was at the newest checkpoint."""
         self._compacted = 0
         self._compacted_bytes = 0
+        self.awaits_gap = False
+        """Whether a checkpoint is due, and waits for a gap between large entries."""
         self.wanted_on_disk = 0
         """Up to where sleepers must not wait for their next refresh to have everything on their disks.
 
@@ -59,16 +60,16 @@ class LogKeeping:
             # Of a learner the cell expects nothing yet; but when it has joined its domains come back by its own log.
             is_covered = self._written <= cell.durable_all or standing is Standing.LEARNING
             return self._compact() if is_covered and self._written <= durable_here else None
-        if cell.partials.byte_count > 4 * LARGE_BYTES and log_bytes - self._compacted_bytes < 2 * self._interval_bytes:
-            return None  # the checkpoint would hold the incomplete entries: wait for a gap between them
         is_long = log_bytes - self._compacted_bytes >= self._interval_bytes
         if not self._is_writing and (is_long or cell.sequence - self._compacted >= self._interval_entries):
-            return self.write(cell, log_bytes)
+            # The checkpoint would hold the fragments of incomplete entries.
+            self.awaits_gap = cell.partials.is_large and log_bytes - self._compacted_bytes < 2 * self._interval_bytes
+            return None if self.awaits_gap else self.write(cell, log_bytes)
         return None
 
     def write(self, cell: CellState, log_bytes: int) -> LogStep:
         """Return the step that writes the cell state down as it is now."""
-        self._is_writing = True
+        self._is_writing, self.awaits_gap = True, False
         self._written_bytes = log_bytes
         return LogStep(put_checkpoint(cell.sequence, cell), position=cell.sequence)
 

@@ -266,7 +266,7 @@ class ManagerCore:
 
     def use_buffers(self, new_buffer: NewBuffer) -> None:
         """Keep large values in such buffers instead of memory."""
-        self.fragmenting.new_buffer = self.transfer.new_buffer = new_buffer
+        self.transfer.new_buffer = new_buffer
         self.cell.partials.use_buffers(new_buffer)
 
     def _require_known_version(self, what: str, version: int) -> None:
@@ -726,7 +726,7 @@ class ManagerCore:
         assert self.standing is Standing.LEARNING, "the domains of a server that serves would miss what was skipped"
         assert state.sequence == sequence, f"the snapshot after {sequence} is one after {state.sequence}"
         self.cell.load(state)  # in any case: what is delivered until this process ends follows it
-        self.cell.partials.use_buffers(self.fragmenting.new_buffer)
+        self.cell.partials.use_buffers(self.transfer.new_buffer)
         self.requests.restart_at(sequence + 1)
         self.buffer.restart_at(sequence)
         self.voter.restart_after(sequence)
@@ -876,8 +876,8 @@ class ManagerCore:
         if self.raising.common > version and self.standing is Standing.SERVING:
             self.raising.maybe_raise(self.voter.now_ms, output)
         self.membership.relay(output)
-        if output.proposals or self.fragmenting.is_busy:
-            output.proposals = self.fragmenting.route(output.proposals)
+        if output.proposals or output.large_proposals or self.fragmenting.is_busy:
+            output.proposals = self.fragmenting.route(output.proposals, output.large_proposals)
         if output.sends and version >= FRAGMENTS_SINCE:
             self.transfer.divert(self.voter.now_ms, output)
         return output

@@ -49,6 +49,7 @@ from replica_manager.ordering.agreement_driver import AgreementDriver
 from replica_manager.ordering.errors import RefusalReason
 from replica_manager.ordering.peer_channel import PeerChannel
 from replica_manager.ordering.peer_port import PeerEvent
+from replica_manager.ordering.waiting_snapshots import WaitingSnapshots
 from replica_manager.part_spool import PartSpool
 from replica_manager.peer_messages import (
     FetchPart,
@@ -137,6 +138,7 @@ class ReplicaServer:
         self._refresh_started_ms: dict[DomainId, int] = {}
         self._told: dict[int, Position] = {}
         self._log = LogKeeping(log_entries_max, log_bytes_max)
+        self._snapshots = WaitingSnapshots()
         self._submitted_version = OLDEST_VERSION
         self.durable_version = OLDEST_VERSION
         """An older program that is started on this log refuses it, with exit code 6."""
@@ -194,6 +196,7 @@ class ReplicaServer:
         durable, log_bytes = self.core.retention.durable, self.driver.core.decided_bytes
         self._keep_log(self._log.next_step(self.core.cell, self.core.standing, durable, log_bytes))
         self.core.buffer.wanted_on_disk = self._log.wanted_on_disk
+        self._provide_snapshots()
         self._maybe_write_version()
         self._loop.call_later(TICK_S, self._tick)
 
@@ -291,8 +294,8 @@ class ReplicaServer:
                     latest = event.latest_incarnation if isinstance(event, Removed) else 0
                     self._come_back("the cell went on without this server", latest)
                 case SnapshotWanted(member=member):
-                    cell = self.core.cell
-                    self.driver.provide_snapshot(member, cell.sequence, cell.encode())
+                    self._snapshots.want(member, monotonic_ms())
+                    self._provide_snapshots()
                 case SnapshotInstalled(sequence=sequence, application=application):
                     self._on_snapshot(sequence, application)
                 case ChangeRefused(change=change, reason=reason):
@@ -303,6 +306,12 @@ class ReplicaServer:
                     self.events.record("limit_reached", limit=limit, detail=detail)
                 case _:
                     assert_never(event)
+
+    def _provide_snapshots(self) -> None:
+        cell = self.core.cell
+        for member in self._snapshots.take_due(cell, monotonic_ms()):
+            self.driver.provide_snapshot(member, cell.sequence, cell.encode())
+        self.core.fragmenting.is_paused = self._log.awaits_gap or self._snapshots.awaits_gap
 
     def _on_snapshot(self, sequence: int, application: bytes) -> None:
         """What lay between is not kept anywhere any more."""

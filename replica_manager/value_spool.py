@@ -7,10 +7,11 @@ cache for as long as the system can afford it.
 Source: mmap(2); madvise(2), `MADV_DONTNEED`; open(2), `O_TMPFILE`.
 """
 
-import asyncio
 import mmap
 import os
 import tempfile
+import threading
+import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -18,19 +19,19 @@ from typing import cast
 
 from replica_manager.large_values import LARGE_BYTES, PIECE_BYTES, MemoryBuffer, view_of
 
-RELEASE_INTERVAL_S = 0.02
+RELEASE_INTERVAL_S = 0.05
 
 
 class ValueSpool:
-    """Makes the buffers of one process; belongs to the thread of its event loop."""
+    """Makes the buffers of one process."""
 
     def __init__(self, directory: Path | None, on_failure: Callable[[str], None]) -> None:
         """Keep files in `directory` (None: the temporary directory); `on_failure` is told why one cannot be written."""
         self.directory = directory
         self.on_failure = on_failure
-        self._loop = asyncio.get_running_loop()
-        self._mappings: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
-        self._timer: asyncio.TimerHandle | None = None
+        self._lock = threading.Lock()
+        self._mappings: list[weakref.ref[mmap.mmap]] = []
+        """A thread releases their pages for as long as this is not empty."""
 
     def new_buffer(self) -> "FileBuffer":
         """Return an empty buffer."""
@@ -43,17 +44,27 @@ class ValueSpool:
             OSError: the process has too many files or mappings.
         """
         mapping = mmap.mmap(descriptor, size, access=mmap.ACCESS_READ)
-        self._mappings.add(mapping)
-        self.release_pages()
+        with self._lock:
+            if not self._mappings:
+                threading.Thread(target=self._release_pages, name="value-spool", daemon=True).start()
+            self._mappings.append(weakref.ref(mapping))
         return view_of(cast(bytes, mapping))
 
-    def release_pages(self) -> None:
-        """Take the pages of all mappings out of the resident memory, now and for as long as there are any."""
-        for mapping in self._mappings:
-            mapping.madvise(mmap.MADV_DONTNEED)
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._loop.call_later(RELEASE_INTERVAL_S, self.release_pages) if self._mappings else None
+    def _release_pages(self) -> None:
+        """In a thread, because one turn of the event loop may read several values."""
+        is_needed = True
+        while is_needed:
+            time.sleep(RELEASE_INTERVAL_S)
+            with self._lock:
+                self._mappings = [reference for reference in self._mappings if _release(reference())]
+                is_needed = bool(self._mappings)
+
+
+def _release(mapping: mmap.mmap | None) -> bool:
+    """Take the pages of a mapping out of the resident memory; return whether it still exists."""
+    if mapping is not None:
+        mapping.madvise(mmap.MADV_DONTNEED)
+    return mapping is not None
 
 
 class FileBuffer:

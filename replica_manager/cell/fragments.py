@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from replica_manager.cell.entries import Fragment
-from replica_manager.large_values import MemoryBuffer, NewBuffer, ValueBuffer
+from replica_manager.large_values import LARGE_BYTES, MemoryBuffer, NewBuffer, ValueBuffer
 
 
 @dataclass(slots=True)
@@ -26,12 +26,12 @@ class PartialEntries:
 
     def __init__(self) -> None:
         """Hold nothing; collect in memory."""
-        self._new_buffer: NewBuffer = MemoryBuffer
+        self.new_buffer: NewBuffer = MemoryBuffer
         self._partials: dict[int, _Partial] = {}
 
     def use_buffers(self, new_buffer: NewBuffer) -> None:
         """Collect in such buffers from now on, also what is here already."""
-        self._new_buffer = new_buffer
+        self.new_buffer = new_buffer
         for partial in self._partials.values():
             held, partial.buffer = partial.buffer.value(), new_buffer()
             partial.buffer.append(held)
@@ -40,6 +40,11 @@ class PartialEntries:
     def byte_count(self) -> int:
         """Bytes of all incomplete entries."""
         return sum(len(partial.buffer) for partial in self._partials.values())
+
+    @property
+    def is_large(self) -> bool:
+        """Whether a copy of the cell state should wait until they are complete."""
+        return self.byte_count > 4 * LARGE_BYTES
 
     def received(self, server: int, life: int, number: int) -> int:
         """Return how many bytes of an incomplete entry are here."""
@@ -51,7 +56,7 @@ class PartialEntries:
         if fragment.offset != self.received(server, fragment.life, fragment.number):
             return None
         if fragment.offset == 0:
-            self._partials[server] = _Partial(fragment.life, fragment.number, fragment.size, self._new_buffer())
+            self._partials[server] = _Partial(fragment.life, fragment.number, fragment.size, self.new_buffer())
         partial = self._partials[server]
         partial.buffer.append(fragment.data)
         if len(partial.buffer) < partial.size:

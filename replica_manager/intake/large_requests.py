@@ -8,12 +8,12 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import FRAGMENTS_SINCE, Request, encode_entry
+from replica_manager.cell.entries import FRAGMENTS_SINCE, Request
 from replica_manager.core_output import CoreOutput, NamedEvent
 from replica_manager.identifiers import ClientId
 from replica_manager.intake.admission import Admission
 from replica_manager.intake.port import Outcome, ReplySink, Submission
-from replica_manager.ordering.fragmenting import UNFRAGMENTED_BYTES_MAX, Fragmenting
+from replica_manager.ordering.fragmenting import UNFRAGMENTED_BYTES_MAX, Fragmenting, propose
 
 
 class _Turn(NamedTuple):
@@ -73,6 +73,5 @@ class LargeRequests:
             payload = self._admission.awaited_payload(client, turn.number)
             if payload is not None:
                 self._ordered = (client, turn.number)
-                request = Request(client, turn.number, turn.timestamp_us, turn.random, payload)
-                output.proposals.append(encode_entry(request))
+                propose(Request(client, turn.number, turn.timestamp_us, turn.random, payload), output)
                 return

@@ -5,27 +5,31 @@ though, and a restart of the cell drops what was collected.  The cell state igno
 none is in flight any more, sending continues from what the cell state holds.
 
 Entries of versions 1 and 2 overtake a fragmented entry, so that small requests and fault handling do not wait for an
-upload.  Later kinds of entries keep their order among each other.
+upload.  Later kinds keep their order among each other, except that large values come last within one output.
 
 Source: `docs/decisions/0031-front-door.md`.
 """
 
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass
-from hashlib import sha256
 from typing import NamedTuple
+
+import msgspec
 
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.entries import (
     FRAGMENTS_SINCE,
     NEWEST_TAG_OF_VERSION,
     TAG_BYTE,
+    CellEntry,
     Fragment,
     Request,
     decode_entry,
     encode_entry,
 )
-from replica_manager.large_values import MemoryBuffer, NewBuffer, collect, view_of
+from replica_manager.core_output import CoreOutput
+from replica_manager.large_values import LARGE_BYTES, encode_in_parts, view_of
 
 ENTRY_BYTES_MAX = 1000 * 1024
 """Bytes of an agreement entry, so that every message fits 1 MiB."""
@@ -48,11 +52,34 @@ class FragmentSettings:
     """Fragments that await their delivery: every other entry of this server waits behind them."""
 
 
+def propose(entry: CellEntry, output: CoreOutput) -> None:
+    """Have an entry ordered that may hold a large value, which is then not copied."""
+    values = msgspec.structs.astuple(entry)
+    if any(isinstance(value, bytes | memoryview) and len(value) > LARGE_BYTES for value in values):
+        output.large_proposals.append(entry)
+    else:
+        output.proposals.append(encode_entry(entry))
+
+
 class _Queued(NamedTuple):
-    payload: bytes
-    digest: bytes
+    parts: list[bytes]
+    """The encoded entry, in consecutive parts."""
+    size: int
     timestamp_us: int
     """Of a request; else 0."""
+    keeps_order: bool
+
+    @classmethod
+    def of(cls, entry: CellEntry, parts: list[bytes]) -> "_Queued":
+        timestamp_us = entry.timestamp_us if isinstance(entry, Request) else 0
+        return cls(parts, sum(map(len, parts)), timestamp_us, _keeps_order(b"".join(parts[:2])))
+
+    def read(self, offset: int, count: int) -> bytes:
+        pieces = []
+        for part in self.parts:
+            pieces.append(view_of(part)[max(0, offset) : max(0, offset + count)])
+            offset -= len(part)
+        return b"".join(pieces)
 
 
 class Fragmenting:
@@ -64,7 +91,8 @@ class Fragmenting:
         self._life = life
         self._settings = settings
         self._cell = cell
-        self.new_buffer: NewBuffer = MemoryBuffer
+        self.is_paused = False
+        """Whether no further entry is begun: a copy of the cell state waits for a moment without incomplete ones."""
         self._queue: deque[_Queued] = deque()
         self._number = 1
         """Of the first entry in the queue."""
@@ -78,41 +106,37 @@ class Fragmenting:
         """Whether an entry waits for its last fragment to be delivered."""
         return bool(self._queue)
 
-    def route(self, proposals: list[bytes]) -> list[bytes]:
+    def route(self, proposals: list[bytes], large: Sequence[CellEntry] = ()) -> list[bytes]:
         """Queue what cannot be proposed as it is; return what is to be proposed now."""
         if self._cell.version < FRAGMENTS_SINCE:
-            return proposals
+            return proposals + [encode_entry(entry) for entry in large]
         direct = []
         for payload in proposals:
-            if len(payload) > self._settings.entry_bytes_max or (self._queue and self._has_to_wait(payload)):
-                self._enqueue(payload)
-            else:
+            if len(payload) <= self._settings.entry_bytes_max and not (self._queue and self._has_to_wait(payload)):
                 direct.append(payload)
+            elif all(queued.parts != [payload] for queued in self._queue):  # else it is proposed again, too early
+                self._queue.append(_Queued.of(decode_entry(payload), [payload]))
+        for entry in large:
+            self._queue.append(_Queued.of(entry, encode_in_parts(entry)))
         return direct + self._next_entries() if self._queue else direct
 
     def _has_to_wait(self, payload: bytes) -> bool:
-        return _keeps_order(payload) and any(_keeps_order(queued.payload) for queued in self._queue)
-
-    def _enqueue(self, payload: bytes) -> None:
-        digest = sha256(payload).digest()
-        if any(queued.digest == digest for queued in self._queue):
-            return  # its proposer has lost patience
-        entry = decode_entry(view_of(payload))
-        timestamp_us = entry.timestamp_us if isinstance(entry, Request) else 0
-        self._queue.append(_Queued(collect(self.new_buffer, payload), digest, timestamp_us))
+        return _keeps_order(payload) and any(queued.keeps_order for queued in self._queue)
 
     def _next_entries(self) -> list[bytes]:
         entries, settings = [], self._settings
-        while self._queue and len(self._queue[0].payload) <= settings.entry_bytes_max:
-            entries.append(self._queue.popleft().payload)
+        while self._queue and self._queue[0].size <= settings.entry_bytes_max:
+            entries.append(b"".join(self._queue.popleft().parts))
         if not self._queue or self._is_refused:
             return entries
-        payload, _, timestamp_us = self._queue[0]
+        first = self._queue[0]
         if not self._in_flight:
             self._offset = self._cell.partials.received(self._server, self._life, self._number)
-        while self._offset < len(payload) and self._in_flight < settings.in_flight_max:
-            data = payload[self._offset : self._offset + settings.fragment_bytes]
-            fragment = Fragment(self._life, self._number, len(payload), self._offset, timestamp_us, data)
+        if self.is_paused and not self._offset:
+            return entries
+        while self._offset < first.size and self._in_flight < settings.in_flight_max:
+            data = first.read(self._offset, settings.fragment_bytes)
+            fragment = Fragment(self._life, self._number, first.size, self._offset, first.timestamp_us, data)
             entries.append(encode_entry(fragment))
             self._offset += len(data)
             self._in_flight += 1

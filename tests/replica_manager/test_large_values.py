@@ -3,7 +3,6 @@
 Source: decision 0031.
 """
 
-import asyncio
 import random
 from collections.abc import Callable
 from dataclasses import replace
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from agreement.identifiers import MemberId
 from exec_wrapper.framing import WireError, decode_from_wrapper, encode_frame
 from exec_wrapper.wire import ApplyUpdates, Execute, Executed, Synced, ToWrapper
 from replica_manager.cell.cell_state import CellState
@@ -30,6 +30,7 @@ from replica_manager.large_values import LARGE_BYTES, MemoryBuffer, collect, is_
 from replica_manager.log_keeping import LogKeeping
 from replica_manager.ordering.fragmenting import Fragmenting, FragmentSettings
 from replica_manager.ordering.result_transfer import ResultTransfer
+from replica_manager.ordering.waiting_snapshots import GAP_WAIT_MS_MAX, WaitingSnapshots
 from replica_manager.peer_messages import Result, ResultPart, ResultReceived
 from replica_manager.standing import Standing
 from replica_manager.value_spool import ValueSpool
@@ -42,11 +43,7 @@ CLIENTS = [ClientId(bytes([number]) * 24) for number in range(3)]
 
 def with_spool(directory: Path, test: Callable[[ValueSpool], None]) -> list[str]:
     failures: list[str] = []
-
-    async def main() -> None:
-        test(ValueSpool(directory, failures.append))
-
-    asyncio.run(main())
+    test(ValueSpool(directory, failures.append))
     return failures
 
 
@@ -127,7 +124,20 @@ def test_a_checkpoint_waits_for_a_gap_between_large_entries_but_not_for_ever() -
     cell, keeping = CellState(1, 10), LogKeeping(1_000, 100)
     cell.partials.add(0, Fragment(1, 1, 9 * len(LARGE), 0, 0, 2 * LARGE))
     assert keeping.next_step(cell, Standing.SERVING, 0, 199) is None
+    assert keeping.awaits_gap
     assert keeping.next_step(cell, Standing.SERVING, 0, 200) is not None
+    assert not keeping.awaits_gap
+
+
+def test_a_snapshot_waits_for_such_a_gap_too() -> None:
+    cell, waiting, learner = CellState(1, 10), WaitingSnapshots(), MemberId.server(1)
+    waiting.want(learner, 0)
+    assert waiting.take_due(cell, 0) == [learner]
+    cell.partials.add(0, Fragment(1, 1, 9 * len(LARGE), 0, 0, 2 * LARGE))
+    for now_ms in (0, GAP_WAIT_MS_MAX - 1):
+        waiting.want(learner, now_ms)
+        assert (waiting.take_due(cell, now_ms), waiting.awaits_gap) == ([], True)
+    assert (waiting.take_due(cell, GAP_WAIT_MS_MAX), waiting.awaits_gap) == ([learner], False)
 
 
 def queue_of(version: int) -> tuple[LargeRequests, Admission, CoreOutput]:
@@ -147,16 +157,16 @@ def queue_of(version: int) -> tuple[LargeRequests, Admission, CoreOutput]:
 def test_large_requests_are_ordered_one_after_another_and_bounded() -> None:
     queue, admission, output = queue_of(version=3)
     assert [(reply.client, reply.outcome) for reply in output.replies] == [(CLIENTS[2], Outcome.UNAVAILABLE)]
-    assert (len(output.proposals), admission.waiting_bytes) == (1, 0)
+    assert (len(output.large_proposals), admission.waiting_bytes) == (1, 0)
     admission.on_decided(output, CLIENTS[0], 1, Outcome.ANSWERED)
     queue.maybe_order(output)
-    assert (len(output.proposals), admission.large_bytes) == (2, len(LARGE))
+    assert (len(output.large_proposals), admission.large_bytes) == (2, len(LARGE))
 
 
 def test_a_cell_of_version_2_refuses_large_requests_and_says_why() -> None:
     _, _, output = queue_of(version=2)
     assert [reply.outcome for reply in output.replies] == [Outcome.TOO_LARGE] * 3
-    assert not output.proposals
+    assert not output.large_proposals
     assert "needs protocol version 3" in output.events[0].data["detail"]
 
 

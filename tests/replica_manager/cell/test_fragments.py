@@ -139,7 +139,7 @@ def test_an_entry_arrives_once_despite_refusals_and_dropped_fragments(seed: int)
 def test_small_requests_overtake_a_large_entry_and_settlements_do_not() -> None:
     cell, small = cell_with_request(b"read")
     sender = Fragmenting(0, 1, TINY, cell)
-    large, later = encode_entry(Settle(1, False, b"", UPLOAD)), encode_entry(Settle(2, False, b"", b"x"))
+    large, later = encode_entry(Settle(1, "", b"", UPLOAD)), encode_entry(Settle(2, False, b"", b"x"))
     ordered, whole = deque(sender.route([large, later, small])), []
     while ordered:
         payload = ordered.popleft()
@@ -152,6 +152,22 @@ def test_small_requests_overtake_a_large_entry_and_settlements_do_not() -> None:
         sender.on_delivered(0, payload, is_complete=assembled is not None)
         ordered += sender.route([])
     assert whole == [small, large, later]
+
+
+def test_a_paused_server_finishes_its_entry_and_begins_no_other() -> None:
+    cell, entry = cell_with_request(bytes(3 * LARGE_BYTES))
+    sender = Fragmenting(0, 1, FragmentSettings(), cell)
+    ordered, effects = deque(sender.route([], [decode_entry(entry)] * 2)), list[Effect]()
+    sender.is_paused = True
+    while ordered:
+        effects += apply(cell, ordered[0])
+        sender.on_delivered(0, ordered.popleft(), is_complete=cell.assembled is not None)
+        ordered += sender.route([])
+    assert [type(effect) for effect in effects] == [RequestAccepted]
+    assert cell.assembled is not None
+    assert cell.assembled.payload == entry
+    sender.is_paused = False
+    assert sender.route([])
 
 
 def test_a_cell_of_version_2_orders_no_fragments() -> None:
