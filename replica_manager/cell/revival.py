@@ -14,7 +14,7 @@ Source: `docs/decisions/0030-keeping-state.md`.
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from replica_manager.cell.copies import copies, has_enough_copies
+from replica_manager.cell.copies import copies, copies_needed, has_enough_copies
 from replica_manager.cell.effects import Effect
 from replica_manager.cell.entries import Ended, Paused, RebootWanted, Stopped
 from replica_manager.cell.roles import DomainRecord, Role
@@ -89,10 +89,17 @@ def note_ended(cell: "CellState", record: DomainRecord, position: int) -> None:
 def revivable(cell: "CellState") -> list[DomainRecord]:
     """Return the domains that a restart would boot again: on each server the newest ones, for its vacant places."""
     ended = [cell.domains[domain] for domain in cell.revival.ended if _is_revivable(cell, domain)]
+    trusted = _newest(cell, [record for record in ended if _has_trusted_image(cell, record)])
+    # Where one vote suffices, an image that was rolled back or has proven nothing would decide alone.
+    is_enough = len(copies(cell)) + len(trusted) >= copies_needed(cell) or cell.threshold == 1
+    return trusted if is_enough else _newest(cell, ended)
+
+
+def _newest(cell: "CellState", ended: list[DomainRecord]) -> list[DomainRecord]:
     chosen: list[DomainRecord] = []
     for server in cell.live_servers if ended else ():
         vacant = len(cell.mode.first_roles) - sum(record.server == server for record in copies(cell))
-        own = [record for record in ended if record.server == server and _has_trusted_image(cell, record)]
+        own = [record for record in ended if record.server == server]
         chosen += sorted(own, key=lambda record: (-record.since, generation_of(record.domain)))[: max(0, vacant)]
     return chosen
 
@@ -103,7 +110,6 @@ def _is_revivable(cell: "CellState", domain: DomainId) -> bool:
 
 
 def _has_trusted_image(cell: "CellState", record: DomainRecord) -> bool:
-    """An image that was rolled back, or has proven nothing, does not come back with one of its domains."""
     current = cell.roll_outs.current
     former = None if current is None else current.former.get(record.server)
     return record.image in ("", cell.roll_outs.settled.get(record.server, record.image), former)
@@ -136,4 +142,9 @@ def revive(cell: "CellState", sequence: int) -> list[Effect]:
         revival.doubtful_through = max(revival.doubtful_through, *answered)
         revival.attempt = revival.attempt if revival.wanted_at else 0
     revival.wanted_at, revival.paused = 0, {}
-    return [cell.table.change(record, Role.PASSIVE, "booted again", sequence) for record in revivable(cell)]
+    effects: list[Effect] = []
+    for record in revivable(cell):
+        effects.append(cell.table.change(record, Role.PASSIVE, "booted again", sequence))
+        if not record.suspicion and not _has_trusted_image(cell, record):
+            effects.append(cell.table.suspect(cell.domains[record.domain], "its image is not wanted any more"))
+    return effects

@@ -91,9 +91,9 @@ class Rebooting:
         if sum(record.server in running for record in copies(self._cell)) < self._cell.threshold:
             return True
         record = self._lowest_open()
-        if record is None or record.stalled_ms is None or record.is_held or self._cell.domains_in(Role.PASSIVE):
+        if record is None or not record.votes or record.is_held or self._cell.domains_in(Role.PASSIVE):
             return False
-        return now_ms - record.stalled_ms >= self._stall_max_ms
+        return now_ms - record.first_vote_ms >= self._stall_max_ms
 
     def _lowest_open(self) -> RequestRecord | None:
         return next((one for one in self._requests.records(self._buffer.prefix + 1) if one.stable_digest is None), None)
@@ -119,4 +119,5 @@ class Rebooting:
         record, peers = self._lowest_open(), self._restart.serving()
         if cell.revival.wanted_at or now_ms - self._empty_since_ms < LEAVE_MS or (record and record.deadly_at):
             return False
-        return sum(one.server in peers for one in copies(cell)) >= threshold_after_departure(cell)
+        needed = threshold_after_departure(cell) + max(0, cell.f_prime - 1)
+        return sum(one.server in peers for one in copies(cell)) >= needed

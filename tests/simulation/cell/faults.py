@@ -9,6 +9,7 @@ from functools import partial
 from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.client import SimulatedClient
+from tests.simulation.cell.common_causes import CommonCauses
 from tests.simulation.cell.domain_faults import DomainFaults
 from tests.simulation.cell.history import History
 from tests.simulation.cell.images import ImageOperator
@@ -71,6 +72,9 @@ class Faults:
             self._after(self._when(), self._order_recovery)
         for _ in range(options.exports):
             self._after(self._when(), self._order_export)
+        if options.common_cause:
+            causes = CommonCauses(world, self.budget, (servers, witnesses), clients, self.operator, self._after)
+            self._try(self._when(), causes.strike)
         images = ImageOperator(world, self.budget, servers)
         for _ in range(options.roll_outs):
             self._try(self._when(), images.roll_well)

@@ -68,6 +68,9 @@ class History:
         """Domains that misbehave, or were killed, and how; nothing is promised for them."""
         self.ended: dict[DomainId, str] = {}
         """Correct domains that were killed, and how; one that is booted again is not in `faulty` any more."""
+        self.retired_by_operator: set[DomainId] = set()
+        self.commits_lethal = False
+        """Whether a lethal request ends its domain only after it is on the disk, as one whose reply is too large."""
         self.fresh: set[DomainId] = set()
         """Domains that were booted for a repair."""
         self.given_up: set[DomainId] = set()

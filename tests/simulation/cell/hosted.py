@@ -4,7 +4,8 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from exec_wrapper.wire import Execute, SetState, TakeState, ToWrapper
+from exec_wrapper.wire import ApplyUpdates, Execute, SetPart, SetState, Sync, TakeState, ToWrapper
+from replica_manager.execution.domain_answers import GAVE_UP
 from replica_manager.execution.feed import PowerAction
 from replica_manager.identifiers import DomainId
 from tests.simulation.cell.copy_checkers import check_copies_remain
@@ -26,6 +27,7 @@ HELLO_LIMIT_US = 3_000_000
 """A fresh domain that says no Hello for so long could not be booted."""
 LOST_ANSWER_CHANCE = 0.3
 """Per answer before a request that kills, that it is lost with its domain."""
+NO_SPACE = "no space left on device"
 ROWS_PER_PART = 2
 """So that a state has more parts than may be on their way at a time."""
 
@@ -44,6 +46,10 @@ class HostedDomains:
         self.misbehaviours: dict[DomainId, Misbehaviour] = {}
         self.slowness: dict[DomainId, int] = {}
         self.suspended: set[DomainId] = set()
+        self.is_full = False
+        """Whether the disks take nothing: a domain that writes gives up."""
+        self.may_fail_boots = False
+        """Whether some domains do not even boot from a full disk."""
         self.held: set[int] = set()
         """Requests that must be fed to nobody."""
         self._known: set[DomainId] = set()
@@ -89,11 +95,11 @@ class HostedDomains:
         self.running.clear()
         self.suspended.clear()
 
-    def sweep(self) -> None:
+    def sweep(self, *, is_forced: bool = False) -> None:
         """Delete the disks that the manager's rule allows to delete."""
         server = self._server
         for domain in [one for one in self.disks if one not in server.core.feeds]:
-            if not server.core.deletion.objection(domain):
+            if not server.core.deletion.objection(domain, is_forced=is_forced):
                 del self.disks[domain]
                 server.core.on_disk_deleted(domain)
                 server.history.event(server.number, "disk deleted")
@@ -130,6 +136,9 @@ class HostedDomains:
         disk = self.disks.get(domain)
         if disk is None:
             self._server.later(1000, lambda: self._fail_boot(domain, "its disk is not there"))
+        elif self.is_full and self.may_fail_boots and self._server.world.random.random() < 0.5:
+            self._server.history.ended.setdefault(domain, NO_SPACE)
+            self._server.later(1000, lambda: self._fail_boot(domain, NO_SPACE))
         else:
             if self._server.keeps_disks and domain in self._server.history.ended:
                 self._server.history.faulty.pop(domain, None)  # every rule holds for it again
@@ -174,7 +183,10 @@ class HostedDomains:
             history = self._server.history
             if domain not in history.faulty:
                 history.faulty[domain] = history.ended[domain] = reason
-            del self.running[domain]
+            disk = self.running.pop(domain).disk
+            if self._server.keeps_disks:
+                is_clean = reason.startswith(GAVE_UP)
+                disk.lose(0 if is_clean else self._server.world.random.randint(0, disk.unsynced_count))
             self._server.core.on_domain_gone(domain, reason)
             self._server.touch()
 
@@ -233,7 +245,10 @@ class HostedDomains:
         if domain in self.suspended:
             self._frozen[domain] += 1
             return
-        if self._meets_its_end(domain):
+        if reason := self._gives_up(domain):
+            self.kill(domain, f"{GAVE_UP}: {reason}")
+            return
+        if not self._server.history.commits_lethal and self._meets_its_end(domain):
             self.kill(domain, KILLED_BY_REQUEST)
             return
         if self._is_asked_too_much(domain):
@@ -247,6 +262,17 @@ class HostedDomains:
         elif answers:
             self._server.core.on_domain_frames(domain, answers, self._server.world.now_ms)
             self._server.touch()
+
+    def _gives_up(self, domain: DomainId) -> str:
+        """Return why the wrapper cannot answer its next frame; it has sent all earlier answers."""
+        frame, history = self._handed[domain][0], self._server.history
+        is_read = isinstance(frame, Execute) and frame.payload.startswith(b"get ")
+        if self.is_full and isinstance(frame, Execute | ApplyUpdates | SetPart | Sync) and not is_read:
+            return NO_SPACE
+        if history.commits_lethal and isinstance(frame, Execute) and frame.payload in history.lethal:
+            self.running[domain].receive(frame)
+            return "the reply is too large"
+        return ""
 
     def _is_asked_too_much(self, domain: DomainId) -> bool:
         """Whether a domain is to read or write states of a later format than its image knows.

@@ -1,8 +1,11 @@
 """The operator, who decides about requests that the cell holds."""
 
+from replica_manager.cell.revival import is_reviving
+from replica_manager.execution.request_log import RequestRecord
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.domain_checkers import present_voters
 from tests.simulation.cell.history import History
+from tests.simulation.cell.server import SimulatedServer
 from tests.simulation.cell.world import World
 
 LOOK_US = 100_000
@@ -10,6 +13,12 @@ REACTION_US = 500_000
 """From the alarm to the decision, at least."""
 ANSWER_US = 3_000_000
 """A decision without an answer for so long is given again."""
+
+
+def open_records(server: SimulatedServer) -> list[RequestRecord]:
+    """Return the requests that are not stable on a server."""
+    records = server.core.requests.records(server.core.buffer.prefix + 1)
+    return [record for record in records if record.stable_digest is None]
 
 
 class Operator:
@@ -28,9 +37,35 @@ class Operator:
 
     def watch(self) -> None:
         """Look now and then until the poisonous request was dealt with."""
+        if self._budget.remaining[0].options.resolves_held:
+            self._watch_one()
+            return
         self._look()
         if not self._is_over():
             self._world.after(LOOK_US, self.watch)
+
+    def _watch_one(self) -> None:
+        """The cell decides by itself."""
+        self._help()
+        is_open = any(record.deadly_at for server in self._budget.remaining for record in open_records(server))
+        if self._history.held and not is_open and self._budget.is_whole():
+            self._budget.end_poison()
+        else:
+            self._world.after(LOOK_US, self._watch_one)
+
+    def watch_all(self) -> None:
+        """Look until the run ends, in a cell that decides by itself."""
+        self._help()
+        self._world.after(LOOK_US, self.watch_all)
+
+    def _help(self) -> None:
+        """Remove the cause of a request that the cell may not skip; it has to find out by itself that it is gone."""
+        for server in (one for one in self._budget.remaining if one.is_serving):
+            resolving = server.core.resolving
+            for record in filter(None, (resolving.held_by_restart(), *open_records(server)[:1])):
+                if record.is_held and record.payload in self._history.lethal and resolving.may_be_answered(record):
+                    self._history.lethal.discard(record.payload)
+                    self._history.event(server.number, "operator needed")
 
     def _undecided(self) -> list[int]:
         """Return the numbers that wait for a decision, in their order."""
@@ -48,7 +83,8 @@ class Operator:
         for server in servers:
             # Who has lost all its domains leaves; with a witness down as well, too few are left to agree on anything.
             is_split = self._budget.witnesses_down > 0 and not server.is_serving
-            if is_split or len(present_voters(server)) < server.core.cell.threshold:
+            cell = server.core.cell
+            if not is_reviving(cell) and (is_split or len(present_voters(server)) < cell.threshold):
                 self.has_lost = True
         resolution = self._history.resolutions.get(self._token)
         is_answered = resolution is not None or self._world.now_us >= self._ordered_us + ANSWER_US
@@ -67,5 +103,7 @@ class Operator:
         self._token += 1
         self._ordered_us = self._world.now_us
         server = draw.choice(self._budget.remaining)
+        if is_reviving(server.core.cell) and not server.is_serving:
+            return  # it is given again
         server.core.order_resolution(sequence, chosen, self._token)
         server.touch()

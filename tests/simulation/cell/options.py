@@ -18,6 +18,8 @@ from replica_manager.recovery.repair_settings import RepairSettings
 from replica_manager.voting.disputes import DisputeSettings
 from tests.simulation.cell.misbehaviour import KINDS
 
+ALL_END, DISKS_FILL, SHUTDOWN, POISON = COMMON_CAUSES = ("all end", "disks fill", "shutdown", "repeated poison")
+COMMON_CAUSE_SHARE = 0.25
 CLIENT_TABLE_ENTRIES_MAX = 50
 HISTORY_BYTES_AMPLE = 64 * 1024 * 1024
 BEST_EFFORT_SHARE = 0.4
@@ -119,6 +121,12 @@ class Options:
     """And that are not."""
     proving_votes: int = 3
     """Votes that a new image has to give."""
+    resolves_held: bool = False
+    """The cell skips or retries held requests by itself."""
+    common_cause: str = ""
+    """What ends the domains of all servers at some time, beyond the bound; one of `COMMON_CAUSES`."""
+    commands: int = 0
+    """Commands that an operator gives meanwhile."""
     is_best_effort: bool = False
     """Correct domains may differ, and can rewind."""
     nondeterministic_shares: tuple[float, ...] = ()
@@ -164,6 +172,7 @@ class Options:
             ),
             lag=self.lag_settings(),
             disputes=DISPUTES,
+            resolves_held=self.resolves_held,
             recovery=RecoverySettings(
                 updates=self.recovery_updates,
                 resilient_every=3,
@@ -230,8 +239,24 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     draw = random.Random(f"versions {seed}")
     old_version = draw.choice((1, 2, *[NEWEST_VERSION] * 8))
     if old_version == NEWEST_VERSION:
-        return _draw_determinism(seed, replace(drawn, is_upgraded=True, old_servers=()))
+        return _draw_determinism(seed, _draw_common_cause(seed, replace(drawn, is_upgraded=True, old_servers=())))
     return replace(drawn, old_version=old_version, old_servers=drawn.old_servers or (draw.randrange(drawn.f + 1),))
+
+
+def _draw_common_cause(seed: int, drawn: Options) -> Options:
+    """Let some of the cells that can boot ended domains again need that."""
+    draw = random.Random(f"common cause {seed}")
+    if drawn.mode_name != "spare":
+        return drawn
+    if not drawn.is_faulty or draw.random() >= COMMON_CAUSE_SHARE:
+        return replace(drawn, resolves_held=draw.random() < 0.5)
+    return with_common_cause(drawn, draw.choice(COMMON_CAUSES), commands=draw.choice((0, 0, 2, 4)))
+
+
+def with_common_cause(options: Options, cause: str, commands: int = 0) -> Options:
+    """Return the options of a cell of the newest version in which `cause` happens."""
+    newest = replace(options, is_upgraded=True, old_servers=(), new_version=NEWEST_VERSION)
+    return replace(newest, common_cause=cause, commands=commands, resolves_held=True, is_poisoned=False)
 
 
 def _draw_determinism(seed: int, drawn: Options) -> Options:

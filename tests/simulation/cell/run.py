@@ -10,6 +10,7 @@ from tests.simulation.cell import checkers, domain_checkers, rest
 from tests.simulation.cell.canary import Plant
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.client import SimulatedClient
+from tests.simulation.cell.copy_checkers import check_acknowledged
 from tests.simulation.cell.faults import Faults
 from tests.simulation.cell.history import History
 from tests.simulation.cell.images import check_images
@@ -171,6 +172,9 @@ class Run:
     def check(self) -> None:
         """Apply every checker."""
         self.check_safety()
+        if self.options.common_cause:
+            kind = SettledModel if self.options.is_best_effort else Model
+            check_acknowledged(self.live, self.history, kind(self.history, self.options.mode, CLIENT_TABLE_ENTRIES_MAX))
         domain_checkers.check_retirement(self.live, self.history)
         check_images(self.live, self.history)
         rest.check_rest(self.servers, self.faults.budget.lost, self.options)
@@ -195,7 +199,8 @@ class Run:
         domain_checkers.check_points(self.live, self.history)
         domain_checkers.check_no_accusation(self.history)
         domain_checkers.check_kept_without_proof(self.history)
-        domain_checkers.check_few_are_fed_what_kills(self.history, self.options.f)
+        if not self.options.common_cause:  # it counts the victims of a single request
+            domain_checkers.check_few_are_fed_what_kills(self.history, self.options.f)
 
 
 def run_seed(seed: int, plant: Plant | None = None, mode_name: ModeName = "spare") -> dict[str, Any]:

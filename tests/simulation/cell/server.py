@@ -407,6 +407,9 @@ class SimulatedServer(SimulatedMember):
         self._tell_peers(output)
         self.hosted.held -= {resolution.sequence for resolution in output.resolved}
         self.hosted.held -= {event.data["sequence"] for event in output.events if event.kind == "request_released"}
+        if any(event.kind == "cell_restarted" for event in output.events):
+            # A restart releases what enough domains have on their disks.
+            self.hosted.held = {record.sequence for record in self.core.requests.records(1) if record.is_held}
         for domain, frame in output.frames:
             self.hosted.feed(domain, frame)
         for domain, action in output.power:
@@ -439,6 +442,8 @@ class SimulatedServer(SimulatedMember):
         for event in output.events:
             if event.kind == "request_held":
                 self.hosted.held.add(event.data["sequence"])
+            if event.kind == "cell_restarted":
+                self.hosted.held &= {record.sequence for record in self.core.requests.records(1) if record.is_held}
             self.history.core_event(self.number, event.kind, event.data, self.world.now_us)
             if event.kind == "repaired":
                 check_can_go_on([self], self.history)
@@ -448,11 +453,11 @@ class SimulatedServer(SimulatedMember):
         if output.joins_with is not None:
             assert isinstance(self.agreement, Node)
             payload = encode_joiners(*output.joins_with)
-            self._propose_change(ServerJoined(self.number, self.agreement.identity.incarnation, payload))
+            self.propose_change(ServerJoined(self.number, self.agreement.identity.incarnation, payload))
         for server in output.departures:
-            self._propose_change(ServerLeft(server, fenced=False))
+            self.propose_change(ServerLeft(server, fenced=False))
         if output.is_leaving:
-            self._propose_change(ServerLeft(self.number, fenced=False))
+            self.propose_change(ServerLeft(self.number, fenced=False))
         if output.must_rejoin:
             self.rejoin()
         elif output.must_restart:
@@ -507,7 +512,8 @@ class SimulatedServer(SimulatedMember):
             self.core.on_proposal_refused(payload)
         self.touch()
 
-    def _propose_change(self, change: Change) -> None:
+    def propose_change(self, change: Change) -> None:
+        """Have a change of the members ordered."""
         assert isinstance(self.agreement, Node)
         self.agreement.propose_change(change, self.world.now_ms)
         self.touch()
