@@ -8,7 +8,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -21,12 +21,12 @@ SERVERS = {"mariadb": mariadb_server, "postgresql": postgresql_server}
 
 
 @contextmanager
-def database_server(kind: str, **settings: str) -> Iterator[StoreSpec]:
+def database_server(kind: str, environment: Mapping[str, str] | None = None) -> Iterator[StoreSpec]:
     """Run a server of `kind` with an empty database, and give the description of its store."""
     with tempfile.TemporaryDirectory(prefix="spare-sql-") as name:
         root = Path(name)
         root.chmod(0o755)
-        process, store = SERVERS[kind](DATABASE, USER, settings, f"{root}/server", f"{root}/run")
+        process, store = SERVERS[kind](DATABASE, USER, {}, f"{root}/server", f"{root}/run")
         for directory in process.directories:
             Path(directory.path).mkdir(directory.mode)
             shutil.chown(directory.path, directory.user)
@@ -38,7 +38,9 @@ def database_server(kind: str, **settings: str) -> Iterator[StoreSpec]:
         if not kept.exists():
             subprocess.run(["cp", "-a", template, kept], check=True)
         with (root / "log").open("wb") as log:
-            server = subprocess.Popen(process.command, user=process.user, cwd="/", stdout=log, stderr=log)
+            server = subprocess.Popen(
+                process.command, user=process.user, cwd="/", env=environment, stdout=log, stderr=log
+            )
         try:
             deadline = time.monotonic() + process.ready_timeout_ms / 1000
             while not _is_ready(process):

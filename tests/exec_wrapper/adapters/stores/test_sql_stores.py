@@ -2,16 +2,19 @@
 
 import gzip
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
+from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
 from tests.exec_wrapper.adapters.stores.contract import StoreContract, content
-from tests.exec_wrapper.adapters.stores.sql_subjects import Servers, SqlSubject
+from tests.exec_wrapper.adapters.stores.sql_subjects import SUBJECTS, Servers, SqlSubject
+from tests.exec_wrapper.database_servers import database_server
 
 pytestmark = [pytest.mark.db, pytest.mark.slow]
 
@@ -140,6 +143,29 @@ class SqlContract(StoreContract):
         path.write_bytes(damage(path.read_bytes()))
         with pytest.raises(StoreError, match=message):
             subject.store.load(path)
+
+    def test_random_numbers_follow_the_seed_of_the_request(self, shim_library: str) -> None:
+        """With PostgreSQL also on a kept connection."""
+        function = {"mariadb": "RAND()", "postgresql": "random()"}[self.KIND]
+        with ExitStack() as stack:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            directory.chmod(0o755)
+            shim = stack.enter_context(closing(Shim(shim_library, directory)))
+            spec = stack.enter_context(database_server(self.KIND, shim.preloaded({}, is_database=True)))
+            subject = SUBJECTS[self.KIND](spec)
+            subject.store.open()
+            stack.callback(subject.store.close)
+            stack.callback(subject.disconnect)
+            subject.run("SELECT 1")
+            draws = []
+            for seed in (b"a", b"b", b"a"):
+                if self.KIND == "mariadb":
+                    subject.disconnect()
+                with shim.request(1_700_000_000_000_000, seed):
+                    draws += subject.run(f"SELECT {function}, {function}")
+        assert draws[0] == draws[2]
+        assert len({*draws[0], *draws[1]}) == 4
+        assert all(0 <= value < 1 for value in (*draws[0], *draws[1]))
 
     def check_types(self, active: SqlSubject, passive: SqlSubject, values: dict[str, str], directory: Path) -> None:
         """Take a value of each type through an update, an undo, a state and a dump."""
