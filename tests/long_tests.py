@@ -55,8 +55,9 @@ def mark_long(config: pytest.Config, items: Sequence[pytest.Item]) -> None:
     for path, rules in read_rules().items():
         by_name = {item.name: item for item in items if item.path == path}
         selection = select(rules, list(by_name))
-        for name in selection.long:
-            by_name[name].add_marker(pytest.mark.long)
+        for item in items:  # Test classes of one file may share names.
+            if item.path == path and item.name in selection.long:
+                item.add_marker(pytest.mark.long)
         if by_name and path not in partial:
             config.stash[STALE_RULES] += [f"{path.relative_to(TESTS)}: {rule}" for rule in selection.stale_rules]
 

@@ -13,6 +13,7 @@ from images.services.templates import template_names
 from replica_manager.control.cli.exit_codes import ExitCode
 from replica_manager.control.cli.options import output_option
 from replica_manager.control.cli.output import print_json
+from replica_manager.control.cli.service_moving import dump, import_command, migrate, upgrade
 from replica_manager.control.cli.service_rehearse import rehearse
 from replica_manager.control.cli.service_run import run
 from replica_manager.control.cli.service_trial import get, shell
@@ -28,6 +29,10 @@ def service() -> None:
 
 service.add_command(get)
 service.add_command(shell)
+service.add_command(import_command)
+service.add_command(dump)
+service.add_command(migrate)
+service.add_command(upgrade)
 service.add_command(rehearse)
 
 
