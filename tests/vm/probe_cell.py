@@ -1,0 +1,252 @@
+"""A cell of a wrapped site behind `spare proxy`, on disks whose power can be cut, and its clients."""
+
+import http.client
+import itertools
+import random
+import subprocess
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from benchmarks.linearizability.operation import Operation
+from benchmarks.loopback_ports import free_port
+from images.catalog import Catalog
+from replica_manager.control.event_reader import EventQuery, read_events
+from replica_manager.services.site import open_site
+from tests.power_loss.cell import BOOT_S, SPARE, PowerCell
+from tests.vm.waiting import until
+
+PROBE_SITE = Path(__file__).parent / "probe_site"
+STORES = ("files", "sqlite", "mariadb", "postgresql")
+NO_REPLY = 0
+CELL = """\
+fault_injection = true
+[cell]
+name = "t-probe"
+network = "loopback"
+state_dir = "state"
+runtime_dir = "{runtime}"
+state_disk_mib = 2048
+restart = "never"
+passive_mode = "{passive_mode}"
+[service]
+image = "{image}"
+listen = "http"
+[hypervisor]
+driver = "subprocess"
+isolation = "none"
+image_dir = "{images}"
+cpu_weight_background = 1.0
+[recovery]
+dissent_interval_s = {dissent_interval_s}
+[limits]
+log_entries_max = 500
+[[witness]]
+id = 0
+private_address = "127.0.0.1:{port}"
+"""
+
+
+class ProbeCell(PowerCell):
+    def __init__(self, file: Path) -> None:
+        super().__init__(file)
+        self.port = free_port()
+
+    def up(self) -> None:
+        log = self.file.with_name("up.log")
+        with self.start_up(log) as process:
+            assert process.wait(BOOT_S) == 0, log.read_text()
+
+    def spare(self, *words: str) -> None:
+        done = subprocess.run([*SPARE, *words, "-c", str(self.file)], capture_output=True, text=True, timeout=BOOT_S)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    def ask(self, target: str, method: str = "GET") -> tuple[int, str]:
+        """Return status and body of the proxy's reply."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=BOOT_S)
+        try:
+            connection.request(method, target)
+            reply = connection.getresponse()
+            return reply.status, reply.read().decode()
+        except (OSError, http.client.HTTPException) as error:
+            return NO_REPLY, repr(error)
+        finally:
+            connection.close()
+
+    def events(self, *kinds: str) -> list[dict]:
+        return [dict(event) for event in read_events(self.config, (0, 1), EventQuery(1000, kinds))]
+
+    def in_use(self) -> set[str]:
+        return {*self.domains("active"), *self.domains("passive")}
+
+    def intrude(self, domain: str, script: str) -> None:
+        """Run a shell script as root inside a domain."""
+        mark = f"SPARE_DOMAIN={domain}\0".encode()
+        for process in self._processes():
+            place = Path(f"/proc/{process.pid}")
+            try:
+                arguments, environment = (place / "cmdline").read_bytes(), (place / "environ").read_bytes()
+            except OSError:
+                continue
+            if arguments.startswith(b"python3\0-m\0exec_wrapper.adapters\0") and mark in environment:
+                enter = ["nsenter", "--mount", "--pid", "--net", "--root", "--wd", "--target", str(process.pid)]
+                subprocess.run([*enter, "sh", "-ec", script], check=True, timeout=BOOT_S)
+                return
+        raise AssertionError(f"{domain} does not run")
+
+    def require_whole_and_equal(self) -> None:
+        """All four domains are there and have equal states.  Roles return to normal only while there are requests."""
+
+        def is_whole() -> bool:
+            self.ask("/register")
+            rows = [row for row in self.status(0).get("domains", ()) if row["role"] != "retired"]
+            is_normal = sorted(row["role"] for row in rows) == ["active", "active", "passive", "passive"]
+            return is_normal and not any(row.get("suspicion") for row in rows) and set(self.states()) == {"serving"}
+
+        until(is_whole, "redundancy is restored", BOOT_S)
+        checkpoint = self.checkpoint()
+        assert (checkpoint.is_equal, len(checkpoint.digests)) == (True, 4)
+
+
+@contextmanager
+def probe_cell(
+    directory: Path,
+    catalog: Catalog,
+    site: Path | str = PROBE_SITE,
+    passive_mode: str = "suspended",
+    dissent_interval_s: int = 600,
+) -> Iterator[ProbeCell]:
+    """Run a cell with f = 1 and its proxy."""
+    image = open_site(site, catalog).build(catalog)
+    place = directory / str(time.monotonic_ns())
+    place.mkdir()
+    text = CELL.format(
+        runtime=f"/dev/shm/spare-probe-{place.name}",
+        passive_mode=passive_mode,
+        image=image.directory.name,
+        images=catalog.directory,
+        dissent_interval_s=dissent_interval_s,
+        port=free_port(),
+    )
+    for server in range(2):
+        text += f"[[server]]\nid = {server}\n"
+        text += "".join(f'{kind}_address = "127.0.0.1:{free_port()}"\n' for kind in ("public", "framed", "private"))
+    (place / "cell.toml").write_text(text)
+    cell = ProbeCell(place / "cell.toml")
+    command = [*SPARE, "proxy", "-c", str(cell.file), "--listen", f"127.0.0.1:{cell.port}", "--deadline-s", str(BOOT_S)]
+    try:
+        cell.up()
+        with (place / "proxy.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as proxy:
+            try:
+                until(lambda: cell.ask("/")[0] != NO_REPLY, "the proxy answers")
+                yield cell
+            finally:
+                proxy.kill()
+    finally:
+        cell.down(purge=True)
+
+
+@contextmanager
+def repeating(*actions: Callable[[], object]) -> Iterator[None]:
+    """Repeat each action in a thread of its own; what it raises is raised at the end."""
+    is_over, errors = threading.Event(), []
+
+    def repeat(action: Callable[[], object]) -> None:
+        try:
+            while not is_over.wait(0.02):
+                action()
+        except Exception as error:  # noqa: BLE001
+            errors.append(error)
+
+    threads = [threading.Thread(target=repeat, args=(action,), daemon=True) for action in actions]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+    for thread in threads:
+        thread.join()
+    if errors:
+        raise errors[0]
+
+
+class Writers:
+    """One client for each store, which adds unique tokens and now and then reads them back."""
+
+    def __init__(self, cell: ProbeCell) -> None:
+        self._cell = cell
+        self._numbers = itertools.count()
+        self.acknowledged = {store: {"genuine"} for store in STORES}
+        self._undecided = {store: set() for store in STORES}
+        self.errors: list[tuple[int, str]] = []
+        self.actions = [lambda store=store: self._work(store) for store in STORES]
+
+    def _work(self, store: str) -> None:
+        token = f"t{next(self._numbers)}"
+        status, body = self._cell.ask(f"/add?store={store}&token={token}", "POST")
+        if status == 200:
+            assert body == "added"
+            self.acknowledged[store].add(token)
+            if random.random() < 0.2:
+                self._read(store)
+            return
+        self.errors.append((status, body))
+        if "not executed" not in body:
+            self._undecided[store].add(token)
+
+    def _read(self, store: str) -> bool:
+        status, body = self._cell.ask(f"/tokens?store={store}")
+        if status != 200:
+            self.errors.append((status, body))
+            return False
+        found = Counter(body.split())
+        assert not self.acknowledged[store] - found.keys(), f"{store}: lost"
+        assert max(found.values()) == 1, f"{store}: doubled"
+        assert not found.keys() - self.acknowledged[store] - self._undecided[store], f"{store}: never added"
+        return True
+
+    def wait_for_more(self, count: int = 3) -> None:
+        wanted = {store: len(tokens) + count for store, tokens in self.acknowledged.items()}
+        until(lambda: all(len(self.acknowledged[store]) >= wanted[store] for store in STORES), "writes go on", BOOT_S)
+
+    def require_exactly_what_was_acknowledged(self) -> None:
+        assert all(self._read(store) for store in STORES), self.errors[-1]
+
+
+class RegisterClients:
+    """One client writes a random bit and is told it; others read.  Their history, as the simulator's registers."""
+
+    def __init__(self, cell: ProbeCell) -> None:
+        self._cell = cell
+        self._numbers = itertools.count()
+        self._operations: list[Operation] = []
+        self._undecided: dict[str, int] = {}
+        self.errors: list[tuple[int, str]] = []
+
+    def flip(self) -> None:
+        token, invoked_ns = f"f{next(self._numbers)}", time.monotonic_ns()
+        status, body = self._cell.ask(f"/flip?token={token}", "POST")
+        if status == 200:
+            assert body in (f"{token}-0", f"{token}-1")
+            value = body.encode()
+            self._operations.append(Operation("flip", b"set k " + value, invoked_ns, time.monotonic_ns(), b":" + value))
+        elif "not executed" not in body:
+            self._undecided[token] = invoked_ns
+
+    def read(self) -> None:
+        invoked_ns = time.monotonic_ns()
+        status, body = self._cell.ask("/register")
+        if status == 200:
+            self._operations.append(Operation("read", b"get k", invoked_ns, time.monotonic_ns(), body.encode()))
+        else:
+            self.errors.append((status, body))
+
+    def history(self) -> list[Operation]:
+        """A write without a reply is taken to have the bit that was read first, if any was."""
+        seen = {one.reply.decode()[:-2]: one.reply for one in reversed(self._operations) if one.client == "read"}
+        undecided = [(seen[token], at_ns) for token, at_ns in self._undecided.items() if token in seen]
+        return [*self._operations, *(Operation("flip", b"set k " + value, at_ns) for value, at_ns in undecided)]
