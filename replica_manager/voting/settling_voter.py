@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import Settle, Void, encode_entry
+from replica_manager.cell.entries import Settle, Void
 from replica_manager.cell.roles import Role
 from replica_manager.core_output import CoreOutput
 from replica_manager.execution.feed import Feed
@@ -27,6 +27,7 @@ from replica_manager.execution.request_log import RequestLog, RequestRecord
 from replica_manager.execution.tentative_feed import Tentative, TentativeFeed
 from replica_manager.identifiers import DomainId, server_of
 from replica_manager.intake.port import Outcome
+from replica_manager.ordering.fragmenting import propose
 from replica_manager.peer_messages import FetchResult, Result, Votes
 from replica_manager.updates.update_buffer import UpdateBuffer
 from replica_manager.voting.disputes import Disputes, DisputeSettings
@@ -281,8 +282,9 @@ class SettlingVoter(Voter):
         holders = able & {int(server_of(domain)) for domain in matching}
         value = next((record.values[vote] for vote in matching.values() if vote in record.values), None)
         delay_ms = PROPOSAL_DELAY_MS + max(record.payload_bytes, sum(map(len, value or ()))) // PROPOSAL_BYTES_PER_MS
-        is_due = self._server == min(holders or able) or self.now_ms - state.judged_ms >= delay_ms
-        if not is_due:
+        # A large entry that is partly ordered may be the peer's decision.
+        has_waited = self.now_ms - state.judged_ms >= delay_ms and not self._cell.partials.is_large
+        if self._server != min(holders or able) and not has_waited:
             return
         entry: Settle | Void
         if result == VOID:
@@ -297,7 +299,7 @@ class SettlingVoter(Voter):
             self._fetch(record, list(matching.values()) if self._server in able else [], output)
             return
         state.has_proposed = True
-        output.proposals.append(encode_entry(entry))
+        propose(entry, output)
 
     def _fetch(self, record: RequestRecord, digests: list[bytes], output: CoreOutput) -> None:
         """Ask for one of these values; each attempt goes to another server, since a message may be lost."""
