@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from replica_manager.cell.copies import copies, has_enough_without
 from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.cell.roles import DomainRecord, Role
 from replica_manager.control.control_socket import Handler
@@ -65,6 +66,10 @@ class OperatorOrders:
     async def retire(self, parameters: dict[str, Any]) -> dict[str, Any]:
         """Give up a domain; repair replaces it."""
         record = self._domain(parameters, Role.PASSIVE, Role.ACTIVE, Role.STARTING)
+        cell = self._server.core.cell
+        if record.role is not Role.STARTING and len(copies(cell)) <= cell.threshold:
+            reason = f"without {record.domain} too few domains would be left to answer, or to fill a fresh one"
+            raise RequestRefused("no_effect", reason, "wait for the repair; see spare status")
         self._server.order_retirement(record.domain, str(parameters.get("reason") or "the operator retired it"))
         return await self._await_role(record.domain, Role.RETIRED)
 
@@ -139,6 +144,9 @@ class OperatorOrders:
         core = self._server.core
         if core.cell.live_servers == (core.settings.server,):
             raise RequestRefused("last_server", "the last server cannot leave", "end the cell: spare cell down")
+        if not has_enough_without(core.cell, core.settings.server):
+            reason = "the other servers have too few domains to go on without this one"
+            raise RequestRefused("no_effect", reason, "wait for the repair; see spare status")
         self._leave()
         return {"leaving": core.settings.server}
 

@@ -55,6 +55,7 @@ from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.server_listeners import ServerListeners
+from replica_manager.kept_sockets import KeptSockets
 from replica_manager.loop_failures import end_on_failure, raise_failure
 from replica_manager.manager_core import ManagerCore
 from replica_manager.member_addresses import framed_address, peer_credentials, private_addresses, public_address
@@ -130,13 +131,15 @@ async def run_server(
     clock = OffsetClock(SystemClock())
     former_incarnation = 0
     published = _take_published_socket()
+    listening = KeptSockets()
     while True:
         async with contextlib.AsyncExitStack() as stack:
             assembly = ServerAssembly(config, server_id, stack, standing, clock)
             assembly.vouched, assembly.is_loss_accepted = frozenset(vouched), is_loss_accepted
             assembly.former_incarnation = former_incarnation
             assembly.imported = imported
-            assembly.published = published
+            assembly.published, assembly.listening = published, listening
+            stack.callback(assembly.release_ports)
             stack.push_async_callback(assembly.leave_mark)  # the last thing of all, also if a port is taken
             try:
                 await assembly.build()
@@ -195,6 +198,7 @@ class ServerAssembly:
         """With what the first domains of a new cell are filled."""
         self.published: int | None = None
         """Descriptor of the listening socket of `publish`."""
+        self.listening = KeptSockets()
         self._import: StateImport | None = None
         self.former_incarnation = 0
         """Of this server, the newest that is known: a clock that was set back gives a lower one, which nobody takes."""
@@ -588,11 +592,18 @@ class ServerAssembly:
         self._stack.callback(listener.close)
         self._spawn(_every(SWEEP_INTERVAL_S, listener.sweep))
         is_public = address == public_address(self._config, self._id)
-        for sock in [_listen(address), *(self._published_sockets() if is_public else ())]:
+        for sock in [self.listening.take(address, _listen), *(self._published_sockets() if is_public else ())]:
             drop_dead_clients(sock)
             server = await self._loop.create_server(listener.connection, sock=sock, backlog=BACKLOG)
             self._stack.callback(server.close)
         self.events.record("intake_open", address=f"{address.host}:{address.port}")
+
+    def release_ports(self) -> None:
+        """Stop listening; clients of a cell that restarts by itself wait for it a moment instead of being refused."""
+        if self.has_to_restart:
+            self.listening.close_soon()
+        else:
+            self.listening.close()
 
     def _published_sockets(self) -> list[socket.socket]:
         # A copy: the inherited one stays open for a later life of this server in the same process.

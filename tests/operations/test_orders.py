@@ -64,7 +64,7 @@ def test_a_request_that_is_stable_cannot_be_resolved(make_cell: Callable[..., Li
 
 def test_a_poisonous_request_is_held_and_skipped_by_order(make_cell: Callable[..., LiveCell]) -> None:
     """It ends every replica that executes it: an alarm, a sentence in the status, one command, and all is well."""
-    cell = make_cell(service="tests.operations.poisonous_service")
+    cell = make_cell(service="tests.operations.poisonous_service", cell='held_requests = "wait"')
     cell.ok("cell", "up")
     cell.put_and_get()
     poisoned = threading.Thread(target=cell.ask_for, args=(POISON, Outcome.SKIPPED))

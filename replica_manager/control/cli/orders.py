@@ -48,8 +48,15 @@ def resolve(
         raise click.UsageError(f"--through is from {sequence} to {sequence + RESOLVED_MAX - 1}, not {through}")
     what = f"request {sequence}" if through is None else f"the open ones of requests {sequence} to {through}"
     plan = {
-        "skip": [f"answer {what} with an error", "replace every domain that was handed any of it"],
-        "retry": [f"hand {what} to domains once more"],
+        "skip": [
+            f"answer {what} with an error",
+            "replace every domain that was handed any of it, unless too few would be left",
+            "risk losing an acknowledged write if the cell lost power, or a server left, after it was ordered",
+        ],
+        "retry": [
+            f"hand {what} to domains once more",
+            "risk ending these domains too; their disks are kept, and the cell restarts from them if too few are left",
+        ],
     }[action]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=action == "skip"):
         return ExitCode.OK
@@ -89,8 +96,13 @@ def activate(settings: Settings, domain: str, output: str, yes: bool, dry_run: b
 @plan_options
 @click.pass_obj
 def retire(settings: Settings, domain: str, reason: str, output: str, yes: bool, dry_run: bool) -> int:
-    """Give up DOMAIN for good: it is destroyed with its disk, and a fresh one takes its place."""
-    plan = [f"destroy {domain} with its disk", "boot a fresh domain and fill it with agreed state"]
+    """Give up DOMAIN for good: it is destroyed, and a fresh one takes its place."""
+    plan = [
+        f"destroy {domain}, unless too few domains would be left to answer",
+        "delete its disk as soon as enough other domains hold the state",
+        "boot a fresh domain and fill it with agreed state",
+        "risk an outage if another fault comes before that",
+    ]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
     return _order(settings.load(), output, f"{domain} is retired", "retire", domain=domain, reason=reason)
@@ -106,7 +118,11 @@ def leave_command(settings: Settings, server_id: int, output: str, yes: bool, dr
     """Have server N leave the cell and end, for maintenance; the cell goes on with one fault less to tolerate."""
     config = settings.load()
     require_server(config, server_id)
-    plan = [f"have server {server_id} leave the cell", "end its process and its domains"]
+    plan = [
+        f"have server {server_id} leave the cell, unless the others have too few domains",
+        "end its process and its domains, and keep their disks",
+        "risk an outage if more faults come than the remaining servers tolerate",
+    ]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
     from replica_manager.control.cell_directories import require_own

@@ -14,6 +14,7 @@ from replica_manager.manager_core import ManagerCore
 from replica_manager.membership import Membership
 from replica_manager.recovery.booting import Booting
 from replica_manager.recovery.cell_restart import CellRestart
+from replica_manager.recovery.deletion import DeletionRule
 from replica_manager.recovery.filling import Filling
 from replica_manager.recovery.fresh_domain import FreshDomain
 from replica_manager.recovery.fresh_need import FreshNeed
@@ -22,7 +23,7 @@ from replica_manager.recovery.state_vote import StateVote
 from replica_manager.standing import Standing
 from replica_manager.updates.retention import Retention
 from tests.simulation.cell.canary import Canary, Plant, in_part
-from tests.simulation.cell.options import Options
+from tests.simulation.cell.options import ALL_END, Options
 from tests.simulation.cell.server import SimulatedServer
 
 
@@ -132,6 +133,14 @@ class ForgetsWhoIsFilled(Retention):
         return min(filled, default=self._buffer.prefix)
 
 
+class DeletesAtOnce(DeletionRule):
+    """Deletes the disk of every retired domain, the last one too."""
+
+    def objection(self, domain: DomainId | None, *, is_forced: bool = False) -> str:
+        """Count no copies."""
+        return "in use" if domain is not None and self._cell.is_present(domain) else ""
+
+
 def in_log(planted: type[LogKeeping]) -> Plant:
     """Plant in what decides about the log."""
 
@@ -185,6 +194,9 @@ RESTART_CANARIES = {
         in_part("retention", ForgetsWhoIsFilled),
         "the log is kept for fresh domains",
         lambda o: o.checkpoint_entries == 20 and o.domain_kills > 0,
+    ),
+    "deletes-the-last-disk": Canary(
+        in_part("deletion", DeletesAtOnce), "the last copy is never deleted", lambda o: o.common_cause == ALL_END
     ),
     "drops-while-returning": Canary(drop_while_returning, "state|conviction|liveness|rest", loses_power(2)),
 }

@@ -1,0 +1,113 @@
+"""One cause ends the domains of all servers: once it is gone the cell serves again, with every acknowledged write.
+
+Source: `docs/decisions/0030-keeping-state.md`.
+"""
+
+from dataclasses import replace
+
+import pytest
+
+from replica_manager.cell.roles import Role
+from replica_manager.identifiers import DomainId
+from tests.simulation.cell.options import ALL_END, COMMON_CAUSES, POISON, Options, quiet, with_common_cause
+from tests.simulation.cell.run import Run
+
+
+def newest(f: int = 1) -> Options:
+    return with_common_cause(quiet(f), "")
+
+
+def end_all(run: Run) -> None:
+    for server in run.servers:
+        for domain in sorted(server.domains):
+            server.kill_domain(domain)
+
+
+def wait(run: Run, seconds: float) -> None:
+    run.world.run_until(run.world.now_us + round(seconds * 1e6), lambda: False)
+
+
+def disks(run: Run) -> set[str]:
+    return {domain for server in run.servers for domain in server.hosted.disks}
+
+
+@pytest.mark.parametrize("cause", COMMON_CAUSES)
+def test_the_cell_goes_on_without_an_operator(cause: str) -> None:
+    """A short log, so that it would be cut above the disks if nothing held it."""
+    run = Run(3, replace(with_common_cause(quiet(1), cause), checkpoint_entries=20))
+    run.go()
+    events = run.history.events
+    assert events[cause] == 1
+    assert events["request_skipped" if cause == POISON else "cell_restarted"] > 0
+    assert events["operator needed"] == 0
+
+
+def test_a_disk_goes_only_when_enough_other_domains_hold_the_state() -> None:
+    run = Run(0, newest())
+    wait(run, 1)
+    for server in run.servers:
+        server.kill_domain(DomainId(f"s{server.number}.g1"))
+    wait(run, 0.4)
+    assert {"s0.g1", "s1.g1"} <= disks(run)
+    assert "2 other domains hold the state, and 3 are needed" in run.servers[0].core.deletion.objection(None)
+    run.go()
+    assert not {"s0.g1", "s1.g1"} & disks(run)
+    assert run.history.events["cell_reboots"] == 0
+
+
+def test_a_domain_that_has_broken_the_protocol_is_not_booted_again() -> None:
+    run = Run(0, newest())
+    wait(run, 1)
+    server, liar = run.servers[0], DomainId("s0.g1")
+    run.history.faulty[liar] = "it says Hello twice"
+    server.core.on_domain_frames(liar, [server.domains[liar].hello()], run.world.now_ms)
+    end_all(run)
+    run.history.is_bound_exceeded = True
+    run.go()
+    restarts = [data["cursors"] for _, kind, data in run.history.core_events if kind == "cell_restarted"]
+    assert set(restarts[0]) == {"s0.g2", "s1.g1", "s1.g2"}
+
+
+def test_restarts_that_do_not_help_come_ever_later() -> None:
+    run = Run(0, newest())
+    times_us = []
+    for attempt in range(1, 5):
+        run.world.run_until(
+            60_000_000, lambda: all(one.is_serving and one.core.cell.version > 2 for one in run.servers)
+        )
+        end_all(run)
+        ended_us, before = run.world.now_us, run.history.events["cell_reboots"]
+        for server in run.servers:
+            server.core.rebooting.has_helped = attempt == 1
+        run.world.run_until(60_000_000, lambda before=before: run.history.events["cell_reboots"] > before)  # type: ignore[misc]
+        times_us.append(run.world.now_us - ended_us)
+        wait(run, 0.3)
+    assert times_us == sorted(times_us)
+    assert times_us[0] < 1_000_000 < 4_000_000 <= times_us[-1]
+
+
+def test_an_operator_cannot_retire_the_domains_that_the_cell_needs() -> None:
+    run = Run(0, newest())
+    wait(run, 1)
+    core = run.servers[0].core
+    for domain in list(core.cell.domains):
+        core.order_retirement(domain, "all of them")
+    wait(run, 0.2)
+    assert len(core.cell.domains_in(Role.RETIRED)) == 2
+
+
+def test_a_request_from_before_a_power_cut_is_never_skipped_automatically() -> None:
+    """It may have been answered.  It is retried, and goes through once it does not kill any more."""
+    run = Run(0, with_common_cause(replace(quiet(1), requests_per_client=10), ""))
+    wait(run, 1)
+    run.clients[0].is_to_kill = True
+    for server in run.servers:
+        server.core.settings = replace(server.core.settings, resolves_held=False)  # until they start again
+    assert run.world.run_until(5_000_000, lambda: bool(run.history.held))
+    run.faults.of_servers.lose_power(is_first=False)
+    wait(run, 15)
+    assert run.history.events["retry"] > 0
+    run.history.lethal.clear()
+    run.options = replace(run.options, common_cause=ALL_END)  # the retries have ended all domains
+    run.go()
+    assert run.history.events["skip"] == 0
