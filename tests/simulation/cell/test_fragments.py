@@ -1,0 +1,41 @@
+"""The whole cell with fragments of a few bytes: requests, settlements and results are cut, under every drawn fault.
+
+Source: decision 0031.
+"""
+
+from dataclasses import fields, replace
+
+import pytest
+
+from agreement.changes import Entry
+from replica_manager.cell.entries import FRAGMENT_TAG, TAG_BYTE
+from replica_manager.core_settings import CoreSettings
+from replica_manager.ordering.fragmenting import FragmentSettings
+from tests.simulation.cell.options import Options, draw_options
+from tests.simulation.cell.run import Run
+
+pytestmark = pytest.mark.slow
+
+TINY = FragmentSettings(entry_bytes_max=70, request_bytes_max=13, fragment_bytes=32, in_flight_max=2)
+"""A request to read fits into an entry, one to write does not; the longest ones also take turns."""
+
+
+class FragmentingOptions(Options):
+    """As drawn, with tiny fragments."""
+
+    def core_settings(self, server: int) -> CoreSettings:
+        """Bounds and times of a manager."""
+        return replace(super().core_settings(server), fragments=TINY)
+
+
+def fragments_ordered(seed: int) -> int:
+    drawn = replace(draw_options(seed), is_upgraded=True, old_servers=())
+    run = Run(seed, FragmentingOptions(**{field.name: getattr(drawn, field.name) for field in fields(drawn)}))
+    run.go()
+    entries = (entry for entry in run.history.longest_order if isinstance(entry, Entry))
+    return sum(entry.payload[TAG_BYTE] == FRAGMENT_TAG for entry in entries)
+
+
+@pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 60))])
+def test_every_rule_holds_with_fragments(seed: int) -> None:
+    assert fragments_ordered(seed) > 0
