@@ -141,13 +141,13 @@ def _cell_text(settings: DemoSettings, image: str) -> str:
         "refresh_updates_max": settings.refresh_updates_max,
         "publish": publish,
     }
+    hypervisor = 'isolation = "none"\n' if settings.driver == "subprocess" else ""
     if settings.service == RUBIS:
         text = CELL_FILE % values
     else:
         text = _CELL_FILE % {**values, "service": f'image = "{image}"\n'} + demo_site.CELL_SECTIONS
-    if settings.driver == "subprocess":
-        return text.replace("[hypervisor]\n", '[hypervisor]\nisolation = "none"\n')
-    return text
+        hypervisor += demo_site.HYPERVISOR_KEYS
+    return text.replace("[hypervisor]\n", f"[hypervisor]\n{hypervisor}")
 
 
 # -- under load ------------------------------------------------------------------------------------------------

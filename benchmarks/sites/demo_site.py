@@ -13,6 +13,7 @@ CLIENTS: Final = 4
 """One worker executes the requests of a site, each in about 0.1 s, or in seconds on an emulated machine."""
 PASSWORD_SECRET: Final = "admin_password"  # noqa: S105 - the name of the file
 
+HYPERVISOR_KEYS: Final = "cpu_weight_background = 1.0  # or a boot waits for all other work on this machine\n"
 CELL_SECTIONS: Final = """
 [limits]
 request_bytes_max = 16_777_216

@@ -13,6 +13,7 @@ from benchmarks.sites import demo_site
 from benchmarks.sites.article import PICTURE_SIZE, Article
 from images.catalog import Catalog
 from replica_manager.control.checkpoint import take_checkpoint
+from tests.intake.certificates import issue
 from tests.vm.vm_cell import OperatedCell, VmCell, running
 from tests.vm.waiting import BOOT_PATIENCE_S, PATIENCE_S, until
 
@@ -39,8 +40,8 @@ listen = "http"
 request_bytes_max = 16_777_216
 
 [http]
-tls_certificate = "certificate.pem"
-tls_key = "key.pem"
+tls_certificate = "site.crt"
+tls_key = "site.key"
 
 [[server]]
 id = 0
@@ -54,8 +55,7 @@ id = 1
 @pytest.fixture
 def cell(directory: Path, catalog: Catalog) -> Iterator[OperatedCell]:
     image = demo_site.build_example("wordpress", catalog.directory, lambda line: None)
-    request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=127.0.0.1 -keyout key.pem -out certificate.pem"
-    subprocess.run(["openssl", *request.split()], cwd=directory, check=True, capture_output=True)
+    issue(directory)
     sections = SECTIONS.format(image=image, port=free_port())
     with running(VmCell(directory, "t-wordpress", catalog.directory, sections, driver="lxc")) as started:
         yield started
