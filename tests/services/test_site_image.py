@@ -30,7 +30,6 @@ print(web.build_opener(web.ProxyHandler({})).open(sys.argv[1], b"text=<b>").read
 
 # The packages are those of the DokuWiki example, so that both use one package layer.
 PROBE = """
-name = "preset-probe"
 secrets = ["key"]
 state = ["/var/lib/probe"]
 refuse = ['POST ^/closed']
@@ -74,9 +73,13 @@ grep : /proc/net/dev > /var/lib/probe/interfaces
 """
 
 
-def probe_site(directory: Path, more: str = "") -> Site:
+def probe_site(directory: Path, name: str = "preset-probe", more: str = "") -> Site:
     packages = json.dumps(open_site("dokuwiki", CATALOG).description.packages)
-    (directory / "service.toml").write_text(PROBE.replace("PACKAGES", packages) + more)
+    (directory / "service.toml").write_text(f'name = "{name}"' + PROBE.replace("PACKAGES", packages) + more)
+    # With the secrets of the last run, its image is reused.
+    secrets = CATALOG.directory / ".secrets" / name
+    secrets.mkdir(parents=True, exist_ok=True)
+    (directory / "secrets").symlink_to(secrets)
     return open_site(directory, CATALOG)
 
 
@@ -86,10 +89,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Site:
 
 
 @pytest.fixture(scope="module")
-def image(site: Site) -> Iterator[Image]:
-    built = site.build(CATALOG)
-    yield built
-    CATALOG.remove(built)
+def image(site: Site) -> Image:
+    return site.build(CATALOG)
 
 
 @pytest.fixture(scope="module")
@@ -177,7 +178,8 @@ def test_get_shows_the_page_and_the_files_outside_the_stores(site: Site, image: 
 
 @pytest.mark.long
 def test_a_failed_step_is_named_with_its_output(tmp_path: Path) -> None:
-    site = probe_site(tmp_path, '[[step]]\nname = "installing"\nrun = "echo wrong password $KEY; exit 3"\n')
+    step = '[[step]]\nname = "installing"\nrun = "echo wrong password $KEY; exit 3"\n'
+    site = probe_site(tmp_path, "failing-probe", step)
     with pytest.raises(BuildFailed, match="'installing' failed with status 3") as raised:
         site.build(CATALOG)
     assert "wrong password [secret]" in raised.value.hint
