@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 from exec_wrapper.adapters import description as guest
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
+from images.overlay import WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services.schema import SECRETS_DIRECTORY, SERVICE_USER, Database, File, Periodic, ServiceDescription, Step
 from images.services.secrets import SALT, ensure_secrets
@@ -106,7 +107,7 @@ def compile_description(service: ServiceDescription) -> guest.Description:
         name=service.name,
         http_address=web.address,
         host=urlsplit(service.url).netloc,
-        environment={"SITE_URL": service.url, "PYTHONDONTWRITEBYTECODE": "1", **service.environment},
+        environment=_environment(service),
         processes=[*(server for server, _ in databases), *_own_processes(service), *web.processes],
         barrier=web.barrier,
         request_timeout_ms=service.request_timeout_s * 1000,
@@ -159,6 +160,13 @@ def source_files(source: Path) -> Iterator[Path]:
 def _databases(service: ServiceDescription) -> dict[str, Database]:
     given = {"mariadb": service.mariadb, "postgresql": service.postgresql}
     return {kind: database for kind, database in given.items() if database is not None}
+
+
+def _environment(service: ServiceDescription) -> dict[str, str]:
+    environment = {"SITE_URL": service.url, "PYTHONDONTWRITEBYTECODE": "1", **service.environment}
+    if service.requirements is not None:
+        environment["PYTHONPATH"] = ":".join(filter(None, (environment.get("PYTHONPATH"), WHEELS_ROOT)))
+    return environment
 
 
 def _recipe_files(file: File, directory: Path) -> Iterator[RecipeFile]:

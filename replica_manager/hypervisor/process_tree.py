@@ -20,14 +20,34 @@ _PROPORTIONAL_SIZE: Final = re.compile(rb"^Pss: +(\d+) kB", re.MULTILINE)
 Children = Mapping[int, Sequence[int]]
 
 
+class ProcessTable:
+    """The parents of all processes, for repeated use: only new and orphaned processes are read again."""
+
+    def __init__(self) -> None:
+        self._parents: dict[int, int] = {}
+
+    def children(self) -> Children:
+        """Return the children of every process of this machine."""
+        present = {int(name) for name in os.listdir("/proc") if name.isdigit()}
+        parents = {pid: parent for pid, parent in self._parents.items() if pid in present and parent in present}
+        for pid in present - parents.keys():
+            if (parent := parent_of(pid)) is not None:
+                parents[pid] = parent
+        self._parents = parents
+        children = defaultdict(list)
+        for pid, parent in parents.items():
+            children[parent].append(pid)
+        return dict(children)
+
+    def usages(self, leaders: Iterable[int]) -> dict[int, ProcessUsage | None]:
+        """Return the `tree_usage` of each of `leaders`.  Blocks for about a millisecond per process."""
+        children = self.children()
+        return {pid: tree_usage(pid, children) for pid in leaders}
+
+
 def read_children() -> Children:
     """Return the children of every process of this machine."""
-    children = defaultdict(list)
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        parent = parent_of(pid)
-        if parent is not None:
-            children[parent].append(pid)
-    return dict(children)
+    return ProcessTable().children()
 
 
 def tree_of(pid: int, children: Children) -> list[int]:

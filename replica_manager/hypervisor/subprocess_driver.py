@@ -36,13 +36,12 @@ from replica_manager.hypervisor.hypervisor import (
     UnknownDomain,
 )
 from replica_manager.hypervisor.process_tree import (
-    Children,
+    ProcessTable,
     has_ended,
     read_children,
     signal_all,
     stop_tree,
     tree_of,
-    tree_usage,
 )
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
 from replica_manager.hypervisor.sandbox import INIT, listen_on, sandbox_command
@@ -110,6 +109,7 @@ class SubprocessHypervisor:
         self._start_timeout_s = start_timeout_s
         self._children: dict[DomainId, _Child] = {}
         self._watch = ProcessWatch()
+        self._processes = ProcessTable()
         self._on_event: Callable[[DomainEvent], None] | None = None
 
     async def open(self, on_event: Callable[[DomainEvent], None]) -> None:
@@ -189,8 +189,9 @@ class SubprocessHypervisor:
         """See `Hypervisor.observe`."""
         for child in self._children.values():
             cut_console(child.spec.console_path)
-        children = read_children()
-        return {domain_id: _observation(domain_id, child, children) for domain_id, child in self._children.items()}
+        pids = [child.pid for child in self._children.values() if child.pid is not None]
+        trees = await asyncio.to_thread(self._processes.usages, pids)
+        return {domain_id: _observation(domain_id, child, trees) for domain_id, child in self._children.items()}
 
     async def _make_overlay(self, spec: DomainSpec) -> None:
         assert spec.disk_base is not None
@@ -336,13 +337,14 @@ def _never_less(usage: ProcessUsage, earlier: ProcessUsage) -> ProcessUsage:
     return replace(usage, cpu_seconds=max(usage.cpu_seconds, earlier.cpu_seconds), written_bytes=written)
 
 
-def _observation(domain_id: DomainId, child: _Child, children: Children) -> DomainObservation:
-    usage = tree_usage(child.pid, children) if child.pid is not None else None
+def _observation(domain_id: DomainId, child: _Child, trees: Mapping[int, ProcessUsage | None]) -> DomainObservation:
+    """Take the use from `trees`, but read the state now: the domain may have been suspended or resumed since."""
+    usage = process_usage(child.pid) if child.pid is not None else None
     if usage is None or usage.state == "Z":
         state = DomainState.STOPPED if child.was_started else DomainState.DEFINED
         return DomainObservation(domain_id, state, child.usage.cpu_seconds, 0, child.usage.written_bytes)
-    usage = child.usage = _never_less(usage, child.usage)
     state = DomainState.SUSPENDED if usage.state == "T" else DomainState.RUNNING
+    usage = child.usage = _never_less(trees.get(child.pid or 0) or usage, child.usage)
     return DomainObservation(domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes)
 
 

@@ -158,9 +158,10 @@ def _repeated(names: list[str]) -> Iterator[int]:
 
 def _check_work(service: ServiceDescription, report: Report) -> None:
     commands = [command.name for command in service.command]
-    for key, sections in (("process", service.process), ("command", service.command)):
-        for index, section in enumerate(sections):
-            if not section.command:
+    lines = {"process": [one.command for one in service.process], "command": [one.command for one in service.command]}
+    for key, command_lines in lines.items():
+        for index, line in enumerate(command_lines):
+            if not line:
                 report.error((key, index, "command"), "the command is empty", 'write ["PROGRAM", "ARGUMENT"]')
     for index, periodic in enumerate(service.periodic):
         path: KeyPath = ("periodic", index)

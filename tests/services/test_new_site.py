@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from images.catalog import Catalog
 from images.errors import RecipeInvalid
-from images.overlay import collect_inputs
+from images.overlay import WHEELS_ROOT, collect_inputs
 from images.recipe import ImageDefinition, canonical_recipe
 from images.services.compiler import compile_description, define_service
 from images.services.secrets import ensure_secrets
@@ -87,6 +88,12 @@ def test_presets_add_their_processes_and_stores(tmp_path: Path) -> None:
     compiled = compile_description(new_site(tmp_path, "wordpress").description)
     assert [process.name for process in compiled.processes] == ["mariadb", "php-fpm", "nginx"]
     assert {"mariadb", "var-lib-php-sessions"} < {store.name for store in compiled.stores}
+
+
+def test_the_service_finds_the_wheels_of_its_requirements(tmp_path: Path) -> None:
+    description = new_site(tmp_path, "python").description
+    description = replace(description, requirements="requirements.txt", environment={"PYTHONPATH": "/srv/lib"})
+    assert compile_description(description).environment["PYTHONPATH"] == f"/srv/lib:{WHEELS_ROOT}"
 
 
 def test_check_gives_its_findings_as_json_and_fails(tmp_path: Path) -> None:
