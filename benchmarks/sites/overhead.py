@@ -7,6 +7,7 @@ The adapter replies when the worker is idle and the changes are captured.  Alone
 finished, so its time is given twice: until its reply, and until it could begin the next request.
 """
 
+import json
 import queue
 import statistics
 import time
@@ -15,7 +16,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from benchmarks.environment import environment
 from benchmarks.sites import alone
+from benchmarks.sites.article import UPLOAD_BYTES
 from benchmarks.sites.client import FlowFailed
 from benchmarks.sites.flows import run_flow
 from exec_wrapper.adapters.description import Description, Request
@@ -26,7 +29,7 @@ from images.catalog import Catalog, Image
 from images.services.compiler import compile_description
 from replica_manager.services.errors import InstanceFailed
 from replica_manager.services.instance import TIMEOUT_S, Instance
-from replica_manager.services.site import Site
+from replica_manager.services.site import Site, open_site
 from replica_manager.services.wrapper_client import WrapperClient
 
 RATIO_MAX: Final = 1.15
@@ -53,6 +56,25 @@ class Pair(NamedTuple):
 
 
 TimedSend = Callable[[bytes], Timed]
+
+
+def run_overhead(
+    names: Sequence[str], images: Path, rounds: int, directory: Path, report: Callable[[str], None]
+) -> dict[str, Any]:
+    """Measure the example services `names`; write every pair to `report.json`, and return the summaries by name."""
+    catalog = Catalog(images)
+    directory.mkdir(parents=True, exist_ok=True)
+    document: dict[str, Any] = {"environment": environment(), "rounds": rounds, "services": {}, "pairs": {}}
+    for name in names:
+        site = open_site(name, catalog)
+        report(f"{name}: building its image, unless the catalog has it")
+        image = site.build(catalog)
+        report(f"{name}: {rounds} rounds on {image.image_id}")
+        pairs = measure(site, catalog, image, rounds, UPLOAD_BYTES)
+        document["services"][name] = {"image": image.image_id, **summarize(pairs)}
+        document["pairs"][name] = [pair._asdict() for pair in pairs]
+        (directory / "report.json").write_text(json.dumps(document, indent=1) + "\n")
+    return dict(document["services"])
 
 
 def measure(site: Site, catalog: Catalog, image: Image, rounds: int, upload_bytes: int) -> list[Pair]:

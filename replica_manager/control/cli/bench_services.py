@@ -1,0 +1,40 @@
+"""`spare bench services`: what the generic adapter costs."""
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.control.cli.options import output_option
+from replica_manager.control.cli.output import console, print_json, progress, table
+
+SERVICES = ("wordpress", "mediawiki", "dokuwiki", "django")
+
+
+@click.command("services")
+@output_option
+@click.option(
+    "--directory", type=click.Path(path_type=Path), default=Path("var/bench/services"), show_default=True
+)
+@click.option("--images", type=click.Path(path_type=Path), default=Path("var/images"), show_default=True)
+@click.option("--service", "names", type=click.Choice(SERVICES), multiple=True, help="May be repeated.  [default: all]")
+@click.option("--rounds", type=click.IntRange(1, 1000), default=10, show_default=True, help="Runs of the user's flow.")
+def services_command(directory: Path, images: Path, names: tuple[str, ...], rounds: int, output: str) -> int:
+    """Each example service alone, beside the same service under shim and capture: report.json in the directory.
+
+    No cell is involved. Missing images are built. Needs root. The exit code is 1 if a service misses the target.
+    """
+    from benchmarks.sites.overhead import RATIO_MAX, run_overhead
+
+    results: dict[str, Any] = run_overhead(names or SERVICES, images.absolute(), rounds, directory, progress())
+    if output == "json":
+        print_json(results)
+    else:
+        rows = table("service", "requests", "alone ms", "wrapped ms", "ratio", "until idle", f"at most {RATIO_MAX}")
+        for name, one in results.items():
+            figures = (one[key] for key in ("requests", "alone_ms", "wrapped_ms", "ratio", "ratio_until_idle"))
+            rows.add_row(name, *map(str, figures), "yes" if one["is_within_target"] else "NO")
+        console().print(rows)
+        click.echo(f"report: {directory / 'report.json'}")
+    return ExitCode.OK if all(one["is_within_target"] for one in results.values()) else ExitCode.ERROR
