@@ -6,7 +6,7 @@ One thread; a state with a concurrent snapshot is streamed by a second one, whic
 import logging
 import threading
 import time
-from typing import Optional
+from typing import Callable, Optional
 
 from exec_wrapper.encoding import bounded_text, encode_frame
 from exec_wrapper.errors import LinkClosed, ProtocolError, StateInterrupted
@@ -30,8 +30,16 @@ _logger = logging.getLogger("exec_wrapper")
 class HostLink:
     """Connects one adapter to its replica manager, over one connection after another."""
 
-    def __init__(self, adapter: ServiceAdapter, link: Link, image: str) -> None:
-        """Open nothing yet; `image` is the name of the image that this domain was booted from."""
+    def __init__(
+        self, adapter: ServiceAdapter, link: Link, image: str, on_idle: Callable[[], None] = lambda: None
+    ) -> None:
+        """Open nothing yet.
+
+        Args:
+            image: the name of the image that this domain was booted from.
+            on_idle: called when the answers to all frames that were read have been sent.
+        """
+        self._on_idle = on_idle
         self._link = link
         self._session = Session(adapter, image, self._wait_for_input, self._start_stream)
         self._channel: Optional[Channel] = None
@@ -64,6 +72,7 @@ class HostLink:
                     return
                 self._session.feed(data)
                 self._handle_input()
+                self._on_idle()
         except ProtocolError as error:
             _logger.warning("the connection cannot go on: %s", error)
             self._send_last()

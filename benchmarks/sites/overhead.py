@@ -34,6 +34,8 @@ from replica_manager.services.wrapper_client import WrapperClient
 
 RATIO_MAX: Final = 1.15
 WARM_UP_ROUNDS: Final = 1
+PAUSE_S: Final = 0.05
+"""Before each request, on both sides: latency is measured, and work that follows a reply belongs to no request."""
 _BYTES_MAX: Final = 1 << 30
 _ALONE_SCRIPT: Final = "/opt/spare/alone.py"
 
@@ -123,7 +125,7 @@ def _run_round(site: Site, sends: tuple[TimedSend, TimedSend], number: int, uplo
                         raise FlowFailed("the flow has a different number of requests alone and under the adapter")
                     return pairs
                 order = (0, 1) if (number + len(pairs)) % 2 else (1, 0)
-                timed = {side: sends[side](requests[side] or b"") for side in order}
+                timed = {side: _after_pause(sends[side], requests[side] or b"") for side in order}
                 times_ms = (1000 * timed[0].reply_s, 1000 * timed[0].idle_s, 1000 * timed[1].reply_s)
                 pairs.append(Pair(first.partition(b" HTTP/")[0].decode(), *times_ms))
                 for side, user in enumerate(users):
@@ -131,6 +133,11 @@ def _run_round(site: Site, sends: tuple[TimedSend, TimedSend], number: int, uplo
         finally:
             for user in users:
                 user.replies.put(b"")  # Ends a flow that still waits.
+
+
+def _after_pause(send: TimedSend, request: bytes) -> Timed:
+    time.sleep(PAUSE_S)
+    return send(request)
 
 
 class _User:

@@ -11,7 +11,9 @@ from exec_wrapper.adapters import offline
 from exec_wrapper.adapters.adapter import GenericAdapter
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, read_description
 from exec_wrapper.errors import UsageError, WrapperError
-from exec_wrapper.main import USAGE_EXIT_CODE, run
+from exec_wrapper.host_link import HostLink
+from exec_wrapper.links import open_link
+from exec_wrapper.main import USAGE_EXIT_CODE
 
 
 def main(arguments: Optional[Sequence[str]] = None) -> int:
@@ -28,7 +30,7 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
 
 def _serve(description: Description, options: argparse.Namespace) -> int:
     with closing(GenericAdapter(description)) as adapter:
-        return run(adapter, options.link, options.image)
+        return HostLink(adapter, open_link(options.link), options.image, adapter.prepare_next_request).serve()
 
 
 def _parser() -> argparse.ArgumentParser:

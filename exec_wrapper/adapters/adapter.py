@@ -40,6 +40,7 @@ class GenericAdapter:
         self._description = description
         self._result_bytes_max = 2**31
         self._are_caches_stale = False
+        self._last_write: Optional[RequestContext] = None
         self._state = make_state(description)
         self._service = Service(description)
         try:
@@ -75,8 +76,17 @@ class GenericAdapter:
         reply, update = (work, b"") if isinstance(work, http.HttpReply) else self._perform(work, context)
         if self._state.cursor() <= context.sequence:
             self._state.skip(context.sequence)
+        self._last_write = context if update else None
         bytes_max = self._result_bytes_max - len(update)
         return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
+
+    def prepare_next_request(self) -> None:
+        """Do now, while no request waits, what the request after a write would otherwise begin with.  Optional."""
+        context, self._last_write = self._last_write, None
+        if context is not None and self._service.are_databases_running():
+            self._state.check_unchanged()
+            self._begin_request(context)
+            self._state.check_unchanged()  # Lets the stores pass over their own statements.
 
     def _plan(self, payload: bytes) -> Tuple[bytes, Union[Work, http.HttpReply]]:
         """Return the request's method, and the work to do, or the reply if the service is not involved."""
@@ -131,7 +141,7 @@ class GenericAdapter:
         return reply, update
 
     def _begin_request(self, context: RequestContext) -> None:
-        """A database store seeds its server and restores the order of rows."""
+        """A database store restores the order of rows."""
         for store in self._state.stores.values():
             begin_request = getattr(store, "begin_request", None)
             if begin_request is not None:
@@ -202,6 +212,7 @@ class GenericAdapter:
         """See `ServiceAdapter`."""
         self._require_format(state_format)
         self._revive_databases()
+        self._last_write = None  # Nothing may touch the stores while the parts are read.
         return self._state.take_state(part_bytes_max)
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:

@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 import click
 
+from replica_manager.control.cli.bench_services import services_command
 from replica_manager.control.cli.exit_codes import ExitCode
 from replica_manager.control.cli.options import output_option
 from replica_manager.control.cli.output import console, print_json, progress, table
@@ -16,6 +17,9 @@ fresh_option = click.option("--fresh", is_flag=True, help="Measure anew; earlier
 @click.group()
 def bench() -> None:
     """Measure; every command writes a report with the command that made it."""
+
+
+bench.add_command(services_command)
 
 
 @bench.command("run")

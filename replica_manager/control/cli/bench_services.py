@@ -14,9 +14,7 @@ SERVICES = ("wordpress", "mediawiki", "dokuwiki", "django")
 
 @click.command("services")
 @output_option
-@click.option(
-    "--directory", type=click.Path(path_type=Path), default=Path("var/bench/services"), show_default=True
-)
+@click.option("--directory", type=click.Path(path_type=Path), default=Path("var/bench/services"), show_default=True)
 @click.option("--images", type=click.Path(path_type=Path), default=Path("var/images"), show_default=True)
 @click.option("--service", "names", type=click.Choice(SERVICES), multiple=True, help="May be repeated.  [default: all]")
 @click.option("--rounds", type=click.IntRange(1, 1000), default=10, show_default=True, help="Runs of the user's flow.")
@@ -31,10 +29,12 @@ def services_command(directory: Path, images: Path, names: tuple[str, ...], roun
     if output == "json":
         print_json(results)
     else:
-        rows = table("service", "requests", "alone ms", "wrapped ms", "ratio", "until idle", f"at most {RATIO_MAX}")
-        for name, one in results.items():
-            figures = (one[key] for key in ("requests", "alone_ms", "wrapped_ms", "ratio", "ratio_until_idle"))
-            rows.add_row(name, *map(str, figures), "yes" if one["is_within_target"] else "NO")
-        console().print(rows)
+        columns = ("service", "requests", "alone ms", "wrapped ms", "ratio", "until idle", f"at most {RATIO_MAX}")
+        keys = ("requests", "alone_ms", "wrapped_ms", "ratio", "ratio_until_idle")
+        rows = [
+            (name, *(one[key] for key in keys), "yes" if one["is_within_target"] else "no")
+            for name, one in results.items()
+        ]
+        console().print(table(columns, rows, right=columns[1:]))
         click.echo(f"report: {directory / 'report.json'}")
     return ExitCode.OK if all(one["is_within_target"] for one in results.values()) else ExitCode.ERROR
