@@ -181,8 +181,8 @@ def render_value(column: Column, value: Optional[bytes]) -> bytes:
         fields = (*divmod(bits >> 22 & 0x1FFFF, 13), bits >> 17 & 31, bits >> 12 & 31, bits >> 6 & 63, bits & 63)
     else:
         return b"0x" + value.hex().encode()
-    suffix = b".%0*d" % (2 * len(fraction), int.from_bytes(fraction, "big")) if fraction else b""
-    return b"'%04d-%02d-%02d %02d:%02d:%02d%s'" % (*fields, suffix)
+    suffix = b"." + (b"%d" % int.from_bytes(fraction, "big")).zfill(2 * len(fraction)) if fraction else b""
+    return b"'%04d-%02d-%02d %02d:%02d:%02d" % fields + suffix + b"'"
 
 
 def _column(column_type: int, metadata: bytes) -> Column:
