@@ -41,7 +41,8 @@ class Process:
     """The process is ready when this address accepts a connection."""
     ready_command: List[str] = field(default_factory=list)
     """The process is ready when this command, run as `user`, exits with 0."""
-    ready_timeout_ms: int = 120_000
+    ready_timeout_ms: int = 900_000
+    """Long, for emulated machines on a busy host; the cell limits the whole boot by `[timeouts] boot_ms`."""
     stop_signal: str = "SIGTERM"
     preload: bool = True
     """Whether the process gets the agreed time and random stream."""

@@ -1,0 +1,58 @@
+"""Management commands and periodic jobs in a real cell of child processes with the generic adapter."""
+
+import json
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from exec_wrapper.adapters.description import Periodic
+from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
+from replica_manager.intake.port import Outcome
+from replica_manager.service_requests import due_jobs
+from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
+from tests.exec_wrapper.adapters.test_adapter import Sites
+from tests.operations.live_cell import LiveCell
+
+# Each domain gets the description with its own directory in place of the site's.
+WRAPPER = 'mkdir -p "$3/notes"; sed "s|$1|$3|g" "$2" >"$3/service.json"; shift 2; cd "$1"; shift; exec "$@"'
+
+
+def test_a_job_is_due_once_when_the_clock_passes_a_multiple_of_its_interval() -> None:
+    schedule = {"minute": 60, "hour": 3600}
+    assert due_jobs(schedule, 3540, 3599) == []
+    assert due_jobs(schedule, 3599, 3600) == ["minute", "hour"]
+    assert due_jobs(schedule, 3600, 4000) == ["minute"]
+    assert due_jobs(schedule, 4000, 3000) == []
+
+
+@pytest.mark.slow
+def test_commands_and_jobs_are_ordered_and_clients_cannot_send_them(
+    shim_library: str,  # noqa: F811
+    make_cell: Callable[..., LiveCell],
+    request: pytest.FixtureRequest,
+) -> None:
+    sites = Sites(shim_library)
+    request.addfinalizer(sites.close)
+    description = sites.describe(periodic=[Periodic("failing", 1, command=["note", "fail"])])
+    root, file = Path(description.run_directory).parent, sites.root / "service.json"
+    file.write_text(description.to_json())
+    serve = ["-m", "exec_wrapper.adapters", "--description", "service.json", "serve", "--link", "unix:{channel}"]
+    command = ["sh", "-ec", WRAPPER, "sh", str(root), str(file), "{disk}", sys.executable, *serve]
+    cell = make_cell(service_lines=f'command = {json.dumps(command)}\ndeterminism = "best-effort"', crash_ms=20_000)
+    cell.ok("cell", "up")
+
+    assert cell.ok("service", "run", "note", "written").strip().isdigit()
+    code, _, error = cell.spare("service", "run", "note", "fail")
+    assert (code, error.strip()) == (1, "note ended with exit status 3")
+    code, _, error = cell.spare("service", "run", "other")
+    assert code == 1
+    assert "it has: note" in error
+
+    cell.ask_for(OperatorRequest(COMMAND, "note", ["intruder"]).encode(), Outcome.MALFORMED)
+    cell.wait("a periodic job", lambda: bool(cell.events("periodic_job_failed")))
+    assert {event["server"] for event in cell.events("periodic_job_failed")} == {0}
+    cell.ok("checkpoint")  # Fails unless all four states are equal.
+    assert len(list(cell.directory.rglob("notes/written"))) == 4
+    assert not list(cell.directory.rglob("notes/intruder"))
