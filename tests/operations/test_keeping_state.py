@@ -50,9 +50,12 @@ def set_aside(cell: LiveCell) -> dict[str, dict[str, str]]:
     return {Path(one["path"]).name: one for one in json.loads(cell.ok("disks", "list", "-o", "json"))["set_aside"]}
 
 
-def test_domains_that_all_end_are_booted_again_from_their_disks(make_cell: Callable[..., LiveCell]) -> None:
+@pytest.mark.parametrize(("witnesses", "durability"), [(1, "sync"), pytest.param(0, "async", marks=pytest.mark.long)])
+def test_domains_that_all_end_are_booted_again_from_their_disks(
+    make_cell: Callable[..., LiveCell], witnesses: int, durability: str
+) -> None:
     """Once while the servers run on, and once as in a shutdown of the hosts."""
-    cell = make_cell(crash_ms=10_000)
+    cell = make_cell(witnesses=witnesses, cell=f'durability = "{durability}"', crash_ms=10_000)
     start(cell)
     kill_domains(cell)
     cell.wait("a restart", lambda: bool(cell.events("cell_restarted")))

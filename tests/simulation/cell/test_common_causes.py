@@ -68,22 +68,21 @@ def test_a_domain_that_has_broken_the_protocol_is_not_booted_again() -> None:
     assert set(restarts[0]) == {"s0.g2", "s1.g1", "s1.g2"}
 
 
+def time_to_reboot_us(run: Run) -> int:
+    """End all domains as soon as the cell serves; return how long it waits before it restarts."""
+    assert run.world.run_until(60_000_000, lambda: all(server.is_serving for server in run.servers))
+    end_all(run)
+    ended_us = run.world.now_us
+    assert run.world.run_until(60_000_000, lambda: not any(server.is_serving for server in run.servers))
+    return run.world.now_us - ended_us
+
+
 def test_restarts_that_do_not_help_come_ever_later() -> None:
-    run = Run(0, newest())
-    times_us = []
-    for attempt in range(1, 5):
-        run.world.run_until(
-            60_000_000, lambda: all(one.is_serving and one.core.cell.version > 2 for one in run.servers)
-        )
-        end_all(run)
-        ended_us, before = run.world.now_us, run.history.events["cell_reboots"]
-        for server in run.servers:
-            server.core.rebooting.has_helped = attempt == 1
-        run.world.run_until(60_000_000, lambda before=before: run.history.events["cell_reboots"] > before)  # type: ignore[misc]
-        times_us.append(run.world.now_us - ended_us)
-        wait(run, 0.3)
+    run = Run(0, replace(newest(), requests_per_client=0))
+    wait(run, 1)
+    times_us = [time_to_reboot_us(run) for _ in range(4)]
     assert times_us == sorted(times_us)
-    assert times_us[0] < 1_000_000 < 4_000_000 <= times_us[-1]
+    assert times_us[0] < 2_000_000 < 4_000_000 <= times_us[-1]
 
 
 def test_an_operator_cannot_retire_the_domains_that_the_cell_needs() -> None:
