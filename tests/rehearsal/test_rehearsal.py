@@ -17,11 +17,11 @@ from replica_manager.services.instance import Instance
 from replica_manager.services.rehearsal.findings import Result
 from replica_manager.services.rehearsal.messages import split_reply
 from replica_manager.services.rehearsal.report import render_text, to_document
-from replica_manager.services.rehearsal.runner import Rehearsal
+from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
 from replica_manager.services.rehearsal.traffic import Traffic
 from replica_manager.services.site import open_site
 from replica_manager.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX
-from replica_manager.state_files.state_disk import StateFileWriter
+from replica_manager.state_files.state_disk import OpenStateFile, StateFileWriter
 from replica_manager.state_files.state_file import StateHead
 from tests.vm.vm_cell import spare_command
 
@@ -43,6 +43,13 @@ def rehearse_planted(*pages: str) -> Result:
 
 def causes(findings: list[dict]) -> list[tuple[str, str]]:
     return [(finding["request"].partition("=")[2], finding["cause"]) for finding in findings]
+
+
+def assert_no_findings(report: dict) -> None:
+    """DokuWiki's page about its syntax embeds another site's news feed, so that warning is correct."""
+    assert (report["divergences"], report["complete"]) == ([], True)
+    for warning in report["warnings"]:
+        assert (warning["cause"], "id=wiki:syntax" in warning["request"]) == ("outside-call", True), warning
 
 
 def test_planted_divergences_and_limits_are_found_with_their_causes() -> None:
@@ -88,7 +95,7 @@ def test_an_example_has_no_divergence(service: str) -> None:
         Traffic(crawl_count=60)(rehearsal)
 
     result = Rehearsal(lambda: make_instance(service)).run(traffic)
-    assert (result.divergences, result.warnings, result.is_complete) == ([], [], True), render_text(result)
+    assert_no_findings(to_document(result))
     assert result.write_count >= 4
 
 
@@ -152,7 +159,7 @@ def test_a_recorded_session_is_replayed_with_its_login(tmp_path: Path, service: 
     done = run_command(service, f"--{source}", tmp_path / source, "--crawl", "3", "-o", "json")
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)
-    assert (report["divergences"], report["warnings"], report["complete"]) == ([], [], True)
+    assert_no_findings(report)
     assert report["requests"] > count + 3
 
 
@@ -160,12 +167,12 @@ def test_a_recorded_session_is_replayed_with_its_login(tmp_path: Path, service: 
 def test_a_rehearsal_starts_from_a_state_file(tmp_path: Path) -> None:
     record_session("dokuwiki", tmp_path)
     page = json.loads((tmp_path / "har").read_text())["log"]["entries"][-1]["request"]["url"].partition("id=")[2]
-    arguments = ("dokuwiki", "--crawl", "1", "--path", f"/doku.php?do=export_raw&id={page}")
-    done = run_command(*arguments, "--state", tmp_path / "state")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "x 404" not in done.stdout
-    assert done.stdout.endswith("dokuwiki: no divergences, no warnings\n")
-    assert "1 x 404" in run_command(*arguments).stdout
+    request, replies = f"GET /doku.php?do=export_raw&id={page} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode(), []
+    rehearsal = Rehearsal(lambda: make_instance("dokuwiki"))
+    with OpenStateFile(tmp_path / "state") as file:
+        result = rehearsal.run(lambda running: replies.append(running.send(request)), InitialState.of(file.verify()))
+    assert Article.of("1", 1000).text.encode() in replies[0]
+    assert_no_findings(to_document(result))
 
 
 @pytest.mark.parametrize(

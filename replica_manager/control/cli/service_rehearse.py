@@ -65,11 +65,7 @@ def rehearse(
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)
     with ExitStack() as stack:
-        initial = None
-        if state is not None:
-            file = stack.enter_context(OpenStateFile(state)).verify()
-            parts = map(file.part, range(file.part_count))
-            initial = InitialState(parts, file.head.state_format, file.head.service_time_us)
+        initial = None if state is None else InitialState.of(stack.enter_context(OpenStateFile(state)).verify())
         image = site.build(catalog, ProgressLine().show)
         result = Rehearsal(lambda: Instance(catalog, image), progress()).run(traffic, initial)
     if output == "json":

@@ -34,6 +34,7 @@ from replica_manager.services.rehearsal.findings import Cause, Difference, Excer
 from replica_manager.services.rehearsal.messages import encode_request, printable, request_line, split_reply
 from replica_manager.services.rehearsal.replica import Replica
 from replica_manager.services.rehearsal.transcript import Execution, Request, Transcript
+from replica_manager.state_files.state_file import StateFile
 
 WARM, FILLED, WOKEN = "warm", "state-filled", "woken"
 DIVERGENCES_MAX: Final = 20
@@ -57,6 +58,11 @@ class InitialState(NamedTuple):
     state_format: int
     timestamp_us: int
     """The agreed time of its newest request."""
+
+    @classmethod
+    def of(cls, file: StateFile) -> "InitialState":
+        """Return the state in a file, which must stay open."""
+        return cls(map(file.part, range(file.part_count)), file.head.state_format, file.head.service_time_us)
 
 
 class _Stopped(Exception):
