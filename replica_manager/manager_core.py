@@ -846,7 +846,8 @@ class ManagerCore:
 
     def _maybe_give_up_laggard(self) -> None:
         domain = self.retention.laggard(self.settings.buffer_entries_max, self.settings.buffer_bytes_max)
-        if domain is not None:
+        # A restart of a best-effort cell refills the buffer from the log.  These domains may hold the only state.
+        if domain is not None and (self.settling is None or self.feeds[domain].confirmed >= self.cell.restarted_at):
             held = self.retention.held
             self._event("limit_reached", limit="buffer", detail=f"{domain} holds up {held.entries} {held.kind}")
             self.on_domain_gone(domain, f"it takes no {held.kind}: {held.entries} wait for it")

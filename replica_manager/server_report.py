@@ -15,6 +15,7 @@ from replica_manager.hypervisor.hypervisor import DomainObservation
 from replica_manager.identifiers import DomainId
 from replica_manager.manager_core import ManagerCore
 from replica_manager.standing import Standing
+from replica_manager.voting.split_votes import VOID, is_disputed
 from replica_manager.voting.voter import Contradiction
 
 COMING_BACK = (Standing.RETURNING, Standing.RESTARTING)
@@ -222,8 +223,10 @@ def explanation(core: ManagerCore, sequence: int) -> dict[str, Any] | None:
 
 
 def _outcome(core: ManagerCore, record: RequestRecord) -> str:
+    if record.stable_digest == VOID:
+        return "void"
     if record.stable_digest is not None:
-        return "stable"
+        return "reply_disputed" if is_disputed(record.stable_digest) else "stable"
     kinds = {key[0] for key in core.findings if key[1] == record.sequence}
     for kind in ("exceeded", "diverged"):
         if kind in kinds:

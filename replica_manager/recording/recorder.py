@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from replica_manager.errors import CannotRecord
 from replica_manager.execution.request_log import RequestRecord
+from replica_manager.intake.port import Outcome
 from replica_manager.recording.recording_format import (
     RecordedCheckpoint,
     RecordedRequest,
@@ -61,7 +62,7 @@ class Recorder:
 
     def record(self, record: RequestRecord) -> None:
         """Append the next request of the stable prefix; its stable value is still there."""
-        if self._file is None:
+        if self._file is None or record.failure is Outcome.VOID:  # a replay would execute it
             return
         assert record.stable_digest is not None
         reply, update = record.values[record.stable_digest]

@@ -11,6 +11,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
+from exec_wrapper.adapters.operator_requests import PREFIX
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.entries import Dissented, encode_entry
 from replica_manager.cell.settlement import DISSENT
@@ -28,7 +29,10 @@ EXCERPT_BYTES = 8
 """Of each value, from the first difference on: enough to recognise a date or a number, too few to use a token."""
 REQUEST_LINE_BYTES_MAX = 200
 _BLOCK_BYTES = 4096
-_HTTP_REQUEST_LINE = re.compile(rb"([A-Z]+ [!-~]+?)(?: HTTP/1\.[01]\r\n|$)")
+_HTTP_REQUEST_LINE = re.compile(rb"([A-Z]+) ([!-~]+?)(?: HTTP/1\.[01]\r\n|$)")
+_OPERATOR_LINE = re.compile(re.escape(PREFIX) + rb"([ -~]+)\r\n")
+_TOKEN = re.compile(r"(?=.*\d).{16,}")
+_QUERY_KEY = re.compile(r"[A-Za-z_.\[\]-]{1,32}=(?!=|$)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +97,8 @@ class Disputes:
 
     def advance(self, now_ms: int, output: CoreOutput, *, is_serving: bool) -> None:
         """Report what is due, and have a dissenter replaced when it is time."""
+        if not is_serving:
+            self._reports.clear()  # the log is being read again
         if self._reports:
             self._reports = [report for report in self._reports if not self._maybe_emit(report, now_ms, output)]
         if self._replaced_at != self._cell.settlement.replaced_at:
@@ -175,16 +181,18 @@ def _compared_votes(record: RequestRecord) -> list[tuple[DomainId, bytes]]:
 
 
 def request_line(payload: bytes) -> str:
-    """Return the method and target of an HTTP request without the values of its query, which may be secrets."""
-    found = _HTTP_REQUEST_LINE.match(bytes(payload[:REQUEST_LINE_BYTES_MAX]))
+    """Return the method and target of a request, without query values and path segments that may be tokens."""
+    head = bytes(payload[:REQUEST_LINE_BYTES_MAX])
+    operator = _OPERATOR_LINE.match(head)
+    if operator is not None:
+        return operator[1].decode()
+    found = _HTTP_REQUEST_LINE.match(head)
     if found is None:
         return f"{len(payload)} bytes"
-    path, mark, query = found[1].decode().partition("?")
-    return (
-        path
-        + mark
-        + "&".join(f"{pair.partition('=')[0]}=*" if "=" in pair else "*" for pair in query.split("&") if pair)
-    )
+    path, mark, query = found[2].decode().partition("?")
+    segments = ["*" if _TOKEN.fullmatch(segment) else segment for segment in path.split("/")]
+    keys = [_QUERY_KEY.match(pair) for pair in query.split("&") if pair]
+    return f"{found[1].decode()} {'/'.join(segments)}{mark}" + "&".join(f"{key[0]}*" if key else "*" for key in keys)
 
 
 def describe_difference(values: dict[DomainId, tuple[bytes, bytes]]) -> dict[str, Any]:

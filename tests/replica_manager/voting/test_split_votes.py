@@ -4,6 +4,7 @@ from itertools import product
 
 import pytest
 
+from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.domain_table import DomainTable
 from replica_manager.cell.effects import RequestDecided
@@ -85,6 +86,8 @@ def test_a_best_effort_cell_starts_at_version_3_and_stays_best_effort_in_a_snaps
         (b"POST /reset?key=secret&secret HTTP/1.1\r\n\r\n", "POST /reset?key=*&*"),
         (b"GET /" + b"a" * 500 + b" HTTP/1.1\r\n\r\n", "GET /" + "a" * 195),
         (b"GET /\x1b[2J HTTP/1.1\r\n\r\n", "22 bytes"),
+        (b"GET /reset/MQ/c3k-9f8e7d6c5b4a3210/?dG9rZW4xMg== HTTP/1.1\r\n\r\n", "GET /reset/MQ/*/?*"),
+        (OperatorRequest(COMMAND, "reset-password", ["secret"]).encode(), "command reset-password"),
         (b"set password secret", "19 bytes"),
     ],
 )

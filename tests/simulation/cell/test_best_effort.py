@@ -8,6 +8,8 @@ import pytest
 
 from replica_manager.cell.roles import Role
 from replica_manager.identifiers import DomainId
+from replica_manager.server_report import explanation
+from replica_manager.standing import Standing
 from tests.simulation.cell.misbehaviour import Silence, WrongReply, WrongUpdate
 from tests.simulation.cell.options import draw_options, quiet
 from tests.simulation.cell.planted_settlement import SETTLEMENT_CANARIES
@@ -56,6 +58,37 @@ def test_reads_on_which_the_active_domains_agree_are_not_in_the_log():
     names = [cell.requests.explain(sequence) for sequence in range(1, cell.cell.sequence + 1)]
     writes = [one for one in run.history.operations if not one.payload.startswith(b"get")]
     assert 0 < names.count("Settle") == len(writes) < len(run.history.operations)
+
+
+def test_an_explanation_names_void_and_disputed_requests():
+    run = Run(1, replace(attacked(1), requests_per_client=12))
+    run.go()
+    core = run.servers[0].core
+    outcomes = {explanation(core, sequence)["outcome"] for sequence in range(1, core.cell.sequence + 1)}
+    assert outcomes == {"stable", "void", "reply_disputed"}
+
+
+@pytest.mark.slow
+def test_a_restart_may_put_more_updates_into_the_buffer_than_its_bound():
+    """The domains that come back are behind by all of them, and are not taken for lagging replicas."""
+
+    def lose_power():
+        for server in run.servers:
+            server.lose_power()
+        for server in run.servers:
+            server.start(Standing.RETURNING)
+
+    def plant(server):
+        if server.life > 1:
+            server.core.settings = replace(server.core.settings, buffer_entries_max=1)
+            server.slow_down(DomainId(f"s{server.number}.g1"), 500)
+
+    options = replace(attacked(1), nondeterministic_shares=(), requests_per_client=10, think_us=20_000)
+    run = Run(1, replace(options, refresh_updates_max=1), plant)
+    run.world.after(500_000, lose_power)
+    run.world.run_until(5_000_000, lambda: False)
+    assert run.history.events["cell_restarted"]
+    assert not run.history.events["domain_gone"]
 
 
 @pytest.mark.slow
