@@ -10,8 +10,6 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
-from cryptography import x509
-
 from replica_manager.errors import CertificateUnusable
 
 LOOK_INTERVAL_S = 1.0
@@ -73,6 +71,8 @@ def _stamp_of(file: Path) -> _Stamp:
 
 
 def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime]:
+    from cryptography import x509  # here: it costs megabytes, and a manager without HTTPS does not need it
+
     def refuse_passphrase() -> bytes:
         raise CertificateUnusable(key, "the key is encrypted")
 

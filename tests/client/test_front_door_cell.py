@@ -144,7 +144,11 @@ def test_eight_large_uploads_and_downloads_at_once_keep_the_managers_small(deter
 @pytest.mark.long
 @pytest.mark.parametrize("determinism", DETERMINISMS)
 def test_eight_large_uploads_arrive_behind_the_proxy_while_the_leader_is_killed(determinism: str) -> None:
-    with upload_cell(determinism) as cell, spare_proxy(cell.file) as proxy, ThreadPoolExecutor(8) as pool:
+    with (
+        upload_cell(determinism) as cell,
+        spare_proxy(cell.file, "--deadline-s", str(UPLOADS_S_MAX)) as proxy,
+        ThreadPoolExecutor(8) as pool,
+    ):
         assert status_of_head_alone(proxy.address, LIMIT + 1) == b"413"
         leader = int(cell.status(0)["leader"].removeprefix("s"))
         pid, survivor = cell.manager_pid(leader), 1 - leader

@@ -41,6 +41,8 @@ from replica_manager.peer_messages import (
     Presence,
     Relay,
     Result,
+    ResultPart,
+    ResultReceived,
     Returned,
     StableNotice,
     StateDigests,
@@ -116,6 +118,7 @@ def cell_entries() -> list[bytes]:
         *(entries.Request(CLIENT, 1, 1_700_000_000_000_000, bytes(16), payload) for payload in service_requests()[:3]),
         entries.Stopped("s0.g1", "its channel ended: link_closed", 17),
         entries.Offer("s1.g2", 3, 18),
+        entries.Fragment(1, 2, 900, 300, 1_700_000_000_000_000, bytes(300)),
         entries.Progress(1000, 990, 950, 0, b""),
         entries.Progress(3000, 2990, 2950, 2048, bytes(range(32))),
         entries.RecoveryPoint("checkpoint", 44, 1 << 50),
@@ -176,6 +179,8 @@ def peer_messages() -> list[PeerMessage]:
         Presence("learning", 1000),
         Relay(payloads[0]),
         Returned(1, 1),
+        ResultPart(1, 7, 2, 9, 0, b"part"),
+        ResultReceived(1, 4),
     ]
 
 

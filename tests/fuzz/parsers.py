@@ -4,6 +4,7 @@ Where a stream is cut must change nothing: stream parsers get each mutant whole 
 compared.
 """
 
+import re
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -64,7 +65,12 @@ def parse_http(data: bytes) -> None:
     cut = _frame_http([data[:middle], data[middle:]])
     assert cut[0] == whole, "boundaries depend on how the bytes arrive"
     assert (cut[1] is None) == (rejected is None), "whether a request is refused depends on how the bytes arrive"
-    assert all(raw in data for raw in whole), "bytes were altered"
+    for raw in whole:
+        # The documented changes: a target with bytes above 127, and the removal of an offer or of a host in the target.
+        is_edited = re.search(rb"(?i)upgrade:| https?://", data) is not None
+        kept = raw.partition(b"\r\n\r\n" if is_edited else b"\r\n")[2]
+        assert (raw if data.isascii() and not is_edited else kept) in data, "bytes were altered"
+        assert _frame_http([raw]) == ([raw], None), "a server would not take what the proxy has made of it"
     if rejected is not None:
         raise rejected
 

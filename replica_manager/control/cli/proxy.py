@@ -62,6 +62,7 @@ if TYPE_CHECKING:
 @click.pass_obj
 def proxy(
     settings: Settings,
+    /,
     listen: str,
     inside: bool,
     deadline_s: float,

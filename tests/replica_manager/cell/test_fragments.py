@@ -139,7 +139,7 @@ def test_an_entry_arrives_once_despite_refusals_and_dropped_fragments(seed: int)
 def test_small_requests_overtake_a_large_entry_and_settlements_do_not() -> None:
     cell, small = cell_with_request(b"read")
     sender = Fragmenting(0, 1, TINY, cell)
-    large, later = encode_entry(Settle(1, "", b"", UPLOAD)), encode_entry(Settle(2, False, b"", b"x"))
+    large, later = encode_entry(Settle(1, "", b"", UPLOAD)), encode_entry(Settle(2, "", b"", b"x"))
     ordered, whole = deque(sender.route([large, later, small])), []
     while ordered:
         payload = ordered.popleft()
