@@ -61,7 +61,7 @@ def _examine(path: Path) -> tuple[Config, Report]:
         broken_keys=parsed.broken_keys,
         is_partial=bool(parsed.findings),
     )
-    config = with_image_defaults(complete(decode(parsed.values, report), path), report)
+    config = complete(with_image_defaults(decode(parsed.values, report), path, report), path)
     config = derive_sizes(config, report)
     rules: tuple[Callable[[Config, Report], None], ...] = (check_values, check_request_size, check_http, check_members)
     for rule in rules:

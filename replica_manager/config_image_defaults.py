@@ -5,21 +5,28 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from replica_manager.config import Config
+from replica_manager.config_defaults import complete
 from replica_manager.config_findings import Report
 
 
-def with_image_defaults(config: Config, report: Report) -> Config:
-    """Return the complete `config` with the defaults of the generic adapter, if its image has that adapter.
+def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
+    """Return the decoded `config` of the file `path` with the defaults of the generic adapter, if its image has it.
 
     The image is looked up in this machine's catalog.  If it is not there, the ordinary defaults stay.
     """
-    if not _has_generic_adapter(config):
+    if not _has_generic_adapter(complete(config, path)):
         return config
+    service, http = config.service, config.http
+    if not report.is_given(("service", "listen")):
+        service = replace(service, listen="http")
+    elif service.listen != "http":
+        message = "the image wraps an HTTP service, and only the HTTP port checks requests and removes forged headers"
+        report.error(("service", "listen"), message, 'write listen = "http"')
     if not report.is_given(("service", "determinism")):
-        config = replace(config, service=replace(config.service, determinism="best-effort"))
+        service = replace(service, determinism="best-effort")
     if not report.is_given(("http", "forwarded_headers")):
-        config = replace(config, http=replace(config.http, forwarded_headers=True))
-    return config
+        http = replace(http, forwarded_headers=True)
+    return replace(config, service=service, http=http)
 
 
 def _has_generic_adapter(config: Config) -> bool:

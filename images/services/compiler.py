@@ -214,7 +214,8 @@ def _refusal(rule: str) -> guest.Refusal:
 
 
 def _request(service: ServiceDescription, path: str) -> guest.Request:
-    return guest.Request(path, headers={"X-Forwarded-Proto": urlsplit(service.url).scheme})
+    headers = {"X-Forwarded-For": "127.0.0.1", "X-Forwarded-Proto": urlsplit(service.url).scheme}
+    return guest.Request(path, headers=headers)
 
 
 def _periodic(service: ServiceDescription, periodic: Periodic) -> guest.Periodic:

@@ -48,7 +48,8 @@ http {{
   # The cell replaces whatever a client sends in X-Forwarded-For and X-Forwarded-Proto.
   set_real_ip_from unix:;
   real_ip_header X-Forwarded-For;
-  map $remote_addr $client_address {{ "unix:" 127.0.0.1; default $remote_addr; }}
+  # An unknown client must not pass rules that admit only localhost.
+  map $remote_addr $client_address {{ "unix:" 0.0.0.0; default $remote_addr; }}
   map $http_x_forwarded_proto $client_scheme {{ https https; default http; }}
   map $client_scheme $client_https {{ https on; default ""; }}
   map $client_scheme$http_host $client_port {{ "~:([0-9]+)$" $1; default $default_port; }}
@@ -159,7 +160,7 @@ def post_worker_init(worker):
     application = worker.wsgi
 
     def with_client_address(environ, start_response):
-        environ["REMOTE_ADDR"] = environ.get("HTTP_X_FORWARDED_FOR", "127.0.0.1")
+        environ["REMOTE_ADDR"] = environ.get("HTTP_X_FORWARDED_FOR", "0.0.0.0")
         return application(environ, start_response)
 
     worker.wsgi = with_client_address

@@ -54,7 +54,7 @@ $b umount -l /dev/host
 $b hostname spare
 $b ip link set lo up
 umask 022
-exec $b env -i "$@"
+exec /usr/bin/env -i "$@"
 """
 
 

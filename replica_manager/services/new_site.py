@@ -27,6 +27,15 @@ name = "{cell}"
 # Built from service.toml by `spare image build .`
 image = "{image}"
 listen = "http"
+# Correct replicas of an unmodified service may differ now and then.
+determinism = "best-effort"
+
+[http]
+# Tell the service each client's address and scheme, and remove forged ones.
+forwarded_headers = true
+# For HTTPS, see docs/front-door.md.
+# tls_certificate = "certificate.pem"
+# tls_key = "key.pem"
 
 [hypervisor]
 # "libvirt": virtual machines.  "lxc": containers, faster and less isolated.

@@ -39,6 +39,7 @@ def test_a_new_site_has_a_valid_description_and_cell(tmp_path: Path, template: s
     assert "spare proxy --listen 127.0.0.1:8080" in result.output
     config = load(directory / "spare.toml")
     assert (config.cell.name, config.hypervisor.driver) == ("nd-site", driver)
+    assert (config.service.determinism, config.http.forwarded_headers) == ("best-effort", True)
     assert definition_of(open_site(directory, Catalog(tmp_path))).name == config.service.image
 
 

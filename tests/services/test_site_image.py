@@ -13,6 +13,7 @@ from images.catalog import Catalog, Image
 from images.errors import BuildFailed
 from images.overlay import PROJECT_ROOT
 from replica_manager.config_check import load
+from replica_manager.config_findings import ConfigError
 from replica_manager.services.instance import Instance
 from replica_manager.services.new_site import create_site
 from replica_manager.services.site import Site, open_site
@@ -124,7 +125,7 @@ def test_php_sees_the_client_the_agreed_time_and_its_secret(site: Site, instance
     assert {name: seen.get(name) for name in expected} == expected
     cookie = "visit=" + head.partition("visit=")[2].partition(";")[0]
     seen = json.loads(ask(wrapper, "GET /index.php/rest", f"Cookie: {cookie}\r\n")[2])
-    assert (seen["visits"], seen["REMOTE_ADDR"], seen["PATH_INFO"]) == (2, "127.0.0.1", "/rest")
+    assert (seen["visits"], seen["REMOTE_ADDR"], seen["PATH_INFO"]) == (2, "0.0.0.0", "/rest")
     assert "HTTPS" not in seen
 
 
@@ -162,9 +163,14 @@ def test_other_users_and_logs_never_see_a_secret(site: Site, image: Image, insta
 def test_the_image_sets_the_defaults_of_its_cell(image: Image, tmp_path: Path) -> None:
     file = tmp_path / "spare.toml"
     text = f'[cell]\nname = "a"\n[hypervisor]\nimage_dir = "{CATALOG.directory}"\n'
-    text += f'[service]\nlisten = "http"\nimage = "{image.image_id}"\n'
+    text += f'[service]\nimage = "{image.image_id}"\n'
     file.write_text(text)
     assert (load(file).service.determinism, load(file).http.forwarded_headers) == ("best-effort", True)
+    assert load(file).service.listen == "http"
+    assert load(file).server[0].framed_address
+    file.write_text(text + 'listen = "framed"\n')
+    with pytest.raises(ConfigError, match='write listen = "http"'):
+        load(file)
     file.write_text(text + 'determinism = "strict"\n[http]\nforwarded_headers = false\n')
     assert (load(file).service.determinism, load(file).http.forwarded_headers) == ("strict", False)
 
