@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
         pytest.param("wordpress", "lxc", marks=pytest.mark.long),
         pytest.param("mediawiki", "lxc", marks=pytest.mark.long),
         pytest.param("django", "lxc", marks=pytest.mark.long),
-        pytest.param("django", "subprocess", marks=pytest.mark.long),
+        pytest.param("dokuwiki", "subprocess", marks=pytest.mark.long),
         pytest.param("wordpress", "libvirt", marks=pytest.mark.long),
     ],
 )
@@ -54,7 +54,7 @@ def test_users_are_served_and_all_states_are_equal(
 @pytest.mark.parametrize("service", FLOWS)
 def test_no_file_of_a_package_is_patched(catalog: Catalog, service: str) -> None:
     with Instance(catalog, open_site(service, catalog).build(catalog)) as instance:
-        findings = instance.run(["dpkg", "--verify"], check=False).stdout.decode().splitlines()
+        findings = instance.run(["/usr/bin/dpkg", "--verify"], check=False).stdout.decode().splitlines()
     # Images leave out manuals and translations, which also shows that dpkg has checked the files.
     assert any(line.startswith("missing") for line in findings)
     assert [line for line in findings if not line.startswith("missing")] == []
