@@ -120,9 +120,14 @@ class CommonCauses:
         stops = [partial(self._stop, server) for server in servers]
         down_us = self._spread([*self._kills(), *stops, *(witness.crash for witness in witnesses)])
         starts = [partial(server.start, Standing.RETURNING) for server in servers]
-        for start in (*starts, *(witness.restart for witness in witnesses)):
+        for start in (*starts, *(partial(self._start_witness, witness) for witness in witnesses)):
             self._after(down_us + self._draw.randrange(*START_US), start)
         return down_us + START_US[1]
+
+    @staticmethod
+    def _start_witness(witness: SimulatedWitness) -> None:
+        if not witness.is_up:  # another fault may have restarted it
+            witness.restart()
 
     @staticmethod
     def _stop(server: SimulatedServer) -> None:
