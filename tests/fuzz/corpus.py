@@ -19,9 +19,12 @@ from exec_wrapper.wire import (
     NextPart,
     OmitUpdates,
     Ping,
+    Rewind,
+    Rewound,
     SetPart,
     SetState,
     Sync,
+    SyncBefore,
     TakeState,
     ToWrapper,
 )
@@ -146,6 +149,14 @@ def cell_entries() -> list[bytes]:
         entries.HaltRollOut(1, "s1.g5 was convicted"),
         entries.VersionRaised(2, 50),
         entries.SkipConsent(17, 3, True, ["s0.g1"], True),
+        entries.Settle(17, "", b"reply", b"update"),
+        entries.Void(17, "disagreement"),
+        entries.Dissented("s0.g1", 41),
+        entries.Ended("s0.g1", "its process ended", 41, 17, 19),
+        entries.Retire("s0.g1", "retired by an operator", 41),
+        entries.RebootWanted(41, 2),
+        entries.Paused(42, 17),
+        entries.AutoResolve(17, "skip", 3),
     ]
     return [entries.encode_entry(entry) for entry in made]
 
@@ -240,7 +251,8 @@ def to_wrapper_stream() -> list[bytes]:
     """What a manager sends to a wrapper: each frame behind a Hello, and a whole conversation."""
     hello = encode_frame(Hello(EPOCH, FRAME_BYTES_MAX, 1024))
     frames = [encode_frame(message) for message in _conversation()]
-    return [hello, *frames, *(hello + frame for frame in frames[:3]), hello + b"".join(frames)]
+    rewinding = hello + encode_frame(SyncBefore(1)) + encode_frame(Rewind(1))
+    return [hello, *frames, *(hello + frame for frame in frames[:3]), hello + b"".join(frames), rewinding]
 
 
 def from_wrapper_stream() -> list[bytes]:
@@ -252,7 +264,7 @@ def from_wrapper_stream() -> list[bytes]:
     answers: list[bytes] = []
     while session.step():
         answers.append(session.take_output())
-    answers = [answer for answer in answers if answer]
+    answers = [answer for answer in answers if answer] + [encode_frame(Rewound(1))]
     failed = encode_frame(Failed("the service broke"))
     hello = answers[0]
     return [*answers, *(hello + answer for answer in answers[1:]), hello + b"".join(answers[1:]), hello + failed]
