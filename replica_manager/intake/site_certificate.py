@@ -51,7 +51,7 @@ class SiteCertificate:
         self.context, self.expires = context, expires
         return True
 
-    async def watch(self, on_reloaded: Callable[[str], None], on_refused: Callable[[str], None]) -> None:
+    async def watch(self, on_reloaded: Callable[[str], object], on_refused: Callable[[str], object]) -> None:
         """Follow the files for ever; report until when a new certificate is valid, or why it is not used."""
         while True:
             await asyncio.sleep(LOOK_INTERVAL_S)
