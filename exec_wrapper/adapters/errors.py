@@ -15,5 +15,9 @@ class WorkerCrashed(RequestFailed):
     """Raised when a worker or a command has died, and the service's processes are otherwise intact and idle."""
 
 
+class BarrierRejected(RequestFailed):
+    """Raised when the service answers the barrier probe with a 4xx status: the description names a wrong path."""
+
+
 class RequestTimeout(RequestFailed):
     """Raised when a request exceeds its time.  Any process, a database included, may still be working on it."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import IO, Any, Dict, List, Optional, Sequence
 
 from exec_wrapper.adapters.description import Command, Description, Process, Request, Step
-from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout, StartFailed, WorkerCrashed
+from exec_wrapper.adapters.errors import BarrierRejected, RequestFailed, RequestTimeout, StartFailed, WorkerCrashed
 from exec_wrapper.adapters.http_exchange import await_close, exchange
 from exec_wrapper.adapters.http_messages import HttpReply, HttpRequest, encode_request, parse_request
 from exec_wrapper.adapters.operator_requests import EXIT_STATUS_HEADER
@@ -19,6 +19,10 @@ from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.service_adapter import RequestContext
 
 _logger = logging.getLogger(__name__)
+
+_BARRIER_RETRY_S = 60.0
+"""How long the barrier may fail after a start.  Shorter than a process's timeout, so that a mistake shows soon."""
+_POLL_S = 0.02
 
 
 class Service:
@@ -49,13 +53,26 @@ class Service:
 
     def start_application(self) -> None:
         """Start the other processes that are not running, and wait until the worker answers."""
-        if not _start_missing(self._application):
-            return
-        timeout_ms = max(process.spec.ready_timeout_ms for process in self._application)
-        try:
-            self._await_barrier(time.monotonic() + timeout_ms / 1000)
-        except RequestFailed as error:
-            raise StartFailed("the service has started, but its barrier does not work: %s" % error) from error
+        if _start_missing(self._application):
+            self._await_worker()
+
+    def _await_worker(self) -> None:
+        """Repeat the barrier probe until it is answered.
+
+        A process counts as ready when one socket accepts connections.  The barrier may need another one (nginx binds
+        its sockets one after the other), or a worker that a web server cannot reach yet.
+        """
+        timeout_s = max(process.spec.ready_timeout_ms for process in self._application) / 1000
+        started_s = time.monotonic()
+        while True:
+            try:
+                self._await_barrier(started_s + timeout_s)
+                return
+            except RequestFailed as error:
+                is_late = time.monotonic() > started_s + min(timeout_s, _BARRIER_RETRY_S)
+                if is_late or isinstance(error, BarrierRejected) or not self.is_application_running():
+                    raise StartFailed("the service has started, but its barrier does not work: %s" % error) from error
+            time.sleep(_POLL_S)
 
     def are_databases_running(self) -> bool:
         """Return whether every database is running."""
@@ -82,7 +99,8 @@ class Service:
                 process.kill_workers()
             elif process.spec.restart_on_rewind or everywhere:
                 process.kill()
-        self.start_application()
+        if _start_missing(self._application) or any(process.spec.replace_workers for process in self._application):
+            self._await_worker()
 
     def stop_application(self) -> None:
         """End the application in an orderly way."""
@@ -176,7 +194,8 @@ class Service:
             return
         status = exchange(address, self._probe, deadline_s, 0).status
         if status >= 400:
-            raise RequestFailed("GET %s was answered with status %d" % (barrier.path, status))
+            failure = BarrierRejected if status < 500 else RequestFailed
+            raise failure("GET %s was answered with status %d" % (barrier.path, status))
 
 
 def own_request(request: Request, description: Description) -> HttpRequest:

@@ -15,3 +15,7 @@ class ServiceError(Exception):
 
 class InstanceFailed(ServiceError):
     """Raised when an instance cannot start, ends, reports a failure or does not answer.  It must be started again."""
+
+
+class InstanceStartFailed(InstanceFailed):
+    """Raised when the service's processes do not start or restart.  The hint has the end of the instance's log."""

@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
 from exec_wrapper import wire
+from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.framing import decode_from_wrapper, encode_frame
-from replica_manager.services.errors import InstanceFailed
+from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
 
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
 PART_BYTES_MAX: Final = 256 * 1024
@@ -109,7 +110,8 @@ class WrapperClient:
         if isinstance(message, kind):
             return message
         if isinstance(message, wire.Failed):
-            raise InstanceFailed(f"The service failed: {message.text}", self._diagnose())
+            failure = InstanceStartFailed if f"{StartFailed.__name__}: " in message.text else InstanceFailed
+            raise failure(f"The service failed: {message.text}", self._diagnose())
         raise InstanceFailed(f"The wrapper sent {type(message).__name__} instead of {kind.__name__}.")
 
     def close(self) -> None:

@@ -4,6 +4,7 @@ import base64
 import json
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -13,6 +14,7 @@ from benchmarks.sites.flows import FLOWS, run_flow
 from images.catalog import Catalog
 from images.overlay import PROJECT_ROOT
 from replica_manager.recording.recording_format import RecordedRequest, RecordingHead, encode_head, encode_request
+from replica_manager.services.errors import InstanceStartFailed
 from replica_manager.services.instance import Instance
 from replica_manager.services.rehearsal.findings import Result
 from replica_manager.services.rehearsal.messages import split_reply
@@ -20,7 +22,7 @@ from replica_manager.services.rehearsal.report import render_text, to_document
 from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
 from replica_manager.services.rehearsal.traffic import Traffic
 from replica_manager.services.site import open_site
-from replica_manager.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX
+from replica_manager.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
 from replica_manager.state_files.state_disk import OpenStateFile, StateFileWriter
 from replica_manager.state_files.state_file import StateHead
 from tests.vm.vm_cell import spare_command
@@ -76,6 +78,22 @@ def test_planted_divergences_and_limits_are_found_with_their_causes() -> None:
     assert "busybox ran during the request" in text
     assert "has several hard links" in document["warnings"][3]["evidence"]
     assert max(map(len, text.splitlines())) <= 80
+
+
+class StartsOnce(Instance):
+    """Loses nginx's configuration after the start, so that nginx fails when a new state makes it restart."""
+
+    def connect(self, *arguments: Any, **options: Any) -> WrapperClient:
+        wrapper = super().connect(*arguments, **options)
+        self.run(["rm", "/etc/spare/nginx.conf"])
+        return wrapper
+
+
+def test_a_failed_start_is_an_error_with_the_log_and_no_divergence() -> None:
+    image = open_site("dokuwiki", CATALOG).build(CATALOG)
+    with pytest.raises(InstanceStartFailed, match="'nginx' ended with status 1") as raised:
+        Rehearsal(lambda: StartsOnce(CATALOG, image)).run(lambda _: None)
+    assert "/etc/spare/nginx.conf" in raised.value.hint
 
 
 @pytest.mark.long

@@ -8,6 +8,7 @@ from typing import Final
 
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, read_description
 from exec_wrapper.adapters.stores.fields import read_fields
+from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
 from replica_manager.services.instance import Instance
 from replica_manager.services.rehearsal.findings import Difference
 from replica_manager.services.rehearsal.observer import Observer
@@ -40,7 +41,10 @@ class Replica:
         """Replace every process.  The state is that of the last `fill` or sync."""
         self.close()
         self.instance.kill()
-        self.wrapper = self.instance.start().connect()
+        try:
+            self.wrapper = self.instance.start().connect()
+        except InstanceFailed as error:
+            raise InstanceStartFailed(f"The {self.name} instance did not restart. {error}", error.hint) from error
 
     def execute(self, request: Request) -> Execution:
         """Execute the next request."""

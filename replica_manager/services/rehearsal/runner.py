@@ -22,7 +22,7 @@ from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.http_messages import ERROR_HEADER
 from exec_wrapper.adapters.operator_requests import JOB, OperatorRequest
 from exec_wrapper.wire import SEED_BYTES
-from replica_manager.services.errors import InstanceFailed
+from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
 from replica_manager.services.instance import Instance
 from replica_manager.services.rehearsal.diagnosis import (
     Diagnosis,
@@ -94,7 +94,7 @@ class Rehearsal:
         """Rehearse the requests that `traffic` sends, and each periodic job once.
 
         Raises:
-            InstanceFailed: the service does not start, or does not take `state`.
+            InstanceFailed: the service does not start or restart, or does not take `state`.
         """
         with tempfile.TemporaryDirectory(prefix="spare-rehearsal-", dir=_SCRATCH) as directory:
             self._transcript = Transcript(Path(directory))
@@ -136,7 +136,7 @@ class Rehearsal:
             try:
                 yield replica
             except InstanceFailed as error:
-                if not self._transcript.snapshot_cursors:
+                if isinstance(error, InstanceStartFailed) or not self._transcript.snapshot_cursors:
                     raise
                 cause = Cause.BACKGROUND if _STRAY_CHANGE in str(error) else Cause.FAILURE
                 self._add_divergence(replica, Finding(cause, 0, "", str(error)))
@@ -222,6 +222,8 @@ class Rehearsal:
 
     def _recover(self, replica: Replica, number: int, request: Request, error: InstanceFailed) -> None:
         """Report why an instance has ended, and start it again before request `number`."""
+        if isinstance(error, InstanceStartFailed):
+            raise error
         _, is_stray, changed = str(error).partition(_STRAY_CHANGE + ": ")
         if is_stray:
             last = request_line(self._transcript.request(number - 1).payload) if number > 1 else ""

@@ -250,6 +250,39 @@ def test_a_service_that_cannot_start_names_the_cause(sites: Sites, changes: dict
         sites.start(**changes)
 
 
+LATE_BARRIER = """
+import http.server, os, socketserver, sys, time
+path, *statuses = sys.argv[1:]
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response_only(int(statuses.pop(0)) if statuses else 200)
+        self.end_headers()
+time.sleep(0.3)
+if os.path.exists(path):
+    os.unlink(path)
+socketserver.UnixStreamServer(path, Handler).serve_forever()
+"""
+
+
+def with_late_barrier(sites: Sites, *statuses: str) -> Description:
+    """The process counts as ready before its socket exists.  It then answers with `statuses`, and later with 200."""
+    path = f"{sites.root}/barrier"
+    process = Process("app", [sys.executable, "-c", LATE_BARRIER, path, *statuses], USER)
+    return sites.describe(processes=[process], http_address=f"unix:{path}", barrier=Barrier(path="/ping"))
+
+
+def test_a_start_and_a_restart_wait_until_the_barrier_answers(sites: Sites) -> None:
+    adapter = sites.start(with_late_barrier(sites, "502"))
+    assert execute(adapter, get("/")).reply.startswith(b"HTTP/1.1 200 ")
+    adapter.set_state(5, adapter.state_format, iter(state_parts(adapter)))
+    assert execute(adapter, get("/")).reply.startswith(b"HTTP/1.1 200 ")
+
+
+def test_a_wrong_barrier_path_fails_the_start_at_once(sites: Sites) -> None:
+    with pytest.raises(StartFailed, match="GET /ping was answered with status 404"):
+        sites.start(with_late_barrier(sites, "404"))
+
+
 def test_a_description_survives_its_json_form(sites: Sites) -> None:
     description = sites.describe()
     assert parse_description(description.to_json()) == description
