@@ -10,6 +10,7 @@ It needs root, and isolates as little as `hypervisor.sandbox` says.  Its process
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import socket
@@ -32,6 +33,8 @@ TIMEOUT_S: Final = 300.0
 _SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
 _ENDS_WITH_PARENT: Final = ("setpriv", "--pdeathsig", "KILL", "--")
 _CONSOLE_LINES: Final = 12
+_WRAPPER_FRAME: Final = re.compile(r'^  File "[^"]*/exec_wrapper/.*\n(?:    .*\n)*', re.MULTILINE)
+"""A part of the wrapper's own traceback, which would push the service's last output out of a hint."""
 _POLL_S: Final = 0.01
 
 
@@ -214,7 +217,7 @@ class Instance:
         return [*enter, "env", "-i", *variables, *command]
 
     def _console_tail(self) -> str:
-        tail = _tail(self.console().encode())
+        tail = _tail(_WRAPPER_FRAME.sub("", self.console()).encode())
         return f"its last output was:\n{tail}" if tail else ""
 
 
