@@ -6,13 +6,14 @@ files beside the description.
 
 import os
 import re
+import tomllib
 from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
 from exec_wrapper.errors import UsageError
 from images.services.compiler import database_server, source_files, split_refusal
-from images.services.schema import Database, File, ServiceDescription
+from images.services.schema import DESCRIPTION_FILE, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from replica_manager.config_check import read_text
 from replica_manager.config_decode import decode_as
@@ -20,6 +21,8 @@ from replica_manager.config_findings import ConfigError, Finding, Report, did_yo
 from replica_manager.config_positions import KeyPath, find_positions
 from replica_manager.config_syntax import parse
 
+CELL_FILE: Final = "spare.toml"
+_DIGEST: Final = "[0-9a-f]{6,64}"
 _WEB_SECTIONS: Final = ("php", "gunicorn", "http")
 _PRESET_PROCESSES: Final = ("nginx", "gunicorn", "mariadb", "postgresql")
 _VOLATILE: Final = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/var/tmp")  # noqa: S108 - in the guest
@@ -62,7 +65,19 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
     for rule in (_check_web, _check_databases, _check_state, _check_patterns, _check_names, _check_work):
         rule(service, report)
     _check_files(service, path.parent, report)
+    if path.name == DESCRIPTION_FILE:
+        _check_cell_file(service, path.with_name(CELL_FILE), report)
     return service, report.in_file_order()
+
+
+def _check_cell_file(service: ServiceDescription, path: Path, report: Report) -> None:
+    try:
+        image = tomllib.loads(path.read_text("utf-8-sig"))["service"]["image"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return  # A site needs no cell file, and `spare cell check` reports the mistakes of one.
+    if isinstance(image, str) and not re.fullmatch(f"{re.escape(service.name)}(-{_DIGEST})?|{_DIGEST}", image):
+        message = f"this builds the image `{service.name}`, but {path.name} names the image {image!r}"
+        report.warning(("name",), message, f'write image = "{service.name}" under [service] in {path.name}')
 
 
 def _check_web(service: ServiceDescription, report: Report) -> None:

@@ -103,3 +103,16 @@ def test_check_gives_its_findings_as_json_and_fails(tmp_path: Path) -> None:
     document = json.loads(result.output)
     assert (result.return_value, document["ok"]) == (2, False)
     assert [(finding["line"], finding["path"]) for finding in document["findings"]] == [(3, "php.root")]
+
+
+@pytest.mark.parametrize(
+    ("image", "is_reported"),
+    [("php", True), ("shop-old", True), ("shop", False), ("shop-0123456789ab", False), ("0123ab", False), ('"', False)],
+)
+def test_check_warns_if_the_cell_file_names_another_image(tmp_path: Path, image: str, is_reported: bool) -> None:
+    (tmp_path / "service.toml").write_text('name = "shop"\nstate = ["/srv/data"]\n[php]\nroot = "/srv/site"\n')
+    (tmp_path / "spare.toml").write_text(f'[service]\nimage = "{image}"\n')
+    result = CliRunner().invoke(service, ["check", str(tmp_path)], standalone_mode=False)
+    assert result.return_value == 0
+    assert ("service.toml:1: warning: name: " in result.output) == is_reported
+    assert ('write image = "shop"' in result.output) == is_reported
