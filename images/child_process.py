@@ -24,6 +24,8 @@ OUTPUT_LINES_KEPT: Final = 40
 DETAIL_CHARACTERS_MAX: Final = 100
 POLL_S: Final = 0.5
 _NO_SPACE: Final = "No space left on device"
+_SET_UP_STEP: Final = re.compile(r"exec_wrapper\.adapters\.service: (set-up step: .*)")
+"""What the generic adapter logs before a step of a service description."""
 _USER_INFORMATION: Final = re.compile(r"(?<=://)[^/\s]*@")
 """User and password in an address (RFC 3986, section 3.2.1); mirrors and proxies of apt may have them."""
 
@@ -104,6 +106,8 @@ def _follow(
             log_file.writelines(f"{line}\n" for line in complete)
             log_file.flush()
             lines.extend(line for line in complete if line.strip())
+            for step in filter(None, map(_SET_UP_STEP.search, complete)):
+                progress.announce(_readable(step[1]))
             progress.tick(_readable(lines[-1]) if lines else None)
     if rest.strip():
         lines.append(_redacted(rest, secrets))

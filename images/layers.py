@@ -17,6 +17,8 @@ from images.recipe import Recipe
 
 _KEY_CHARACTERS: Final = 16
 _COMPILER_PACKAGES: Final = ("gcc", "libc6-dev")
+_REPORTED_KINDS: Final = ("kernel", "base")
+"""The layers that a build step is named after.  A cached shim says nothing about the packages of the same step."""
 _DIGEST_SUFFIX: Final = ".sha256"
 
 
@@ -96,7 +98,7 @@ class LayerStore:
                 fresh = workshop.directory / layer.name
                 make(fresh)
                 _publish(fresh, layer)
-            else:
+            elif kind in _REPORTED_KINDS:
                 workshop.progress.note("from an earlier build")
         return layer
 

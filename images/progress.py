@@ -26,6 +26,8 @@ class BuildProgress:
     step_elapsed_ms: int
     elapsed_ms: int
     """Since the build began."""
+    is_announcement: bool = False
+    """The detail names a part of the step that has just begun; a display should not skip it."""
 
 
 Report = Callable[[BuildProgress], None]
@@ -75,11 +77,16 @@ class ProgressLog:
         if self._now_s() - self._reported_s >= REPORT_INTERVAL_S:
             self._emit("running")
 
+    def announce(self, detail: str) -> None:
+        """Report at once that a named part of the step begins."""
+        self._detail = detail
+        self._emit("running", is_announcement=True)
+
     def note(self, detail: str) -> None:
         """Replace the detail; it is part of the next report."""
         self._detail = detail
 
-    def _emit(self, phase: Literal["started", "running", "finished"]) -> None:
+    def _emit(self, phase: Literal["started", "running", "finished"], is_announcement: bool = False) -> None:
         now_s = self._now_s()
         self._reported_s = now_s
         self._report(
@@ -92,6 +99,7 @@ class ProgressLog:
                 detail=self._detail,
                 step_elapsed_ms=round((now_s - self._step_started_s) * 1000),
                 elapsed_ms=round((now_s - self._started_s) * 1000),
+                is_announcement=is_announcement,
             )
         )
 

@@ -109,3 +109,10 @@ def test_programs_end_with_the_builder(tmp_path: Path, ending: signal.Signals) -
     finally:
         builder.kill()
         builder.wait()
+
+
+def test_every_set_up_step_of_a_service_is_announced(tmp_path: Path) -> None:
+    """However short it is."""
+    reports = _run("printf 'exec_wrapper.adapters.service: set-up step: %s\\noutput\\n' one two", tmp_path / "log")
+
+    assert [report.detail for report in reports if report.is_announcement] == ["set-up step: one", "set-up step: two"]

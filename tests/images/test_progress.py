@@ -1,6 +1,13 @@
 """Signs of life."""
 
+from pathlib import Path
+
+import pytest
+
+from images.bootstrap import Workshop
+from images.layers import LayerStore
 from images.progress import BuildProgress, ProgressLog
+from replica_manager.control.cli.image import ProgressLine
 
 
 class _Clock:
@@ -77,3 +84,30 @@ def test_every_report_knows_the_whole() -> None:
         pass
 
     assert {(r.image_name, r.step_count) for r in reports} == {("shop", 7)}
+
+
+def test_a_log_file_gets_a_line_now_and_then_and_every_announcement(capsys: pytest.CaptureFixture[str]) -> None:
+    """A step of 40 seconds is neither silent nor 40 lines long."""
+    clock = _Clock()
+    log = ProgressLog("shop", 1, ProgressLine().show, clock)
+    with log.step("packages"):
+        for second in range(1, 41):
+            clock.now_s += 1
+            log.tick(f"second {second}")
+        log.announce("installing")
+        log.note("")
+
+    details = [line.partition("1/1 packages")[2] for line in capsys.readouterr().err.splitlines()]
+    assert details == ["", ": second 15", ": second 30", ": installing", " done"]
+
+
+def test_a_cached_shim_does_not_make_new_packages_look_cached(tmp_path: Path) -> None:
+    """Both layers belong to one step."""
+    log, reports, _ = _log(step_count=3)
+    layers, workshop = LayerStore(tmp_path / "layers", False), Workshop(tmp_path, tmp_path / "log", 0, log)
+    for kinds in (["shim"], ["base", "shim"], ["base", "shim"]):
+        with log.step("packages"):
+            for kind in kinds:
+                layers._get(kind, (), Path.touch, workshop)
+
+    assert [r.detail for r in reports if r.phase == "finished"] == ["", "", "from an earlier build"]

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from images.progress import BuildProgress
 
 DEFAULT_DIRECTORY = Path("var/images")
+SILENCE_MS_MAX = 15_000
+"""A running build step prints a line this often when standard error is no terminal."""
 
 directory_option = click.option(
     "-d",
@@ -123,15 +125,18 @@ def verify(settings: Settings, images: tuple[str, ...], directory: Path | None) 
 
 
 class ProgressLine:
-    """Shows a build on standard error: one line that is rewritten on a terminal, a line per step elsewhere."""
+    """Shows a build on standard error: one line that is rewritten on a terminal, occasional lines elsewhere."""
 
     def __init__(self) -> None:
         self._is_terminal = sys.stderr.isatty()
+        self._shown_ms = 0
 
     def show(self, progress: "BuildProgress") -> None:
         """Show one report."""
-        if not self._is_terminal and progress.phase == "running":
+        is_due = progress.is_announcement or progress.elapsed_ms - self._shown_ms >= SILENCE_MS_MAX
+        if not self._is_terminal and progress.phase == "running" and not is_due:
             return
+        self._shown_ms = progress.elapsed_ms
         seconds = progress.elapsed_ms / 1000
         detail = f": {progress.detail}" if progress.detail else ""
         step = f"[{seconds:6.1f} s] {progress.step_index}/{progress.step_count} {progress.title}"
