@@ -14,7 +14,7 @@ from replica_manager.services.rehearsal.diagnosis import (
 )
 from replica_manager.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
 from replica_manager.services.rehearsal.observer import count_outside_calls, ignores_preloading
-from replica_manager.services.rehearsal.report import render_text
+from replica_manager.services.rehearsal.report import render_text, to_document
 
 REPLAY = Observation(1_800_000_010.2, 1_800_000_010.4)
 """At 08:00:10 UTC."""
@@ -69,6 +69,18 @@ def test_the_report_fits_80_columns_and_passes_no_control_character() -> None:
     marker = next(index for index, line in enumerate(lines) if line.strip() == "^")
     assert [line[len(lines[marker]) - 1] for line in lines[marker - 2 : marker]] == ["A", "B"]
     assert "stopped early" in lines[-2]
+
+
+def test_the_report_names_the_first_requests_of_each_error_status() -> None:
+    result, long = Result("site"), "GET /" + "y" * 999
+    for status, request in [(500, long), (302, "GET /moved"), *((404, f"GET /{number // 2}") for number in range(16))]:
+        result.record_status(status, request)
+    listed = [f"GET /{number}" for number in range(5)]
+    assert to_document(result)["error_requests"] == {404: listed, 500: [long]}
+    lines = render_text(result).splitlines()
+    assert lines[:6] == ["Status 404 for 16 requests, such as:", *(f"  {request}" for request in listed)]
+    assert lines[7:9] == ["Status 500 for 1 request:", f"  {long[:75]}..."]
+    assert "Statuses: 1 x 302, 16 x 404, 1 x 500." in lines
 
 
 def test_dynamic_programs_and_scripts_are_not_called_static() -> None:

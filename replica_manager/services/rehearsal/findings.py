@@ -2,7 +2,10 @@
 
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+ERROR_REQUESTS_MAX: Final = 5
+"""Requests that are listed for one status."""
 
 
 class Explanation(NamedTuple):
@@ -156,3 +159,13 @@ class Result:
     warnings: list[Finding] = field(default_factory=list)
     is_complete: bool = True
     """False if the rehearsal stopped early: after too many divergences, or because an instance kept failing."""
+    error_requests: dict[int, list[str]] = field(default_factory=dict)
+    """For each status of 400 or more, the first few different requests that got it."""
+
+    def record_status(self, status: int, request: str) -> None:
+        """Count a reply of the warm instance."""
+        self.statuses = dict(sorted({**self.statuses, status: self.statuses.get(status, 0) + 1}.items()))
+        if status >= 400:
+            listed = self.error_requests.setdefault(status, [])
+            if len(listed) < ERROR_REQUESTS_MAX and request not in listed:
+                listed.append(request)

@@ -17,6 +17,7 @@ def render_text(result: Result) -> str:
     """Return the report for people."""
     blocks = [list(_finding_lines("Divergence", finding)) for finding in result.divergences]
     blocks += [list(_finding_lines("Warning", finding)) for finding in result.warnings]
+    blocks += [list(_status_lines(result, status)) for status in sorted(result.error_requests)]
     return "\n\n".join("\n".join(lines) for lines in [*blocks, _summary_lines(result)])
 
 
@@ -28,6 +29,7 @@ def to_document(result: Result) -> dict[str, Any]:
         "requests": result.request_count,
         "writes": result.write_count,
         "statuses": result.statuses,
+        "error_requests": dict(sorted(result.error_requests.items())),
         "divergences": list(map(_finding_document, result.divergences)),
         "warnings": list(map(_finding_document, result.warnings)),
     }
@@ -85,6 +87,13 @@ def _field(label: str, text: str) -> list[str]:
     text = "".join(character if character.isprintable() else "?" for character in text)
     first, rest = f"  {label}".ljust(_LABEL_WIDTH), " " * _LABEL_WIDTH
     return textwrap.wrap(text, WIDTH, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False)
+
+
+def _status_lines(result: Result, status: int) -> Iterator[str]:
+    count, requests = result.statuses[status], result.error_requests[status]
+    yield f"Status {status} for {_count(count, 'request')}{', such as' if count > len(requests) else ''}:"
+    for request in requests:
+        yield f"  {request}" if len(request) <= WIDTH - 2 else f"  {request[: WIDTH - 5]}..."
 
 
 def _summary_lines(result: Result) -> list[str]:

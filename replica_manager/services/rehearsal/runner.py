@@ -11,7 +11,6 @@ If the differing bytes do not show their cause, a fourth instance repeats the re
 import secrets
 import tempfile
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
@@ -86,7 +85,6 @@ class Rehearsal:
         self._make_instance = make_instance
         self._report = report
         self._result = Result()
-        self._statuses: Counter[int] = Counter()
         self._unexplained: list[_Unexplained] = []
         self._timestamp_us = 0
 
@@ -105,7 +103,6 @@ class Rehearsal:
             except _Stopped:
                 self._result.is_complete = False
             self._run_trials()
-        self._result.statuses = dict(sorted(self._statuses.items()))
         self._result.divergences.sort(key=lambda finding: finding.number)
         return self._result
 
@@ -278,7 +275,7 @@ class Rehearsal:
 
     def _record_limits(self, number: int, request: str, execution: Execution) -> None:
         reply, observation = split_reply(execution.reply), execution.observation
-        self._statuses[reply.status] += 1
+        self._result.record_status(reply.status, request)
         self._result.request_count += 1
         self._result.write_count += bool(execution.update)
         for program in sorted(observation.static_programs):
