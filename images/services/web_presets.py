@@ -52,6 +52,7 @@ http {{
   map $remote_addr $client_address {{ "unix:" 0.0.0.0; default $remote_addr; }}
   map $http_x_forwarded_proto $client_scheme {{ https https; default http; }}
   map $client_scheme $client_https {{ https on; default ""; }}
+  # Also sent as X-Forwarded-Port: some services ignore the port in Host once they see X-Forwarded-Proto.
   map $client_scheme$http_host $client_port {{ "~:([0-9]+)$" $1; default $default_port; }}
   map $client_scheme $default_port {{ https 443; default 80; }}
   server {{
@@ -85,6 +86,7 @@ fastcgi_param SCRIPT_NAME $fastcgi_script_name;
 fastcgi_param SCRIPT_FILENAME $document_root$fastcgi_script_name;
 fastcgi_param PATH_INFO $fastcgi_path_info if_not_empty;
 fastcgi_param REDIRECT_STATUS 200;
+fastcgi_param HTTP_X_FORWARDED_PORT $client_port;
 fastcgi_param HTTP_PROXY "" if_not_empty;
 """
 
@@ -275,6 +277,7 @@ def _gunicorn_directives(gunicorn: Gunicorn) -> Iterator[str]:
     yield "proxy_set_header Host $http_host;"
     yield "proxy_set_header X-Forwarded-For $client_address;"
     yield "proxy_set_header X-Forwarded-Proto $client_scheme;"
+    yield "proxy_set_header X-Forwarded-Port $client_port;"
     yield "proxy_redirect off;"
     yield gunicorn.nginx
     yield f"location / {{ proxy_pass http://unix:{_WORKER_SOCKET}; }}"

@@ -35,6 +35,7 @@ secrets = ["key"]
 state = ["/var/lib/probe"]
 refuse = ['POST ^/closed']
 body_mib_max = 1
+warm_up = ["/?log=3"]
 packages = PACKAGES
 
 [php]
@@ -48,6 +49,7 @@ ini = { precision = 9, "session.name" = "visit" }
 path = "/srv/probe/index.php"
 content = '''<?php
 session_start();
+for ($line = 1; $line <= ($_GET['log'] ?? 0); $line++) file_put_contents('php://stderr', "line $line of $_GET[log]\\n");
 $_SESSION['visits'] = ($_SESSION['visits'] ?? 0) + 1;
 file_put_contents('/var/cache/probe/stray', 'x');
 echo json_encode($_SERVER + $_SESSION + [
@@ -100,8 +102,10 @@ def instance(image: Image) -> Iterator[Instance]:
         yield running.start()
 
 
-def ask(wrapper: WrapperClient, line: str, headers: str = "", body: str = "") -> tuple[int, str, str]:
-    request = f"{line} HTTP/1.1\r\nHost: shop.test\r\n{headers}Content-Length: {len(body)}\r\n\r\n{body}"
+def ask(
+    wrapper: WrapperClient, line: str, headers: str = "", body: str = "", host: str = "shop.test"
+) -> tuple[int, str, str]:
+    request = f"{line} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(body)}\r\n\r\n{body}"
     head, _, text = wrapper.execute(request.encode(), 1_900_000_000_000_000).reply.decode().partition("\r\n\r\n")
     return int(head.split()[1]), head, text
 
@@ -127,6 +131,13 @@ def test_php_sees_the_client_the_agreed_time_and_its_secret(site: Site, instance
     seen = json.loads(ask(wrapper, "GET /index.php/rest", f"Cookie: {cookie}\r\n")[2])
     assert (seen["visits"], seen["REMOTE_ADDR"], seen["PATH_INFO"]) == (2, "0.0.0.0", "/rest")
     assert "HTTPS" not in seen
+
+
+@pytest.mark.parametrize(("host", "port"), [("shop.test:8443", "8443"), ("shop.test", "443"), ("[::1]", "443")])
+def test_the_forwarded_port_is_that_of_the_host_header(instance: Instance, host: str, port: str) -> None:
+    forged = "X-Forwarded-Port: 1\r\nX_Forwarded_Port: 2\r\n"
+    seen = json.loads(ask(instance.connect(), "GET /", FORWARDED + forged, host=host)[2])
+    assert (seen["HTTP_X_FORWARDED_PORT"], seen["SERVER_PORT"]) == (port, port)
 
 
 def test_nginx_refuses_and_limits_as_the_description_says(instance: Instance) -> None:
@@ -180,6 +191,18 @@ def test_get_shows_the_page_and_the_files_outside_the_stores(site: Site, image: 
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert json.loads(done.stdout)["REQUEST_URI"] == "/a%20b"
     assert done.stderr.endswith("`state`:\n  /var/cache/probe/stray\n")
+
+
+def test_get_shows_the_end_of_the_requests_own_log(site: Site, image: Image) -> None:
+    command = spare_command("service", "get", "/?log=50", "--site", str(site.directory), "-d", str(CATALOG.directory))
+    short, full = (
+        subprocess.run([*command, *option], capture_output=True, text=True, check=True).stderr
+        for option in ([], ["--full-log"])
+    )
+    shown = ("line 50 of 50", "--full-log")
+    hidden = ("line 1 of 50", "line 3 of 3")
+    assert [text for text in shown + hidden if text in short] == list(shown)
+    assert all(text in full for text in hidden)
 
 
 @pytest.mark.long

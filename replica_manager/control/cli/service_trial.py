@@ -25,6 +25,7 @@ _SCRATCH: Final = (
 _WORKER_REPLACED: Final = "exited on signal 9 (SIGKILL)"
 """What php-fpm logs when the adapter replaces its worker after the warm-up."""
 _LISTED_FILES_MAX: Final = 20
+_LOG_LINES_MAX: Final = 20
 _CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 site_option = click.option(
@@ -38,25 +39,26 @@ site_option = click.option(
 
 @click.command()
 @click.argument("path", default="/")
+@click.option("--full-log", is_flag=True, help="Show the whole log, with the start and the warm-up.")
 @site_option
 @directory_option
 @config_option
 @click.pass_obj
-def get(settings: Settings, path: str, place: Path, directory: Path | None) -> int:
+def get(settings: Settings, path: str, full_log: bool, place: Path, directory: Path | None) -> int:
     """Request one page from a throw-away copy of the service.
 
-    The body goes to standard output. The headers, the service's log and the files that were written outside the stores
-    go to standard error. The exit code is 1 if the status is 400 or more. The image is built if necessary.
+    The body goes to standard output. The headers, the end of this request's log and the files that were written outside
+    the stores go to standard error. The exit code is 1 if the status is 400 or more. The image is built if necessary.
     """
     if not path.startswith("/"):
         raise click.UsageError(f"PATH must start with a slash, as in /{path}")
     with _instance(settings, place, directory) as (site, instance):
         wrapper = instance.start().connect()
+        start_log = instance.console()
         head, _, body = wrapper.execute(_request(path, site.description.url)).reply.partition(b"\r\n\r\n")
         _tell(head.decode(errors="replace") + "\n")
         click.echo(body, nl=False)
-        log = (line for line in instance.console().splitlines() if _WORKER_REPLACED not in line)
-        _tell("\nLog:\n" + "".join(f"  {line}\n" for line in log))
+        _tell_log(instance.console(), len(start_log), full_log)
         _tell_stray_files(site, instance)
     return ExitCode.OK if int(head.split()[1]) < 400 else ExitCode.ERROR
 
@@ -96,6 +98,19 @@ def _request(path: str, url: str) -> bytes:
     site = urlsplit(url)
     target = quote(path, safe="!$%&'()*+,/:;=?@[]")
     return f"GET {target} HTTP/1.1\r\nHost: {site.netloc}\r\nX-Forwarded-Proto: {site.scheme}\r\n\r\n".encode()
+
+
+def _tell_log(console: str, request_offset: int, is_full: bool) -> None:
+    text = console if is_full else console[request_offset:]
+    lines = [line for line in text.splitlines() if _WORKER_REPLACED not in line]
+    if is_full:
+        title = "Log:"
+    elif len(lines) > _LOG_LINES_MAX:
+        title = f"Log of this request, last {_LOG_LINES_MAX} of {len(lines)} lines (--full-log shows all):"
+        lines = lines[-_LOG_LINES_MAX:]
+    else:
+        title = "Log of this request:" if lines else "This request logged nothing (--full-log shows the start)."
+    _tell(f"\n{title}\n" + "".join(f"  {line}\n" for line in lines))
 
 
 def _tell_stray_files(site: "Site", instance: "Instance") -> None:
