@@ -131,9 +131,10 @@ def probe_cell(
         dissent_interval_s=dissent_interval_s,
         port=free_port(),
     )
+    kinds = ("public", "framed", "private", "admin")
     for server in range(2):
         text += f"[[server]]\nid = {server}\n"
-        text += "".join(f'{kind}_address = "127.0.0.1:{free_port()}"\n' for kind in ("public", "framed", "private"))
+        text += "".join(f'{kind}_address = "127.0.0.1:{free_port()}"\n' for kind in kinds)
     (place / "cell.toml").write_text(text)
     cell = ProbeCell(place / "cell.toml")
     command = [*SPARE, "proxy", "-c", str(cell.file), "--listen", f"127.0.0.1:{cell.port}", "--deadline-s", str(BOOT_S)]
