@@ -84,27 +84,20 @@ class ProbeCell(PowerCell):
 
     def intrude(self, domain: str, script: str) -> None:
         """Run a shell script as root inside a domain."""
-        mark = f"SPARE_DOMAIN={domain}\0".encode()
-        for process in self._processes():
-            place = Path(f"/proc/{process.pid}")
-            try:
-                arguments, environment = (place / "cmdline").read_bytes(), (place / "environ").read_bytes()
-            except OSError:
-                continue
-            if arguments.startswith(b"python3\0-m\0exec_wrapper.adapters\0") and mark in environment:
-                enter = ["nsenter", "--mount", "--pid", "--net", "--root", "--wd", "--target", str(process.pid)]
-                subprocess.run([*enter, "sh", "-ec", script], check=True, timeout=BOOT_S)
-                return
-        raise AssertionError(f"{domain} does not run")
+        places = [Path(f"/proc/{process.pid}") for process in self._processes()]
+        (place,) = [one for one in places if f"\0SPARE_DOMAIN={domain}\0" in (one / "cmdline").read_text()]
+        enter = ["nsenter", f"--mount={place}/ns/mnt", f"--pid={place}/ns/pid_for_children", f"--net={place}/ns/net"]
+        subprocess.run([*enter, "sh", "-ec", script], check=True, timeout=BOOT_S)
 
     def require_whole_and_equal(self) -> None:
         """All four domains are there and have equal states.  Roles return to normal only while there are requests."""
 
         def is_whole() -> bool:
             self.ask("/register")
-            rows = [row for row in self.status(0).get("domains", ()) if row["role"] != "retired"]
+            status = self.status(0)
+            rows = [row for row in status.get("domains", ()) if row["role"] != "retired"]
             is_normal = sorted(row["role"] for row in rows) == ["active", "active", "passive", "passive"]
-            return is_normal and not any(row.get("suspicion") for row in rows) and set(self.states()) == {"serving"}
+            return is_normal and not status["suspected"] and set(self.states()) == {"serving"}
 
         until(is_whole, "redundancy is restored", BOOT_S)
         checkpoint = self.checkpoint()
