@@ -4,7 +4,7 @@ PYTHON_BIN := .venv/bin
 # Cells and tests start many processes; without bytecode each would compile the whole product again.
 unexport PYTHONDONTWRITEBYTECODE
 
-TEST_IMAGES := key-value key-value+treacherous rubis-mariadb dokuwiki
+TEST_IMAGES := key-value key-value+treacherous rubis-mariadb dokuwiki tests/vm/probe_site
 IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+rounded-bids rubis-postgres \
   wordpress mediawiki django
 build_images = for image in $(1); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
