@@ -877,7 +877,7 @@ class ManagerCore:
         if self.raising.common > version and self.standing is Standing.SERVING:
             self.raising.maybe_raise(self.voter.now_ms, output)
         self.membership.relay(output)
-        if output.proposals or output.large_proposals or self.fragmenting.is_busy:
+        if output.proposals or output.large_proposals or self.fragmenting.queue:
             output.proposals = self.fragmenting.route(output.proposals, output.large_proposals)
         if output.sends and version >= FRAGMENTS_SINCE:
             self.transfer.divert(self.voter.now_ms, output)

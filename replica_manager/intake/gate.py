@@ -61,7 +61,8 @@ class IntakeGate:
             return
         if self._large is not None and len(submission.payload) > self._admission.small_bytes_max:
             self._large.submit(sink, submission, now_us, random, output)
-            self._maybe_order_large(output)
+            if not self.is_full:
+                self._large.maybe_order(output)
             return
         outcome = Outcome.UNAVAILABLE if self.is_full else self._admission.judge(submission)
         if outcome is not Outcome.ANSWERED:
@@ -83,10 +84,7 @@ class IntakeGate:
         if self._deferred:
             output.proposals.extend(self._deferred)
             self._deferred.clear()
-        self._maybe_order_large(output)
-
-    def _maybe_order_large(self, output: CoreOutput) -> None:
-        if self._large is not None and self._large.is_waiting and not self.is_full:
+        if self._large is not None and self._large.turns and not self.is_full:
             self._large.maybe_order(output)
 
     @property

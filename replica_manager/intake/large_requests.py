@@ -31,13 +31,9 @@ class LargeRequests:
         self._admission = admission
         self._fragmenting = fragmenting
         self._bytes_max = bytes_max
-        self._turns: OrderedDict[ClientId, _Turn] = OrderedDict()
+        self.turns: OrderedDict[ClientId, _Turn] = OrderedDict()
+        """Requests that wait for their turn."""
         self._ordered: tuple[ClientId, int] | None = None
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether a request waits for its turn."""
-        return bool(self._turns)
 
     def submit(self, sink: ReplySink, submission: Submission, now_us: int, random: bytes, output: CoreOutput) -> None:
         """Queue a request, or refuse it; `now_us` is the wall clock, `random` 16 random bytes."""
@@ -48,7 +44,7 @@ class LargeRequests:
             self._admission.refuse(output, sink, submission, outcome)
             return
         self._admission.wait(output, sink, submission)
-        self._turns[submission.client] = _Turn(submission.number, now_us, random)
+        self.turns[submission.client] = _Turn(submission.number, now_us, random)
 
     def _judge_size(self, size: int, output: CoreOutput) -> Outcome:
         version = self._cell.version
@@ -65,10 +61,10 @@ class LargeRequests:
     def maybe_order(self, output: CoreOutput) -> None:
         """Order the oldest request, unless another one is in progress."""
         is_open = self._ordered is not None and self._admission.awaited_payload(*self._ordered) is not None
-        if is_open or self._fragmenting.is_busy:
+        if is_open or self._fragmenting.queue:
             return
-        while self._turns:
-            client, turn = self._turns.popitem(last=False)
+        while self.turns:
+            client, turn = self.turns.popitem(last=False)
             # None: its client has sent a later one, or another server has ordered a repetition of it.
             payload = self._admission.awaited_payload(client, turn.number)
             if payload is not None:

@@ -93,7 +93,8 @@ class Fragmenting:
         self._cell = cell
         self.is_paused = False
         """Whether no further entry is begun: a copy of the cell state waits for a moment without incomplete ones."""
-        self._queue: deque[_Queued] = deque()
+        self.queue: deque[_Queued] = deque()
+        """Entries that wait for their last fragment to be delivered."""
         self._number = 1
         """Of the first entry in the queue."""
         self._offset = 0
@@ -101,35 +102,30 @@ class Fragmenting:
         self._in_flight = 0
         self._is_refused = False
 
-    @property
-    def is_busy(self) -> bool:
-        """Whether an entry waits for its last fragment to be delivered."""
-        return bool(self._queue)
-
     def route(self, proposals: list[bytes], large: Sequence[CellEntry] = ()) -> list[bytes]:
         """Queue what cannot be proposed as it is; return what is to be proposed now."""
         if self._cell.version < FRAGMENTS_SINCE:
             return proposals + [encode_entry(entry) for entry in large]
         direct = []
         for payload in proposals:
-            if len(payload) <= self._settings.entry_bytes_max and not (self._queue and self._has_to_wait(payload)):
+            if len(payload) <= self._settings.entry_bytes_max and not (self.queue and self._has_to_wait(payload)):
                 direct.append(payload)
-            elif all(queued.parts != [payload] for queued in self._queue):  # else it is proposed again, too early
-                self._queue.append(_Queued.of(decode_entry(payload), [payload]))
+            elif all(queued.parts != [payload] for queued in self.queue):  # else it is proposed again, too early
+                self.queue.append(_Queued.of(decode_entry(payload), [payload]))
         for entry in large:
-            self._queue.append(_Queued.of(entry, encode_in_parts(entry)))
-        return direct + self._next_entries() if self._queue else direct
+            self.queue.append(_Queued.of(entry, encode_in_parts(entry)))
+        return direct + self._next_entries() if self.queue else direct
 
     def _has_to_wait(self, payload: bytes) -> bool:
-        return _keeps_order(payload) and any(queued.keeps_order for queued in self._queue)
+        return _keeps_order(payload) and any(queued.keeps_order for queued in self.queue)
 
     def _next_entries(self) -> list[bytes]:
         entries, settings = [], self._settings
-        while self._queue and self._queue[0].size <= settings.entry_bytes_max:
-            entries.append(b"".join(self._queue.popleft().parts))
-        if not self._queue or self._is_refused:
+        while self.queue and self.queue[0].size <= settings.entry_bytes_max:
+            entries.append(b"".join(self.queue.popleft().parts))
+        if not self.queue or self._is_refused:
             return entries
-        first = self._queue[0]
+        first = self.queue[0]
         if not self._in_flight:
             self._offset = self._cell.partials.received(self._server, self._life, self._number)
         if self.is_paused and not self._offset:
@@ -153,7 +149,7 @@ class Fragmenting:
         self._in_flight -= 1
         if is_complete:
             assert not self._in_flight, "no fragment is sent behind the last one"
-            self._queue.popleft()
+            self.queue.popleft()
             self._number += 1
 
     def on_refused(self) -> None:

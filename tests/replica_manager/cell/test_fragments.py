@@ -118,7 +118,7 @@ def test_an_entry_arrives_once_despite_refusals_and_dropped_fragments(seed: int)
     cell, entry = cell_with_request()
     sender = Fragmenting(0, 1, TINY, cell)
     proposals, ordered, effects = [entry, entry], deque[bytes](), list[Effect]()
-    while proposals or sender.is_busy:
+    while proposals or sender.queue:
         for payload in sender.route(proposals):
             if draw.random() < 0.2:
                 sender.on_refused()
