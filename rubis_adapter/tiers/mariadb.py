@@ -74,6 +74,8 @@ class MariaDbServer(DatabaseServer):
             find_program("mariadb-install-db", PACKAGE),
             "--no-defaults",
             f"--datadir={self._data_dir}",
+            # A server that starts deletes the temporary tables in its directory, also those of other servers.
+            f"--tmpdir={self._run_dir}",
             "--auth-root-authentication-method=normal",
             "--skip-test-db",
             f"--innodb-log-file-size={LOG_FILE_MIB}M",

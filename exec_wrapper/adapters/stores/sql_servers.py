@@ -132,7 +132,9 @@ def mariadb_server(
         "REVOKE EVENT ON `%s`.* FROM %s;" % (database, account),
     ]
     lasting = [option for option in options if option.startswith(_MARIADB_LASTING)]
-    common = ["--no-defaults", "--datadir=%s/new" % directory, *lasting, "--innodb-fast-shutdown=1"]
+    # A server that starts deletes the temporary tables in its directory, also those of other servers.
+    common = ["--no-defaults", "--datadir=%s/new" % directory, "--tmpdir=" + directory, *lasting]
+    common.append("--innodb-fast-shutdown=1")
     initialize = "%s >/dev/null\n  %s" % (
         shlex.join(["mariadb-install-db", *common, "--skip-test-db", "--skip-name-resolve"]),
         _piped(statements, ["/usr/sbin/mariadbd", *common, "--bootstrap"]),
