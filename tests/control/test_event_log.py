@@ -1,8 +1,9 @@
 """Events are numbered, bounded, kept over restarts, and never lost silently."""
 
+import cProfile
 import json
 import os
-import time
+import pstats
 from pathlib import Path
 
 import pytest
@@ -173,13 +174,12 @@ def test_watchers_hear_of_every_event_until_they_leave() -> None:
 
 @pytest.mark.parametrize("is_flood", [False, True])
 def test_recording_is_cheap(tmp_path: Path, is_flood: bool) -> None:
-    """Less than 100 µs of CPU for an event with its line in the file, far less for one that is refused."""
+    """Few calls for an event with its line in the file, and far fewer for one that is refused."""
     rate = EventRate(burst=1 if is_flood else 100_000)
     log = EventLog(0, lambda: 0, EventFile(tmp_path / "events.jsonl"), rate)
-    started = time.process_time()
-    for number in range(5000):
-        log.record("refresh", domain="s0.g2", updates=number, duration_ms=1.5)
-    spent_us = (time.process_time() - started) * 1e6 / 5000
+    with cProfile.Profile() as profile:
+        for number in range(5000):
+            log.record("refresh", domain="s0.g2", updates=number, duration_ms=1.5)
     log.close()
-    assert spent_us < (10 if is_flood else 100)
+    assert pstats.Stats(profile).total_calls / 5000 < (15 if is_flood else 50)
     assert os.path.getsize(tmp_path / "events.jsonl") > 0

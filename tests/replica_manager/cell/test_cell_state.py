@@ -49,6 +49,7 @@ from replica_manager.cell.entries import (
     VersionRaised,
     encode_entry,
 )
+from replica_manager.cell.fragments import PartialEntries
 from replica_manager.cell.modes import mode_of
 from replica_manager.cell.poison import Poison, Skipping
 from replica_manager.cell.recoveries import Recoveries, Recovery, Renewal
@@ -153,9 +154,9 @@ def test_a_server_that_goes_on_from_a_snapshot_does_what_the_others_do(
         assert restored.encode() == state.encode()
 
 
-DERIVED = {"f_prime", "threshold", "chain", "clients"}
-"""Recomputed from others, or covered by tests of their own."""
-SINCE_VERSION_3 = {"revival", "settlement"}
+DERIVED = {"f_prime", "threshold", "chain", "clients", "assembled"}
+"""Recomputed from others or by each entry, or covered by tests of their own."""
+SINCE_VERSION_3 = {"revival", "settlement", "partials"}
 """Tested in a best-effort cell, which begins at that version."""
 
 
@@ -186,6 +187,8 @@ def test_every_attribute_of_the_state_is_in_a_snapshot(path: tuple[str, ...]) ->
 
 def _another(owner: Any, name: str) -> Any:
     value = getattr(owner, name)
+    if isinstance(value, PartialEntries):
+        return PartialEntries.of_rows([[1, 2, 3, 9, 4]], [b"part"])
     if isinstance(value, Settlement):
         return Settlement(5, 7)
     if isinstance(value, Revival):
