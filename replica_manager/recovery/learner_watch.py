@@ -73,10 +73,11 @@ class LearnerWatch:
     def on_skipped(self, output: CoreOutput) -> None:
         """A snapshot took this learner over a part of the order, its own repair point perhaps.
 
-        A domain that is filled, or about to be, would miss the updates between, and nothing would show it.
+        A domain that is filled, or about to be, would miss the updates between, and nothing would show it.  The
+        retirement of one that has ended may be among the skipped entries too, and the learner would wait for it.
         """
         fresh = self._need.fresh
-        if (fresh is not None and fresh.is_ordered) or self._need.holds_the_log:
+        if (fresh is not None and (fresh.is_ordered or fresh.vote is not None)) or self._need.holds_the_log:
             self._start_over("a part of the order was skipped", output)
 
     @staticmethod

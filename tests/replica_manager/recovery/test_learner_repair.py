@@ -268,3 +268,15 @@ def test_of_a_learner_the_message_that_a_domain_is_ready_may_be_lost() -> None:
     assert bench.tick() == [DomainReady(fresh, point, point)]
     bench.tick(PATIENCE_MS)
     assert bench.tick() == [DomainReady(fresh, point, point)]
+
+
+def test_a_learner_whose_fresh_domain_has_ended_starts_over_after_a_snapshot() -> None:
+    """The snapshot may cover the entry that retires the domain, which the learner waits for."""
+    bench = joining()
+    bench.tick()
+    (fresh,) = bench.booted()
+    (entry,) = bench.link(fresh)
+    bench.order(entry)
+    bench.feeds[fresh].on_gone()
+    bench.repair.on_skipped(bench.output)
+    assert bench.output.must_rejoin
