@@ -128,7 +128,7 @@ class Membership:
 
         What former lives of this server did is ordered before that, or on its way.
         """
-        self._restart.note_peer(server, standing)
+        self._restart.note_peer(server, standing, delivered)
         if standing is Standing.SERVING and self._need.former_lives_through is None:
             self._need.former_lives_through = delivered
         if standing is not Standing.SERVING and self.standing is Standing.SERVING:

@@ -50,6 +50,8 @@ class CellRestart:
         self._buffer = buffer
         self._make_feed = make_feed
         self._present: dict[int, Standing] = {}
+        self._delivered: dict[int, int] = {}
+        """How far each peer had read the order when it first said what it is now."""
         self._token = 0
         """Of the restart that this process has answered, and need not answer again."""
         self._answered = 0
@@ -64,11 +66,13 @@ class CellRestart:
         self._begun_at = 0
         """Position of the first order to restart since the last restart that ended."""
 
-    def note_peer(self, server: int, standing: Standing) -> None:
+    def note_peer(self, server: int, standing: Standing, delivered: int = 0) -> None:
         """A peer says what it is; one that starts once more has lost what it answered."""
         if standing is Standing.RETURNING:
             self._begin_anew()
             self.lost.forget_peer(server)
+        if self._present.get(server) is not standing:
+            self._delivered[server] = delivered
         self._present[server] = standing
 
     def _begin_anew(self) -> None:
@@ -97,6 +101,9 @@ class CellRestart:
         if ongoing is not None and ongoing.token == self._answered:
             return False
         serving = [server for server in self._cell.live_servers if self._present.get(server) is Standing.SERVING]
+        if is_reviving(self._cell):
+            # Its domains may have ended in a part of the order that is not read here yet.
+            serving = [server for server in serving if self._delivered[server] <= self._cell.sequence]
         roles = {record.role for server in serving for record in self._cell.domains_of(server)}
         return Role.ACTIVE in roles or Role.PASSIVE in roles
 

@@ -129,6 +129,17 @@ def test_a_live_server_that_serves_shows_that_the_cell_went_on() -> None:
     assert not bench.restart.has_missed_the_cell()
 
 
+def test_a_server_keeps_its_state_until_it_has_read_what_the_serving_peer_had_read() -> None:
+    """The peer's domains may have ended meanwhile, and then the disks here hold the only state."""
+    bench = Bench()
+    bench.cell.version = 3
+    bench.restart.note_peer(1, Standing.SERVING, 1)
+    assert not bench.restart.has_missed_the_cell()
+    bench.restart.note_peer(1, Standing.SERVING, 9)  # a busy cell is always ahead
+    bench.cell.sequence = 1
+    assert bench.restart.has_missed_the_cell()
+
+
 def test_a_peer_that_has_read_the_end_of_this_restart_before_shows_nothing() -> None:
     """This server reads it next."""
     bench = Bench()
