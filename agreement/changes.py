@@ -3,9 +3,14 @@
 Source: design "Agreement stage", A2, A3, Configurations.
 """
 
+from typing import cast
+
 import msgspec
 
 from agreement.errors import MalformedMessage
+
+VIEW_BYTES_MIN = 64 * 1024
+"""From this size on, a stored value need not be in memory: see `decode_stored_batch`."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -83,6 +88,29 @@ def decode_batch(raw: bytes) -> Batch:
         return _decoder.decode(raw)
     except msgspec.DecodeError as error:
         raise MalformedMessage(f"a batch of {len(raw)} bytes cannot be read: {error}") from error
+
+
+class _EntryView(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+    server: int
+    incarnation: int
+    number: int
+    payload: memoryview
+
+
+_view_decoder = msgspec.msgpack.Decoder(tuple[tuple[_EntryView, ...], Change | None])
+
+
+def decode_stored_batch(raw: bytes) -> Batch:
+    """Like `decode_batch`; if `raw` is a `memoryview`, large payloads are views of it instead of copies."""
+    if not isinstance(raw, memoryview):
+        return decode_batch(raw)
+    views, change = _view_decoder.decode(raw)
+    entries = (Entry(one.server, one.incarnation, one.number, _small_as_bytes(one.payload)) for one in views)
+    return Batch(tuple(entries), change)
+
+
+def _small_as_bytes(view: memoryview) -> bytes:
+    return cast(bytes, view) if len(view) >= VIEW_BYTES_MIN else bytes(view)
 
 
 EMPTY_BATCH = Batch()

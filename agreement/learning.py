@@ -6,7 +6,7 @@ Source: Lamport, "Paxos Made Simple" (2001), section 2.3; design "Agreement stag
 from collections import Counter
 from typing import Protocol
 
-from agreement.changes import Batch, decode_batch
+from agreement.changes import Batch, decode_batch, decode_stored_batch
 from agreement.configuration import Configuration
 from agreement.context import Context, Role
 from agreement.identifiers import MemberId
@@ -79,7 +79,7 @@ class Learning:
             record = stored.slots.get(slot)
             if record is None:
                 return None
-            context.outbox.deliver(context.log.append(record.batch, decode_batch(record.batch)))
+            context.outbox.deliver(context.log.append(record.batch, decode_stored_batch(record.batch)))
             if context.log.state.configuration.number != number:
                 return context.log.state.configuration.number
         return None

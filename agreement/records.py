@@ -11,6 +11,7 @@ storage before actually sending the response").
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import cast
 
 import msgspec
 
@@ -71,6 +72,7 @@ class SlotRecord(_Record, frozen=True):
 
 _encode = msgspec.msgpack.Encoder().encode
 _slot_decoder = msgspec.msgpack.Decoder(SlotRecord)
+_slot_view_decoder = msgspec.msgpack.Decoder(tuple[Ballot | None, int, memoryview])
 
 
 def _configuration_key(prefix: bytes, configuration: int) -> bytes:
@@ -198,11 +200,19 @@ def read_head(storage: StableStorage) -> StoredState:
     return read_storage(record for key in (_IDENTITY_KEY, _BASE_KEY) for record in storage.scan(key, key + b"\0"))
 
 
+def _decode_slot(value: bytes) -> SlotRecord:
+    """The batch in a `memoryview` stays a view, so that a caller can keep a long log in a mapped file."""
+    if not isinstance(value, memoryview):
+        return _slot_decoder.decode(value)
+    ballot, decided, batch = _slot_view_decoder.decode(value)
+    return SlotRecord(ballot, decided, cast(bytes, batch))
+
+
 def _read_record(state: StoredState, key: bytes, value: bytes) -> None:
     prefix, rest = key[:3], key[3:]
     if prefix == _SLOT:
         number, slot = _POSITION.unpack(rest)
-        state.of(number).slots[slot] = _slot_decoder.decode(value)
+        state.of(number).slots[slot] = _decode_slot(value)
     elif prefix == _PROMISE:
         state.of(*_CONFIGURATION.unpack(rest)).promised = msgspec.msgpack.decode(value, type=Ballot)
     elif prefix == _END:

@@ -3,13 +3,16 @@
 Source: design "Agreement stage", Identity (`S4` of its list of traps); 9.4.
 """
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
+from agreement.changes import VIEW_BYTES_MIN
 from agreement.identifiers import Identity
 from agreement.records import PREFIX, PREFIX_END, read_head
 from agreement.storage import StableStorage
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell_checkpoints import read_checkpoint
+from replica_manager.large_values import ValueBuffer, view_of
 from replica_manager.standing import Standing
 
 NOT_SYNCED = "the log is not synced"
@@ -51,3 +54,19 @@ def recall(storage: StableStorage, standing: Standing, *, is_complete: bool) -> 
         return Memory(standing, identity, read_checkpoint(storage))
     except LookupError as error:
         return Memory(Standing.LEARNING, objection=str(error))
+
+
+def read_log(storage: StableStorage, buffer: ValueBuffer) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the records of the agreement log in no particular order; large values are views of `buffer`.
+
+    A restarted server replays its whole log at once, and uploads make that hundreds of megabytes.
+    """
+    spans: list[tuple[bytes, int, int]] = []
+    for key, value in storage.scan(PREFIX, PREFIX_END):
+        if len(value) < VIEW_BYTES_MIN:
+            yield key, value
+        else:
+            spans.append((key, len(buffer), len(buffer) + len(value)))
+            buffer.append(value)
+    whole = view_of(buffer.value())
+    yield from ((key, whole[start:end]) for key, start, end in spans)

@@ -59,7 +59,7 @@ from replica_manager.kept_sockets import KeptSockets
 from replica_manager.loop_failures import end_on_failure, raise_failure
 from replica_manager.manager_core import ManagerCore
 from replica_manager.member_addresses import framed_address, peer_credentials, private_addresses, public_address
-from replica_manager.memory import NOT_SYNCED, Memory, recall
+from replica_manager.memory import NOT_SYNCED, Memory, read_log, recall
 from replica_manager.network.key_files import member_files
 from replica_manager.operator_orders import OperatorOrders
 from replica_manager.ordering.agreement_driver import AgreementDriver
@@ -447,7 +447,7 @@ class ServerAssembly:
             return Node.born(Identity(own, 1), settings, members, random.Random(), monotonic_ms(), admit)
         known = self._memory.identity
         if known is not None:
-            content = self.storage.scan(PREFIX, PREFIX_END)
+            content = read_log(self.storage, self._spool.new_buffer())
             return Node.recovered(
                 known, settings, members, content, random.Random(), monotonic_ms(), admit, self.vouched
             )

@@ -48,7 +48,8 @@ DISCARDED_ROWS = 64
 """Deleted with each write while something is discarded.  To delete a whole log at once takes a second and more for some
 hundred megabytes, in which nothing is ordered: all servers cut their logs at the same entry."""
 SCAN_ROWS = 256
-"""Rows fetched at once by `scan`: values may be large, the log larger than memory."""
+SCAN_BYTES = 4 * 1024 * 1024
+"""Rows and bytes fetched at once by `scan`: values may be large, the log larger than memory."""
 
 _Statement = tuple[str, tuple[bytes | int, ...]]
 
@@ -134,14 +135,21 @@ class SqliteStableStorage:
             .limit(SCAN_ROWS)
         )
         while True:
+            page: list[tuple[bytes, bytes]] = []
+            size = 0
             try:
-                page = self._connection.execute(rows, {"from": first}).all()
+                with self._connection.execute(rows, {"from": first}) as result:
+                    for key, value in result:
+                        page.append((key, value))
+                        size += len(value)
+                        if size >= SCAN_BYTES:
+                            break
             except sa.exc.SQLAlchemyError as error:
                 raise StorageError(f"agreement log {self.path} cannot be read: {_reason(error)}") from error
-            yield from ((key, value) for key, value in page)
-            if len(page) < SCAN_ROWS:
+            yield from page
+            if len(page) < SCAN_ROWS and size < SCAN_BYTES:
                 return
-            first = page[-1].key + b"\0"
+            first = page[-1][0] + b"\0"
 
     def write(self, batch: Sequence[Write]) -> None:
         """Apply `batch` atomically and in order, but for `Discard`; with `durability = "sync"` it is durable on return.

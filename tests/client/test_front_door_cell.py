@@ -166,5 +166,4 @@ def test_eight_large_uploads_arrive_behind_the_proxy_while_the_leader_is_killed(
             download(cell.http_address(leader), 7, 60)
             peaks = [peak_mib(pid) for pid in (cell.manager_pid(survivor), again, proxy.process.pid)]
         print(f"peak memory of the survivor, the restarted server and the proxy: {peaks} MiB")
-        # The restarted server has no such bound: it reads its whole log into memory (docs/front-door.md).
-        assert max(peaks[0], peaks[2]) < MEMORY_MIB_MAX
+        assert max(peaks) < MEMORY_MIB_MAX

@@ -5,15 +5,21 @@ Source: design "Agreement stage", Identity (`S4` of its list of traps).
 
 import random
 import tracemalloc
+from pathlib import Path
 
+import pytest
+
+from agreement.changes import Batch, Entry, encode_batch
 from agreement.identifiers import Identity, MemberId
 from agreement.node import Node
 from agreement.records import put_slot
 from agreement.settings import AgreementSettings
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell_checkpoints import put_checkpoint
-from replica_manager.memory import recall
+from replica_manager.memory import read_log, recall
+from replica_manager.ordering.stable_log import SqliteStableStorage
 from replica_manager.standing import Standing
+from replica_manager.value_spool import ValueSpool
 from tests.simulation.fake_storage import FakeStableStorage
 
 OWN = Identity(MemberId.server(0), 1)
@@ -64,3 +70,20 @@ def test_a_large_log_is_not_read_to_know_whose_it_is() -> None:
         tracemalloc.stop()
     assert memory.identity == OWN
     assert peak_bytes < 1_000_000
+
+
+def test_a_long_log_is_replayed_without_being_held_in_memory(tmp_path: Path) -> None:
+    storage = SqliteStableStorage(tmp_path / "log", "none")
+    storage.write(Node.born(OWN, AgreementSettings(), MEMBERS, random.Random(0), 0).take_output().writes)
+    payloads = [bytes([slot]) * (10 if slot % 4 == 0 else 1 << 20) for slot in range(64)]
+    for slot, payload in enumerate(payloads):
+        storage.write([put_slot(1, slot, None, slot, encode_batch(Batch((Entry(0, 1, slot + 1, payload),))))])
+    tracemalloc.start()
+    content = read_log(storage, ValueSpool(tmp_path, pytest.fail).new_buffer())
+    node = Node.recovered(OWN, AgreementSettings(), MEMBERS, content, random.Random(0), 0)
+    deliveries = node.take_output().deliveries
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    storage.close()
+    assert [bytes(delivery.entry.payload) for delivery in deliveries] == payloads
+    assert peak_bytes < 16 << 20
