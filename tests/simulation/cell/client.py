@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 
 from replica_manager.identifiers import ClientId
 from replica_manager.intake.port import Outcome, Submission
+from replica_manager.standing import Standing
 from tests.simulation.cell.history import History, Operation
 from tests.simulation.cell.nondeterminism import CHOICES
 from tests.simulation.cell.world import World
@@ -141,9 +142,10 @@ class SimulatedClient:
         """Whether every server has come back, one after the other, since a request was sent first.
 
         Who joins, or starts again from its disk, is not given replies to what was before; nobody may be left who has
-        this one.
+        this one.  A server that has not joined yet is still on its way back.
         """
-        return all(server.started_us > operation.invoked_us for server in self._servers if server.is_up)
+        members = (one for one in self._servers if one.is_up and one.core.standing is not Standing.LEARNING)
+        return all(server.started_us > operation.invoked_us for server in members)
 
     def _finish(self) -> None:
         self._operation = None

@@ -77,10 +77,14 @@ class CommonCauses:
         return True
 
     def _await_whole(self) -> None:
-        """Other faults go on when the cell is whole again."""
-        if self._budget.is_whole() and all(
-            not any(one.is_held for one in open_records(server)) for server in self._budget.remaining
-        ):
+        """Other faults go on when the cause is gone and the cell is whole again."""
+        lethal = self._history.lethal
+        is_to_come = any(client.is_to_kill and not client.is_done for client in self._clients) or any(
+            one.payload in lethal and one.replied_us < 0 and not (one.is_skipped or one.is_lost or one.failure)
+            for one in self._history.operations
+        )
+        is_held = any(one.is_held for server in self._budget.remaining for one in open_records(server))
+        if self._budget.is_whole() and not is_to_come and not is_held:
             self._budget.end_poison()
         else:
             self._world.after(LOOK_US, self._await_whole)
