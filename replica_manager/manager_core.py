@@ -222,6 +222,8 @@ class ManagerCore:
             self.rolling.dissenters = self.settling.disputes.dissents
         stall_max_ms = settings.faults.stall_max_ms
         self.rebooting = Rebooting(server, stall_max_ms, self.cell, self.requests, self.buffer, self.restart)
+        self.rebooting.lacks_donors = lambda: self.repair.lacks_donors
+        self.rebooting.is_repairing = lambda: self.need.fresh is not None
         self.membership = Membership(
             settings.server,
             standing,

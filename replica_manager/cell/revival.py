@@ -95,6 +95,16 @@ def revivable(cell: "CellState") -> list[DomainRecord]:
     return trusted if is_enough else _newest(cell, ended)
 
 
+def stays_without_domains(cell: "CellState", server: int) -> bool:
+    """Whether a live server has no domain, and replaces its domains in the cell instead of leaving it.
+
+    A departure gives up the server's revivable domains and its acceptor.  It helps only where it lowers `T + f'`.
+    """
+    if not is_reviving(cell) or not cell.is_live(server) or any(record.server == server for record in copies(cell)):
+        return False
+    return has_enough_copies(cell) or any(record.server == server for record in revivable(cell))
+
+
 def _newest(cell: "CellState", ended: list[DomainRecord]) -> list[DomainRecord]:
     chosen: list[DomainRecord] = []
     for server in cell.live_servers if ended else ():

@@ -58,7 +58,8 @@ class Booting:
         """Boot a fresh domain if one is needed and none is under way."""
         need = self._need
         is_expected = need.is_joining or need.renewal is not None
-        if need.fresh is not None or not (self._settings.is_immediate or is_expected) or now_ms < self._not_before_ms:
+        is_wanted = self._settings.is_immediate or is_expected or need.is_urgent
+        if need.fresh is not None or not is_wanted or now_ms < self._not_before_ms:
             return
         if not need.is_there:
             self._needed_since_ms = None

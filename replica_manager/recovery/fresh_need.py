@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.recoveries import Renewal
 from replica_manager.cell.recovery_entries import in_order_of_renewal
+from replica_manager.cell.revival import stays_without_domains
 from replica_manager.cell.roles import DomainRecord, Role
 from replica_manager.execution.feed import Feed, Power
 from replica_manager.identifiers import DomainId
@@ -65,7 +66,12 @@ class FreshNeed:
         if len(healthy) > 1 and len(lasting) > self._cell.threshold + self._settings.extra_active:
             return False  # one of them is about to be sent to sleep
         # With nothing left the server leaves the cell instead, and comes back with two fresh domains.
-        return any(record.role in (Role.ACTIVE, Role.PASSIVE) for record in own)
+        return any(record.role in (Role.ACTIVE, Role.PASSIVE) for record in own) or self.is_urgent
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether this server has no domain left and stays in the cell: it repairs at once, whatever is configured."""
+        return stays_without_domains(self._cell, self._server)
 
     @property
     def renewal(self) -> Renewal | None:

@@ -6,10 +6,12 @@ Never:  lets a reply out after this server has said how far it has answered.
 Source: `docs/decisions/0030-keeping-state.md`; the agreed part is `cell/revival.py`.
 """
 
+from collections.abc import Callable
+
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.copies import copies, threshold_after_departure
 from replica_manager.cell.entries import Paused, RebootWanted, encode_entry
-from replica_manager.cell.revival import revivable
+from replica_manager.cell.revival import revivable, stays_without_domains
 from replica_manager.cell.roles import Role
 from replica_manager.core_output import CoreOutput, NamedEvent
 from replica_manager.execution.request_log import RequestLog, RequestRecord
@@ -21,8 +23,8 @@ BACKOFF_MS_MIN, BACKOFF_MS_MAX = 500, 30_000
 HEALTHY_MS = 60_000
 """A restart after which the cell had enough domains for so long has helped, even if no client sent anything."""
 ORDER_AGAIN_MS = 1_000
-LEAVE_MS = 1_000
-"""A server without domains waits so long before it leaves: the same cause may end the other servers' domains too."""
+LEAVE_MS = 60_000
+"""A server whose domains have all ended tries so long to replace them before it leaves and so gives up their disks."""
 
 
 def backoff_ms(attempt: int) -> int:
@@ -53,6 +55,10 @@ class Rebooting:
         """Whether the last restart has helped.  The core resets it at a restart, and sets it with every reply."""
         self.paused_ms: int | None = None
         """Since when this server answers no client any more."""
+        self.lacks_donors: Callable[[], bool] = lambda: False
+        """Whether the domains that are left have failed to agree on a state for a fresh one."""
+        self.is_repairing: Callable[[], bool] = lambda: False
+        """Whether a fresh domain of this server is booting or being filled."""
         self._enough_since_ms: int | None = None
         self._short_since_ms: int | None = None
         self._empty_since_ms: int | None = None
@@ -61,6 +67,8 @@ class Rebooting:
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
         """A tick of a server that serves."""
         cell = self._cell
+        if self._empty_since_ms is not None and any(record.server == self._server for record in copies(cell)):
+            self._empty_since_ms = None
         if cell.revival.wanted_at:
             self._maybe_pause(now_ms, output)
             return
@@ -86,7 +94,9 @@ class Rebooting:
         self.has_helped |= now_ms - self._enough_since_ms >= HEALTHY_MS
 
     def _is_short(self, now_ms: int) -> bool:
-        """Whether the domains that are left cannot answer: they are too few, or all are active and do not agree."""
+        """Whether the domains that are left cannot answer or fill a fresh one: they are too few, or do not agree."""
+        if self.lacks_donors():
+            return True
         running = {self._server, *self._restart.missing}  # the other live servers wait for a restart
         if sum(record.server in running for record in copies(self._cell)) < self._cell.threshold:
             return True
@@ -112,12 +122,14 @@ class Rebooting:
     def may_leave(self, now_ms: int) -> bool:
         """Whether a server without domains may leave.  Its revivable domains are lost to the cell when it does."""
         cell = self._cell
-        if not any(record.server == self._server for record in revivable(cell)):
+        if not stays_without_domains(cell, self._server):
             return True
         if self._empty_since_ms is None:
             self._empty_since_ms = now_ms
+        if now_ms - self._empty_since_ms < LEAVE_MS or self.is_repairing():
+            return False
         record, peers = self._lowest_open(), self._restart.serving()
-        if cell.revival.wanted_at or now_ms - self._empty_since_ms < LEAVE_MS or (record and record.deadly_at):
+        if cell.revival.wanted_at or (record and record.deadly_at):
             return False
         needed = threshold_after_departure(cell) + max(0, cell.f_prime - 1)
         return sum(one.server in peers for one in copies(cell)) >= needed

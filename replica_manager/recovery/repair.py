@@ -86,6 +86,12 @@ class Repair:
         self._moved: tuple[object, ...] = ()
         self._moved_ms = 0
         self._looked_ms = 0
+        self._disagreements = 0
+
+    @property
+    def lacks_donors(self) -> bool:
+        """Whether the donors have failed to agree on a state so often in a row that more of them are needed."""
+        return self._disagreements >= ATTEMPTS_MAX
 
     @property
     def fresh(self) -> DomainId | None:
@@ -191,6 +197,7 @@ class Repair:
             output.events.append(NamedEvent("filling_began", {"domain": fresh.name, "point": vote.point.point}))
         if vote.is_whole and not fresh.filling.is_whole:
             fresh.filling.is_whole = True
+            self._disagreements = 0
             data = {"domain": fresh.name, "point": vote.point.point, "parts": len(vote.agreed)}
             output.events.append(NamedEvent("repair_state_agreed", data))
         self._advance(fresh, output)
@@ -334,6 +341,8 @@ class Repair:
         fresh.attempt += 1
         vote, filling = fresh.vote, fresh.filling
         is_untouched = filling is None or filling.waits_for_votes
+        if vote is not None and (not vote.is_whole or vote.is_exceeded):
+            self._disagreements += 1
         if vote is not None and vote.point.kind == RECOVERY and (is_untouched or vote.is_exceeded):
             self._abort_recovery(fresh, reason, output)
             return

@@ -68,6 +68,47 @@ def test_a_domain_that_has_broken_the_protocol_is_not_booted_again() -> None:
     assert set(restarts[0]) == {"s0.g2", "s1.g1", "s1.g2"}
 
 
+def end_domains_of_server_0(run: Run) -> None:
+    wait(run, 1)
+    for domain in sorted(run.servers[0].domains):
+        run.servers[0].kill_domain(domain)
+    run.history.is_bound_exceeded = True
+
+
+def test_a_server_whose_domains_have_all_ended_stays_and_replaces_them() -> None:
+    run = Run(0, newest())
+    end_domains_of_server_0(run)
+    run.go()
+    events = run.history.events
+    assert (events["server_leaves"], events["cell_reboots"], run.history.repairs[0]) == (0, 0, 2)
+
+
+def test_ended_domains_are_booted_again_when_the_others_do_not_agree_on_a_state() -> None:
+    run = Run(0, replace(newest(), requests_per_client=0))
+    wait(run, 1)
+    liar = DomainId("s1.g2")
+    run.history.faulty[liar] = "its state is wrong"
+    run.servers[1].domains[liar].rows[b"forged"] = b"row"
+    end_domains_of_server_0(run)
+    wait(run, 30)
+    assert (run.history.events["server_leaves"], run.history.events["cell_restarted"] > 0) == (0, True)
+    run.servers[1].core.order_checkpoint(1)
+    wait(run, 5)
+    assert all(b"forged" not in one.rows for one in run.servers[0].domains.values())
+    assert run.faults.budget.is_whole()
+
+
+def test_a_server_that_cannot_replace_its_domains_leaves_after_a_minute() -> None:
+    run = Run(0, replace(newest(), requests_per_client=0))
+    end_domains_of_server_0(run)
+    run.servers[0].hosted.is_full = True
+    run.servers[1].on_link_new(run.servers[0].own)  # it says that it serves
+    wait(run, 55)
+    assert run.history.events["server_leaves"] == 0
+    wait(run, 30)
+    assert run.history.events["server_leaves"] == 1
+
+
 def time_to_reboot_us(run: Run) -> int:
     """End all domains as soon as the cell serves; return how long it waits before it restarts."""
     assert run.world.run_until(60_000_000, lambda: all(server.is_serving for server in run.servers))
