@@ -28,6 +28,8 @@ ApprovalPublicKey = Annotated[str, Meta(pattern="^([0-9a-f]{64})?$", description
 Bytes = Annotated[int, Meta(ge=1024, le=1 << 40)]
 FrameBytes = Annotated[int, Meta(ge=1024, le=(1 << 32) - 1)]
 """A frame's length travels as an unsigned 32-bit number."""
+HeadBytes = Annotated[int, Meta(ge=1024, le=64 * 1024)]
+"""The generic adapter reads no longer head."""
 Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 Span = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 """0 turns it off."""
@@ -109,6 +111,13 @@ class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     tls_certificate: str = ""
     """PEM file with the certificate chain for HTTPS; empty: plain HTTP.  Relative to the configuration file."""
     tls_key: str = ""
+    head_bytes_max: HeadBytes = 32 * 1024
+    header_lines_max: Count = 1000
+    target_bytes_max: HeadBytes = 16 * 1024
+    client_timeout_ms: Milliseconds = 60_000
+    """For a whole head, and for a pause in a body."""
+    idle_timeout_ms: Milliseconds = 300_000
+    body_bytes_per_s_min: Span = 0
 
 
 class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -36,6 +36,13 @@ def check_http(config: Config, report: Report) -> None:
     if http.trusted_proxies and not http.forwarded_headers:
         message = "the service does not learn what these proxies say of their clients"
         report.warning(TRUSTED, message, "set forwarded_headers = true", uses=(("http", "forwarded_headers"),))
+    for key, bound_path, bound in (
+        ("target_bytes_max", ("http", "head_bytes_max"), http.head_bytes_max),
+        ("head_bytes_max", ("limits", "request_bytes_max"), config.limits.request_bytes_max),
+    ):
+        if report.is_given(("http", key)) and getattr(http, key) > bound:
+            message = f"has no effect above {bound_path[-1]} = {bound}"
+            report.warning(("http", key), message, "raise that limit too", uses=(bound_path,))
     if config.service.listen != "http" and report.is_given(("http",)):
         message = 'applies to `spare proxy` alone, since the servers have listen = "framed"'
         report.warning(("http",), message, uses=(("service", "listen"),))

@@ -15,7 +15,7 @@ HEAD_BYTES_MAX = 64 * 1024
 ERROR_HEADER = b"X-Spare-Error"
 """Names the cause in every reply that the adapter makes in place of the service."""
 
-_REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) ([\x21-\x7e]+) HTTP/1\.[01]")
+_REQUEST_LINE = re.compile(rb"([A-Z_-]{1,32}) ([\x21-\x7e]+) HTTP/1\.[01]")
 _HEADER_LINE = re.compile(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+:[^\r\n\0]*")
 _DROPPED_FROM_REQUESTS = frozenset([b"connection", b"keep-alive", b"expect"])
 _DROPPED_FROM_REPLIES = frozenset(

@@ -5,7 +5,7 @@ A limit per connection alone would allow their product: with thousands of connec
 
 HELD_BYTES_MAX = 256 * 1024 * 1024
 """Bytes over all connections of a listener."""
-PARTIAL_MS_MAX = 30_000
+PARTIAL_MS_MAX = 60_000
 """A request must be complete this long after its first byte, and a second for each `BYTES_PER_S_MIN` that came."""
 BYTES_PER_S_MIN = 8 * 1024
 
@@ -65,12 +65,15 @@ class Arrival:
         if self._began_ms is not None:
             self._began_ms = self._read_ms = now_ms
 
-    def is_late(self, now_ms: float) -> bool:
-        """Whether the newest request should have been complete by now, or has stopped coming."""
+    def is_late(self, now_ms: float, timeout_ms: int = PARTIAL_MS_MAX, bytes_per_s_min: int = BYTES_PER_S_MIN) -> bool:
+        """Whether the newest request has paused for `timeout_ms`, or is that far behind the rate, if there is one."""
         if self._began_ms is None:
             return False
-        earned_ms = 1000 * ((self._byte_count + self._spooled_bytes) // BYTES_PER_S_MIN)
-        return now_ms - min(self._began_ms + earned_ms, self._read_ms) > PARTIAL_MS_MAX
+        since_ms = self._read_ms
+        if bytes_per_s_min:
+            earned_ms = 1000 * ((self._byte_count + self._spooled_bytes) // bytes_per_s_min)
+            since_ms = min(since_ms, self._began_ms + earned_ms)
+        return now_ms - since_ms > timeout_ms
 
     def end(self) -> None:
         """The connection is gone; idempotent."""

@@ -6,7 +6,10 @@ the same read.  A connection also counts against the listener's limits from its 
 
 import asyncio
 import contextlib
+import fcntl
 import ssl
+import struct
+import termios
 
 from replica_manager.intake.forwarding import Origin
 from replica_manager.intake.front_door import FrontDoor, peer_of
@@ -44,6 +47,14 @@ class ClientStream:
     def has_client_ended(self) -> bool:
         """Whether the client has said within TLS that it sends no more."""
         return self._tls is not None and self._tls.has_client_ended
+
+    @property
+    def queued_bytes(self) -> int:
+        """What the kernel holds and the client has not acknowledged.  Source: tcp(7), SIOCOUTQ."""
+        link = self._transport.get_extra_info("socket")
+        if link is None or link.fileno() < 0:
+            return 0
+        return int(struct.unpack("i", fcntl.ioctl(link.fileno(), termios.TIOCOUTQ, bytes(4)))[0])
 
     def receive(self, data: bytes) -> bytes:
         """Take bytes of the connection; return the plain bytes that they complete.

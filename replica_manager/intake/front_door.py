@@ -7,10 +7,13 @@ from ipaddress import ip_network
 from pathlib import Path
 
 from replica_manager.config import Config
+from replica_manager.intake.arrival import PARTIAL_MS_MAX
 from replica_manager.intake.forwarding import ForwardedHeaders, IpAddress, IpNetwork, Origin, is_among, parse_ip
-from replica_manager.intake.http_head import EditHeaders
+from replica_manager.intake.http_head import DEFAULT_LIMITS, EditHeaders, HeadLimits
 from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.large_values import MemoryBuffer, NewBuffer
+
+IDLE_MS_MAX = 300_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +27,10 @@ class FrontDoor:
     certificate: SiteCertificate | None = None
     new_buffer: NewBuffer = MemoryBuffer
     spool_bytes_max: int = 1024 * 1024 * 1024
+    head_limits: HeadLimits = DEFAULT_LIMITS
+    client_timeout_ms: int = PARTIAL_MS_MAX
+    idle_timeout_ms: int = IDLE_MS_MAX
+    body_bytes_per_s_min: int = 0
 
     @classmethod
     def of(cls, config: Config, new_buffer: NewBuffer = MemoryBuffer) -> "FrontDoor":
@@ -36,7 +43,16 @@ class FrontDoor:
         certificate = SiteCertificate(Path(http.tls_certificate), Path(http.tls_key)) if http.tls_certificate else None
         trusted = tuple(ip_network(text) for text in http.trusted_proxies)
         return cls(
-            http.forwarded_headers, trusted, http.proxy_protocol, certificate, new_buffer, config.limits.spool_bytes_max
+            http.forwarded_headers,
+            trusted,
+            http.proxy_protocol,
+            certificate,
+            new_buffer,
+            config.limits.spool_bytes_max,
+            HeadLimits(http.head_bytes_max, http.header_lines_max, http.target_bytes_max),
+            http.client_timeout_ms,
+            http.idle_timeout_ms,
+            http.body_bytes_per_s_min,
         )
 
     def trusts(self, address: IpAddress | None) -> bool:

@@ -3,7 +3,7 @@
 A head is passed on byte for byte, except where it has something that is meant for the next server alone, or that the
 replicas' web servers might read differently:
 
-- An offer to continue in HTTP/2 or TLS (`Upgrade`) is removed, and thereby declined (RFC 9110 section 7.8).
+- An offer to continue in another protocol (`Upgrade`) is removed, and thereby declined (RFC 9110 section 7.8).
 - A target with a scheme and a host becomes a path and a `Host` line (RFC 9112 section 3.2.2).
 - Bytes above 127 in the target are percent-encoded (RFC 3987 section 3.1).
 
@@ -15,21 +15,31 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 HEAD_BYTES_MAX = 32 * 1024
-HEADERS_MAX = 100
+HEADERS_MAX = 1000
 TARGET_BYTES_MAX = 16 * 1024
 CHUNKED = -1
 
-_REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) ([\x21-\x7e\x80-\xff]+) HTTP/1\.([01])")
-_HEADER = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):([\x20-\x7e\x80-\xff\t]*)")
+_REQUEST_LINE = re.compile(rb"([A-Z_-]{1,32}) ([\x21-\x7e\x80-\xff]+) HTTP/([0-9])\.([0-9])")
+HEADER_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):([\x20-\x7e\x80-\xff\t]*)")
 """The blanks around the value are in it: a pattern that told them apart took the cube of their number to refuse a line,
 hours for one of 32 KiB."""
 _ABSOLUTE_TARGET = re.compile(rb"https?://([0-9A-Za-z.\-_:\[\]]+)([/?].*)?", re.IGNORECASE)
 _NOT_ASCII = re.compile(rb"[\x80-\xff]")
-_OPTIONAL_UPGRADE = re.compile(rb"h2c|tls/[0-9.]+")
 _DIGITS = re.compile(rb"[0-9]{1,15}")
 
 EditHeaders = Callable[[list[bytes]], list[bytes]]
 """Takes well-formed header lines, and returns those that are ordered."""
+
+
+class HeadLimits(NamedTuple):
+    """The largest head that is served."""
+
+    head_bytes_max: int = HEAD_BYTES_MAX
+    header_lines_max: int = HEADERS_MAX
+    target_bytes_max: int = TARGET_BYTES_MAX
+
+
+DEFAULT_LIMITS = HeadLimits()
 
 
 class HttpRequest(NamedTuple):
@@ -68,7 +78,7 @@ class Head(NamedTuple):
     expects_continue: bool
 
 
-def read_head(head: bytes, edit: EditHeaders | None = None) -> Head:
+def read_head(head: bytes, edit: EditHeaders | None = None, limits: HeadLimits = DEFAULT_LIMITS) -> Head:
     """Read a head without its last two line ends.
 
     Raises:
@@ -78,10 +88,14 @@ def read_head(head: bytes, edit: EditHeaders | None = None) -> Head:
     found = _REQUEST_LINE.fullmatch(request_line)
     if found is None:
         raise HttpRejected(400, "the request line is malformed")
-    method, target, minor = found.groups()
+    method, target, major, minor = found.groups()
+    if major != b"1" or minor not in b"01":
+        raise HttpRejected(505, "only HTTP/1.0 and HTTP/1.1 are served")
     target, host = _origin_form(method, target)
-    if len(lines) > HEADERS_MAX:
-        raise HttpRejected(431, f"more than {HEADERS_MAX} header lines")
+    if len(target) > limits.target_bytes_max:
+        raise HttpRejected(414, f"the target exceeds {limits.target_bytes_max} bytes")
+    if len(lines) > limits.header_lines_max:
+        raise HttpRejected(431, f"more than {limits.header_lines_max} header lines")
     headers = _read_headers(lines)
     if minor == b"1" and len(headers.get(b"host", ())) != 1:
         raise HttpRejected(400, "exactly one Host header is needed")
@@ -90,11 +104,11 @@ def read_head(head: bytes, edit: EditHeaders | None = None) -> Head:
     if host:
         lines = [b"Host: " + host, *_without(lines, b"host")]
     if b"upgrade" in headers:
-        lines = _without_offer(lines, headers[b"upgrade"])
+        lines = _without(lines, b"upgrade", b"http2-settings", b"connection")
     if edit is not None:
         lines = edit(lines)
     raw = b"\r\n".join((b"%b %b HTTP/1.%b" % (method, target, minor), *lines, b"\r\n"))
-    if len(raw) > HEAD_BYTES_MAX or len(lines) > HEADERS_MAX:
+    if len(raw) > limits.head_bytes_max or len(lines) > limits.header_lines_max:
         raise HttpRejected(431, "the head is too large for the lines that are added to it")
     # A client of HTTP/1.0 that asks for more waits for a reply that promises it, and replies are the service's.
     is_last = minor == b"0" or b"close" in b",".join(headers.get(b"connection", ())).lower()
@@ -107,19 +121,19 @@ def _origin_form(method: bytes, target: bytes) -> tuple[bytes, bytes]:
     host = b""
     if not target.startswith(b"/") and (absolute := _ABSOLUTE_TARGET.fullmatch(target)) is not None:
         host, target = absolute[1], b"/" + (absolute[2] or b"").removeprefix(b"/")
-    if method == b"CONNECT" or not (target.startswith(b"/") or target == b"*"):
+    if method == b"CONNECT":
+        raise HttpRejected(501, "tunnels are not served")
+    if not (target.startswith(b"/") or target == b"*"):
         raise HttpRejected(400, "only requests for a path are served")
     if not target.isascii():
         target = _NOT_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), target)
-    if len(target) > TARGET_BYTES_MAX:
-        raise HttpRejected(414, f"the target exceeds {TARGET_BYTES_MAX} bytes")
     return target, host
 
 
 def _read_headers(lines: list[bytes]) -> dict[bytes, list[bytes]]:
     headers: dict[bytes, list[bytes]] = {}
     for line in lines:
-        found = _HEADER.fullmatch(line)
+        found = HEADER_LINE.fullmatch(line)
         if found is None:
             raise HttpRejected(400, "a header line is malformed")
         headers.setdefault(found[1].lower(), []).append(found[2].strip(b" \t"))
@@ -128,14 +142,6 @@ def _read_headers(lines: list[bytes]) -> dict[bytes, list[bytes]]:
 
 def _without(lines: list[bytes], *names: bytes) -> list[bytes]:
     return [line for line in lines if line.partition(b":")[0].lower() not in names]
-
-
-def _without_offer(lines: list[bytes], upgrades: list[bytes]) -> list[bytes]:
-    """Remove an offer that the client can do without, its settings, and the line that names them."""
-    offered = b",".join(upgrades).lower().split(b",")
-    if not all(_OPTIONAL_UPGRADE.fullmatch(protocol.strip(b" \t")) for protocol in offered):
-        raise HttpRejected(400, "upgrades are not served")
-    return _without(lines, b"upgrade", b"http2-settings", b"connection")
 
 
 def _body_bytes(headers: dict[bytes, list[bytes]]) -> int:

@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from typing import cast
 
 from replica_manager.identifiers import ClientId
-from replica_manager.intake.arrival import Arrival, HeldBytes
+from replica_manager.intake import front_door
+from replica_manager.intake.arrival import BYTES_PER_S_MIN, Arrival, HeldBytes
 from replica_manager.intake.client_stream import ClientStream, StreamError
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRequest
@@ -24,10 +25,12 @@ from replica_manager.large_values import is_view
 PIPELINED_MAX = 16
 """Requests of one connection that wait for their turn; above that nothing more is read, or taken for a request: a read
 has room for thousands, and all clients would wait while they are looked at."""
-IDLE_MS_MAX = 300_000
+IDLE_MS_MAX = front_door.IDLE_MS_MAX
+"""The default of `FrontDoor.idle_timeout_ms`."""
 LINGER_MS_MAX = 5_000
 """So long a client may go on sending after it was told why its connection ends."""
 
+_LATE = "a request was not completed in time"
 _STOPPING = "not executed, since this address is being closed; try again"
 
 
@@ -37,7 +40,9 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, listener: "HttpListener") -> None:
         """Serve a connection of `listener`."""
         self._listener = listener
-        self._framer = HttpFramer(listener.request_bytes_max, listener.door.new_buffer)
+        self._framer = HttpFramer(
+            listener.request_bytes_max, listener.door.new_buffer, limits=listener.door.head_limits
+        )
         self._arrival = Arrival(listener.held)
         self._transport: asyncio.Transport | None = None
         self._waiting: deque[HttpRequest] = deque()
@@ -164,6 +169,7 @@ class HttpConnection(asyncio.Protocol):
                 # Only now: before the replies to earlier requests it would be read as belonging to the first of them.
                 self._framer.wants_continue = False
                 self._stream.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                self._arrival.restart_clock(self._listener.now_ms())
             return
         self._current = self._waiting.popleft()
         self._hold()
@@ -296,16 +302,32 @@ class HttpConnection(asyncio.Protocol):
         """End the connection if its client was silent, or left its replies unread, too long."""
         if self._transport is None:
             return
-        if self._backlog.look(self.unread_bytes, 0, now_ms):
+        door = self._listener.door
+        queued_bytes = self._stream.queued_bytes if self.unread_bytes else 0
+        if self._backlog.look(self.unread_bytes, 0, now_ms, queued_bytes):
             self._active_ms = now_ms
         if self._backlog.is_stuck(now_ms):
             self.reject(STUCK)
         elif self._current is not None:
             return  # it waits for the cell
-        elif self._arrival.is_late(now_ms):
-            self.reject("a request was not completed in time")
-        elif now_ms - self._active_ms > (LINGER_MS_MAX if self._is_lingering else IDLE_MS_MAX):
+        elif self._rejection is None and self._is_late(now_ms):
+            self._time_out(now_ms)
+        elif now_ms - self._active_ms > (LINGER_MS_MAX if self._is_lingering else door.idle_timeout_ms):
             self._transport.abort()
+
+    def _is_late(self, now_ms: float) -> bool:
+        """A head must be complete in time; by default a body must only keep coming, as with nginx."""
+        door = self._listener.door
+        bytes_per_s_min = door.body_bytes_per_s_min if self._framer.is_in_body else BYTES_PER_S_MIN
+        return self._arrival.is_late(now_ms, door.client_timeout_ms, bytes_per_s_min)
+
+    def _time_out(self, now_ms: float) -> None:
+        if not self._stream.is_open:
+            self.reject(_LATE)
+            return
+        self._active_ms = now_ms
+        self._reject(HttpRejected(408, _LATE))
+        self._maybe_submit()
 
     def finish(self) -> None:
         """Submit nothing more; end the connection behind the reply that it waits for, or at once."""

@@ -6,16 +6,21 @@ strict HTTP framing refuses, and have a domain's web server read two requests wh
 
 from replica_manager.intake.forwarding import without_claims
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected
+from replica_manager.intake.http_head import DEFAULT_LIMITS, HeadLimits
 from replica_manager.intake.port import IntakePort, Outcome, ReplySink, Submission
 from replica_manager.large_values import MemoryBuffer, NewBuffer, pieces_of
+
+_CHECK_BYTES = 16 * 1024
+"""Read in one step; the check ends with the step in which a payload has too many small chunks."""
 
 
 class HttpPayloads:
     """Lets exactly one HTTP request per submission through; an `IntakePort` before another one."""
 
-    def __init__(self, port: IntakePort, request_bytes_max: int) -> None:
+    def __init__(self, port: IntakePort, request_bytes_max: int, limits: HeadLimits = DEFAULT_LIMITS) -> None:
         """Stand before `port`, which refuses requests of more than `request_bytes_max` bytes itself."""
         self._port = port
+        self._limits = limits
         self._request_bytes_max = request_bytes_max
 
     def open_client(self, sink: ReplySink, token: int) -> None:
@@ -26,7 +31,7 @@ class HttpPayloads:
         """See `IntakePort.submit`; a payload that is no HTTP request is refused here, and the connection stays."""
         if len(submission.payload) > self._request_bytes_max:
             self._port.submit(sink, submission)
-        elif is_one_request(submission.payload, self._request_bytes_max):
+        elif is_one_request(submission.payload, self._request_bytes_max, self._limits):
             self._port.submit(sink, self._as_ordered(submission))
         else:
             sink.replied(submission.client, submission.number, Outcome.MALFORMED, b"")
@@ -45,13 +50,15 @@ class UntrustedPayloads(HttpPayloads):
     Its own address is not put in their place: it may differ from server to server, and a repetition must not.
     """
 
-    def __init__(self, port: IntakePort, request_bytes_max: int, new_buffer: NewBuffer) -> None:
+    def __init__(
+        self, port: IntakePort, request_bytes_max: int, new_buffer: NewBuffer, limits: HeadLimits = DEFAULT_LIMITS
+    ) -> None:
         """As `HttpPayloads`; a large request is copied to a buffer."""
-        super().__init__(port, request_bytes_max)
+        super().__init__(port, request_bytes_max, limits)
         self._new_buffer = new_buffer
 
     def _as_ordered(self, submission: Submission) -> Submission:
-        framer = HttpFramer(self._request_bytes_max, self._new_buffer, without_claims)
+        framer = HttpFramer(self._request_bytes_max, self._new_buffer, without_claims, self._limits)
         (request,) = (request for piece in pieces_of(submission.payload) for request in framer.feed(piece))
         return submission._replace(payload=request.raw)
 
@@ -61,17 +68,20 @@ class _Discarding(MemoryBuffer):
         pass
 
 
-def is_one_request(payload: bytes, request_bytes_max: int) -> bool:
+def is_one_request(payload: bytes, request_bytes_max: int, limits: HeadLimits = DEFAULT_LIMITS) -> bool:
     """Return whether `payload` is one HTTP request from its first to its last byte.
 
     What follows the first request is not read: the server stands still meanwhile, and a megabyte has room for 55,000.
     """
-    framer, read_bytes = HttpFramer(request_bytes_max, _Discarding), 0
+    framer, read_bytes = HttpFramer(request_bytes_max, _Discarding, limits=limits), 0
     try:
-        for piece in pieces_of(payload):
+        for start in range(0, len(payload), _CHECK_BYTES):
+            piece = bytes(payload[start : start + _CHECK_BYTES])
             read_bytes += len(piece)
             if framer.feed(piece, count_max=1):
                 return framer.is_verbatim and framer.is_between_requests and read_bytes == len(payload)
+            if not framer.is_verbatim:
+                break
     except HttpRejected:
         pass
     return False

@@ -21,6 +21,7 @@ REFUSALS = {
 
 _REASONS = {
     400: "Bad Request",
+    408: "Request Timeout",
     413: "Content Too Large",
     414: "URI Too Long",
     417: "Expectation Failed",
@@ -30,6 +31,7 @@ _REASONS = {
     502: "Bad Gateway",
     503: "Service Unavailable",
     504: "Gateway Timeout",
+    505: "HTTP Version Not Supported",
 }
 _STATUS_LINE = re.compile(rb"HTTP/1\.([01]) ([0-9]{3})")
 _HEAD_END = re.compile(rb"\r\n\r\n")

@@ -45,10 +45,11 @@ class ServerListeners:
     def framed(self, port: IntakePort, connections_max: int) -> FramedListener:
         """Return the listener for `spare proxy` and framed clients."""
         limit = request_bytes_max(self._config)
-        checked = HttpPayloads(port, limit) if self._config.service.listen == "http" else port
+        heads = self._door.head_limits
+        checked = HttpPayloads(port, limit, heads) if self._config.service.listen == "http" else port
         listener = FramedListener(checked, limit, connections_max, self._rejected, _now_ms, self._door)
         if self._door.forwards_headers:
-            untrusted = UntrustedPayloads(port, limit, self._door.new_buffer)
+            untrusted = UntrustedPayloads(port, limit, self._door.new_buffer, heads)
             listener.port_for = lambda peer: checked if self._is_trusted(peer) else untrusted
         return listener
 

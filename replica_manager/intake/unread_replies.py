@@ -42,22 +42,24 @@ class Backlog:
     def __init__(self) -> None:
         """Nothing waits yet."""
         self._unread_bytes = 0
+        self._queued_bytes = 0
         self._good_ms = 0.0
         """When the client was last seen to read, or had no more to read than it may leave."""
 
-    def look(self, unread_bytes: int, written_bytes: int, now_ms: float) -> bool:
+    def look(self, unread_bytes: int, written_bytes: int, now_ms: float, queued_bytes: int = 0) -> bool:
         """Note what waits; say whether the client has read anything since the last look.
 
         Args:
             unread_bytes: what was written and is still here.
             written_bytes: what of it was written just now.  It may be above the limit, and is not the client's fault.
             now_ms: monotonic time.
+            queued_bytes: what waits in the kernel, if known; it shows a reader too slow to move `unread_bytes`.
         """
         former_bytes = unread_bytes - written_bytes
-        has_read = former_bytes < self._unread_bytes
+        has_read = former_bytes < self._unread_bytes or 0 < queued_bytes < self._queued_bytes
         if has_read or former_bytes <= BACKLOG_BYTES_MAX:
             self._good_ms = now_ms
-        self._unread_bytes = unread_bytes
+        self._unread_bytes, self._queued_bytes = unread_bytes, queued_bytes
         return has_read
 
     def is_stuck(self, now_ms: float) -> bool:

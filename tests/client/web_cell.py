@@ -1,6 +1,7 @@
 """A real cell of child processes that serves HTTP, a real proxy process before it, and plain HTTP clients."""
 
 import asyncio
+import json
 import os
 import signal
 import subprocess
@@ -42,7 +43,7 @@ client_table_entries_max = {clients_max}
 [service]
 listen = "http"
 command = ["env", "PYTHONPATH={root}", "{python}", "-P", "-m", "exec_wrapper", "--link", "unix:{{channel}}",
-    "{service}"]
+    {service}]
 {rest}
 """
 
@@ -91,7 +92,7 @@ def web_cell(
     Args:
         network_kind: `loopback`, or `namespaces`, which needs root.
         clients_max: clients that the cell remembers.
-        service: the module of the adapter.
+        service: the module of the adapter, and its arguments.
         limits: more lines of `[limits]`.
         rest: more lines of `[service]`, and further sections.
     """
@@ -105,7 +106,7 @@ def web_cell(
             pid=os.getpid(),
             network=network_kind,
             clients_max=clients_max,
-            service=service,
+            service=", ".join(map(json.dumps, service.split())),
             limits=limits,
             rest=rest,
         )

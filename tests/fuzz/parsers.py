@@ -69,7 +69,9 @@ def parse_http(data: bytes) -> None:
         # The documented changes: a target with bytes above 127, and the removal of an offer or of a host in the target.
         is_edited = re.search(rb"(?i)upgrade:| https?://", data) is not None
         kept = raw.partition(b"\r\n\r\n" if is_edited else b"\r\n")[2]
-        assert (raw if data.isascii() and not is_edited else kept) in data, "bytes were altered"
+        kept = raw if data.isascii() and not is_edited else kept
+        is_chunked = re.search(rb"(?i)\r\ntransfer-encoding:", raw) is not None
+        assert (kept[:-2] if is_chunked else kept) in data, "bytes were altered"  # trailers stood before the last two
         assert _frame_http([raw]) == ([raw], None), "a server would not take what the proxy has made of it"
     if rejected is not None:
         raise rejected

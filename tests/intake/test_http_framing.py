@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replica_manager.intake.http_framing import CHUNKS_MAX, HEAD_BYTES_MAX, HttpFramer, HttpRejected
+from replica_manager.intake.http_payloads import is_one_request
 from tests.fuzz.long_runs import find_slow
 
 GET = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -53,11 +54,9 @@ def test_boundaries_do_not_depend_on_how_bytes_arrive(messages: list[bytes], siz
         b"POST /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
         b"POST /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n-1\r\n\r\n",
         b"POST /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nab\r\n0\r\n\r\n",
-        b"POST /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX: y\r\n\r\n",
+        b"POST /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nGET /b HTTP/1.1\r\n\r\n",
         b"CONNECT a:1 HTTP/1.1\r\nHost: x\r\n\r\n",
         b"GET http://user@a/ HTTP/1.1\r\nHost: x\r\n\r\n",
-        b"GET /a HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n",
-        b"GET /a HTTP/1.1\r\nHost: x\r\nUpgrade: h2c, websocket\r\nConnection: upgrade\r\n\r\n",
         b"POST /a HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         b"GET /a HTTP/2.0\r\nHost: x\r\n\r\n",
         b"GET /a\x00 HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -70,7 +69,7 @@ def test_boundaries_do_not_depend_on_how_bytes_arrive(messages: list[bytes], siz
 def test_what_two_parsers_could_read_differently_is_refused(bad: bytes) -> None:
     with pytest.raises(HttpRejected) as rejected:
         frame(bad)
-    assert rejected.value.status in {400, 417, 501}
+    assert rejected.value.status in {400, 417, 501, 505}
 
 
 @pytest.mark.parametrize(("connection", "is_last"), [(b"Upgrade, HTTP2-Settings", False), (b"upgrade, close", True)])
@@ -107,23 +106,26 @@ def test_limits_are_named() -> None:
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 1000, 100_000])
-def test_the_chunks_of_a_request_are_counted_however_they_arrive(piece_bytes: int) -> None:
-    """Both ports of a cell agree on what is a request, and the next one begins to count anew."""
-    head = b"POST /c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
-    most, too_many = (head + b"1\r\na\r\n" * count + b"0\r\n\r\n" for count in (CHUNKS_MAX, CHUNKS_MAX + 1))
+def test_many_small_chunks_are_merged_however_they_arrive(piece_bytes: int) -> None:
+    """The framed port takes the merged form only, and the next request begins to count anew."""
 
-    def frame_pieces(stream: bytes) -> list[bytes]:
-        framer = HttpFramer(100_000)
-        pieces = [stream[start : start + piece_bytes] for start in range(0, len(stream), piece_bytes)]
-        return [request.raw for piece in pieces for request in framer.feed(piece)]
+    def request(small_chunks: int, rest: bytes = b"") -> bytes:
+        head = b"POST /c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
+        return head + b"1\r\na\r\n" * small_chunks + rest + b"0\r\n\r\n"
 
-    assert frame_pieces(most + most) == [most, most]
-    with pytest.raises(HttpRejected) as rejected:
-        frame_pieces(too_many)
-    assert (rejected.value.status, rejected.value.reason) == (
-        413,
-        f"the request has more than {CHUNKS_MAX} small chunks",
-    )
+    most = request(CHUNKS_MAX)
+    more = request(CHUNKS_MAX + 1, b"10000\r\n" + b"b" * 65536 + b"\r\n")
+    merged = request(CHUNKS_MAX - 1, b"10000\r\naa" + b"b" * 65534 + b"\r\n2\r\nbb\r\n")
+    framer, stream = HttpFramer(200_000), more + most
+    pieces = [stream[start : start + piece_bytes] for start in range(0, len(stream), piece_bytes)]
+    assert [one.raw for piece in pieces for one in framer.feed(piece)] == [merged, most]
+    assert [is_one_request(one, 200_000) for one in (most, merged, more)] == [True, True, False]
+
+
+def test_trailers_are_dropped() -> None:
+    sent = CHUNKED[:-2] + b"Digest: a\r\nX-Forwarded-For: 192.0.2.1\r\n\r\n"
+    assert frame(sent + GET) == [CHUNKED, GET]
+    assert not is_one_request(sent, 1000)
 
 
 def test_what_is_behind_the_wanted_requests_is_read_later() -> None:

@@ -1,6 +1,7 @@
 """HTTP clients on real sockets: one answer per request, in order; whoever breaks the rules is told, and named."""
 
 import asyncio
+import socket
 
 import pytest
 
@@ -8,6 +9,7 @@ from replica_manager import event_loop
 from replica_manager.identifiers import ClientId
 from replica_manager.intake import http_framing
 from replica_manager.intake.arrival import PARTIAL_MS_MAX
+from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_framing import HEAD_BYTES_MAX
 from replica_manager.intake.http_listener import IDLE_MS_MAX, LINGER_MS_MAX, PIPELINED_MAX, HttpListener
 from replica_manager.intake.port import Outcome, Submission
@@ -181,7 +183,30 @@ def test_a_request_in_drops_is_swept_away_however_steadily_it_drips() -> None:
         assert served.rejected == []
         served.sweep_after(PARTIAL_MS_MAX / 5)
         assert served.rejected == ["a request was not completed in time"]
+        assert (await client.reply())[0] == 408
         assert await client.rest() == b""
+
+    serve(HttpListener, scenario)
+
+
+@pytest.mark.parametrize(
+    ("door", "status"),
+    [(FrontDoor(), 200), (FrontDoor(body_bytes_per_s_min=100), 408), (FrontDoor(client_timeout_ms=1000), 408)],
+)
+def test_a_slow_body_is_served_unless_the_configuration_forbids_it(door: FrontDoor, status: int) -> None:
+    async def scenario(served: Served) -> None:
+        served.listener.door = door
+        client = await served.connect()
+        client.send(post(b"x" * 10)[:-10])
+        for _ in range(9):
+            before = served.listener.held.byte_count
+            client.send(b"x")
+            await until(lambda: served.listener.held.byte_count > before)  # noqa: B023  (awaited at once)
+            served.sweep_after(PARTIAL_MS_MAX * 0.9)
+            if served.rejected:
+                break
+        client.send(b"x")
+        assert (await client.reply())[0] == status
 
     serve(HttpListener, scenario)
 
@@ -433,6 +458,23 @@ def test_a_client_that_reads_a_long_reply_is_not_silent() -> None:
         assert await client.line() == b"HTTP/1.1 200 OK"
 
     serve(HttpListener, scenario, lambda _: (Outcome.ANSWERED, large_reply(count * piece_bytes)))
+
+
+def test_a_reader_that_only_the_kernel_sees_is_not_silent() -> None:
+    """The kernel takes more of a reply only when a third of its buffer, up to megabytes, is free."""
+
+    async def scenario(served: Served) -> None:
+        client = await served.connect()
+        client.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
+        client.send(GET)
+        await client.line()
+        for _ in range(12):
+            await client.receive(300_000)
+            await asyncio.sleep(0)
+            served.sweep_after(PAUSE_MS_MAX * 0.4)
+        assert served.rejected == []
+
+    serve(HttpListener, scenario, lambda _: (Outcome.ANSWERED, large_reply(3 * BACKLOG_BYTES_MAX)))
 
 
 def test_replies_that_nobody_reads_are_bounded_over_all_connections() -> None:
