@@ -27,6 +27,8 @@ START_US = (50_000, 2_500_000)
 LOOK_US = 200_000
 COMMAND_US = (300_000, 1_500_000)
 """Between two commands of the operator."""
+EFFECT_US = 3_000_000
+"""By then a command has taken effect.  A retirement or a departure is a fault, and counts against the bound."""
 
 
 class CommonCauses:
@@ -51,6 +53,7 @@ class CommonCauses:
         self._after = after
         self._options: Options = self._servers[0].options
         self._history = self._servers[0].history
+        self._is_commanding = False
 
     def strike(self) -> bool:
         """Let the cause happen, unless a server is on its way out or in.  Domains may be faulty already."""
@@ -84,7 +87,7 @@ class CommonCauses:
             for one in self._history.operations
         )
         is_held = any(one.is_held for server in self._budget.remaining for one in open_records(server))
-        if self._budget.is_whole() and not is_to_come and not is_held:
+        if self._budget.is_whole() and not (is_to_come or is_held or self._is_commanding):
             self._budget.end_poison()
         else:
             self._world.after(LOOK_US, self._await_whole)
@@ -153,7 +156,13 @@ class CommonCauses:
 
     def _command_later(self, count: int) -> None:
         if count:
+            self._is_commanding = True
             self._after(self._draw.randrange(*COMMAND_US), partial(self._command, count))
+        elif self._is_commanding:
+            self._after(EFFECT_US, self._end_commands)
+
+    def _end_commands(self) -> None:
+        self._is_commanding = False
 
     def _command(self, count: int) -> None:
         """The operator tries anything, as far as the server's control socket takes it."""
