@@ -52,6 +52,8 @@ class ExportFailed(NamedTuple):
     """The state that is exported here does not come."""
 
     reason: str
+    is_displaced: bool = False
+    """Whether another transfer of the state came first: a later attempt may succeed."""
 
 
 class NamedEvent(NamedTuple):

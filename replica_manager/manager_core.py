@@ -93,6 +93,7 @@ from replica_manager.peer_messages import (
     FetchPart,
     FetchResult,
     ManagerMessage,
+    Overloaded,
     Part,
     Position,
     Presence,
@@ -198,7 +199,7 @@ class ManagerCore:
         self.faults = FaultHandling(
             settings.server, settings.faults, self.cell, self.requests, self.buffer, self.feeds, self.voter, self.rest
         )
-        self.watch = DomainWatch(settings.watch, self.cell, self.requests, self.feeds)
+        self.watch = DomainWatch(settings.watch, self.cell, self.requests, self.feeds, self.faults.overload)
         server, repair = settings.server, settings.repair
         self.need = FreshNeed(server, repair, self.cell, self.feeds, self.buffer)
         self.booting = Booting(server, repair, self.cell, self.feeds, self.need)
@@ -615,6 +616,10 @@ class ManagerCore:
             self._output.power.append((domain, PowerAction.DESTROY))
         self.repair.on_gone(domain, reason, self.voter.now_ms, self._output)
 
+    def on_host_load(self, slowdown: float, cpu_s: Mapping[DomainId, float], now_ms: int) -> None:
+        """This host's load per processor and the processor time of its domains were measured."""
+        self.faults.overload.on_measured(slowdown, cpu_s, now_ms, self._output)
+
     def on_boot_failed(self, domain: DomainId, reason: str) -> None:
         """A fresh domain could not be booted."""
         self.on_domain_gone(domain, f"it could not be booted: {reason}")
@@ -671,6 +676,8 @@ class ManagerCore:
                 self.membership.on_presence(server, Standing(standing), delivered, self._output)
             case Returned():
                 self.restart.lost.note_peer(server, message)
+            case Overloaded():
+                self.faults.overload.on_report(server, now_ms)
             case Relay(payload=payload):
                 if self.membership.is_learning(server):
                     self._output.proposals.append(payload)

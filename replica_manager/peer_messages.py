@@ -142,6 +142,10 @@ class ResultReceived(_PeerMessage, frozen=True, tag=61):
     """What the sender of this has; the whole size if it does not need the result."""
 
 
+class Overloaded(_PeerMessage, frozen=True, tag=70):
+    """The sender's host is overloaded; sent every second while that lasts, from version 3 on."""
+
+
 def _require_digests(sequences: list[int], digests: bytes) -> None:
     if len(digests) not in (DIGEST_BYTES * len(sequences), 2 * DIGEST_BYTES * len(sequences)):
         raise ValueError(f"{len(digests)} bytes of digests for {len(sequences)} sequence numbers")
@@ -161,5 +165,6 @@ ManagerMessage = (
     | Returned
     | ResultPart
     | ResultReceived
+    | Overloaded
 )
 PeerMessage = AgreementMessage | ManagerMessage

@@ -4,6 +4,7 @@ The order of work is fixed: propose, tell peers, feed domains, ask the hyperviso
 """
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -55,6 +56,7 @@ from replica_manager.peer_messages import (
     FetchPart,
     FetchResult,
     ManagerMessage,
+    Overloaded,
     Part,
     PeerMessage,
     Position,
@@ -73,13 +75,13 @@ from replica_manager.random_bytes import RandomBytes
 from replica_manager.recording.recorder import Recorder
 from replica_manager.repair_shell import BootDomain, RepairShell
 from replica_manager.standing import Standing
-from replica_manager.state_export import StateExport, StateSource
+from replica_manager.state_export import StateExport, StateSource, until_no_transfer
 
 TICK_S = 0.05
 RANDOM_BYTES = 16
 MANAGER_MESSAGES = (
     Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, Presence, Relay, Returned,
-    ResultPart, ResultReceived,
+    ResultPart, ResultReceived, Overloaded,
 )  # fmt: skip
 
 
@@ -523,9 +525,14 @@ class ReplicaServer:
     async def checkpoint(self) -> dict[str, Any]:
         """Have every domain give its state at one agreed position; return `{"point", "digests"}`.
 
-        Raises:
-            CheckpointUnderWay: another one is open.
+        Waits its turn behind a repair, a recovery, an export or another checkpoint, also one that interrupts it.
         """
+        while True:
+            await until_no_transfer(self.core.cell)
+            with contextlib.suppress(CheckpointUnderWay):
+                return await self._try_checkpoint()
+
+    async def _try_checkpoint(self) -> dict[str, Any]:
         token = int.from_bytes(os.urandom(7))
         future: asyncio.Future[dict[str, Any]] = self._loop.create_future()
         self._checkpoints[token] = future

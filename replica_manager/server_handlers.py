@@ -14,7 +14,6 @@ from replica_manager.config import Config
 from replica_manager.control.control_socket import Handler
 from replica_manager.control.errors import RequestRefused
 from replica_manager.control.event_stream import events_handler
-from replica_manager.errors import CheckpointUnderWay
 from replica_manager.network.key_files import member_files
 from replica_manager.ordering.peer_port import PeerTransport
 from replica_manager.ordering.stable_log import SqliteStableStorage
@@ -151,10 +150,7 @@ class ServerHandlers:
         if standing is not Standing.SERVING:
             # What it orders nobody takes, and nobody would end the waiting.
             raise RequestRefused("not_ready", f"this server is {standing.value}", "wait until it serves")
-        try:
-            return await self._server.checkpoint()
-        except CheckpointUnderWay as error:
-            raise RequestRefused("not_ready", str(error), error.hint) from error
+        return await self._server.checkpoint()
 
     def stop(self, parameters: dict[str, Any]) -> dict[str, Any]:
         """End the process in good order."""

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from exec_wrapper.wire import Ping, Pong, SetPart, SetState, StateSet, ToWrapper
+from replica_manager.cell.cell_state import CellState
 from replica_manager.control.errors import RequestRefused
 from replica_manager.core_output import ExportFailed
 from replica_manager.manager_core import ManagerCore
@@ -19,9 +20,16 @@ from replica_manager.state_files.errors import StateFileError
 from replica_manager.state_files.state_disk import StateFileWriter
 from replica_manager.state_files.state_file import StateHead
 
+TURN_S = 0.1
 PROGRESS_S = 0.2
 """Between two progress reports: a large state has hundreds of thousands of parts."""
 TOKEN_BYTES = 7
+
+
+async def until_no_transfer(cell: CellState) -> None:
+    """Wait until the domains are not sending their state for a checkpoint, export, repair or recovery."""
+    while cell.state_point is not None:
+        await asyncio.sleep(TURN_S)
 
 
 class StateSource(NamedTuple):
@@ -61,6 +69,7 @@ class StateExport:
         self._record = record
         self._steps: asyncio.Queue[ToWrapper | ExportFailed] = asyncio.Queue()
         self._writer: StateFileWriter | None = None
+        self._token = 0
         self._is_whole = False
         """Whether the file has its name."""
 
@@ -103,12 +112,10 @@ class StateExport:
             self._writer = StateFileWriter(path, may_overwrite=bool(parameters.get("overwrite")))
         except (OSError, StateFileError) as error:
             raise self._failure(path, error) from error
-        token = int.from_bytes(os.urandom(TOKEN_BYTES)) + 1
         # One thread: what it is closing or removing, it does not write any more.
         executor = ThreadPoolExecutor(1, "state-export")
         self._steps, self._is_whole = asyncio.Queue(), False
-        self._core.order_export(token)
-        self._touch()
+        self._order()
         try:
             async with contextlib.aclosing(self._write(self._writer, executor)) as reports:
                 async for report in reports:
@@ -120,12 +127,17 @@ class StateExport:
         except (OSError, StateFileError) as error:
             raise self._failure(path, error) from error
         finally:
-            self._core.abort_export(token)
+            self._core.abort_export(self._token)
             self._touch()
             closing = executor.submit(self._writer.close)
             self._writer = None
             executor.shutdown(wait=False)
             await asyncio.wrap_future(closing)
+
+    def _order(self) -> None:
+        self._token = int.from_bytes(os.urandom(TOKEN_BYTES)) + 1
+        self._core.order_export(self._token)
+        self._touch()
 
     @staticmethod
     def _path(parameters: dict[str, Any]) -> Path:
@@ -140,6 +152,9 @@ class StateExport:
         while True:
             step = await self._steps.get()
             match step:
+                case ExportFailed(is_displaced=True):
+                    await until_no_transfer(self._core.cell)
+                    self._order()
                 case ExportFailed(reason=reason):
                     self._record("export_failed", {"file": str(writer.path), "reason": reason})
                     hint = "see spare status and spare events; order it again"

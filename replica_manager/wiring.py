@@ -47,6 +47,7 @@ from replica_manager.execution.wrapper_session import WrapperLimits
 from replica_manager.faults.fencing import Fencing
 from replica_manager.fence_runner import FenceRunner, fence_of
 from replica_manager.file_limit import admit_connections
+from replica_manager.host_load import slowdown
 from replica_manager.hypervisor.hypervisor import DomainSpec, HypervisorError
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.identifiers import DomainId
@@ -635,6 +636,8 @@ class ServerAssembly:
             await self.domains.observe()
         except (HypervisorError, OSError) as error:
             self.events.record("hypervisor_failed", reason=str(error))
+        cpu_s = {domain: seen.cpu_seconds for domain, seen in self.domains.observed.items()}
+        self.server.core.on_host_load(slowdown(), cpu_s, monotonic_ms())
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)

@@ -1,5 +1,6 @@
 """Waits until a cell that was started serves, and tells what it is waiting for."""
 
+import re
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,10 +14,13 @@ from replica_manager.control.errors import ControlError, ControlTimeout, Process
 from replica_manager.control.member_process import ending, tail_of
 from replica_manager.control.process_records import ProcessRecord
 from replica_manager.control.processes import reap
+from replica_manager.host_load import LoadTimer
 
 POLL_S = 0.1
 ASK_TIMEOUT_S = 5.0
 SERVES = ("serving", "degraded")
+_GENERATION = re.compile(r"\.g\d+")
+_BOOT_HINT = "a domain is still booting: see state_dir/log/DOMAIN.console, or raise [timeouts] boot_ms"
 _HINTS = {
     "returning": "every server of the last configuration has to start; without witnesses `spare cell up --without N`"
     " goes on without one that has stopped for ever",
@@ -43,7 +47,7 @@ def wait_until_serving(
         config: complete configuration.
         records: the processes of all members.
         report: takes a line for every change.
-        limit_s: patience; it begins anew whenever a domain has taken in more of a state that is imported.
+        limit_s: how long no server may make progress; extended on an overloaded host.
         may_be_degraded: do not wait for what is known to be missing.
 
     Raises:
@@ -53,8 +57,8 @@ def wait_until_serving(
     paths = CellPaths.of(config)
     servers = [record for record in records if record.kind == "server"]
     shown: dict[int, str] = {}
-    imports: dict[int, Any] = {}
-    started_s = time.monotonic()
+    reached: set[tuple[int, str]] = set()
+    timer = LoadTimer(limit_s)
     while True:
         for record in records:
             _require_alive(record)
@@ -64,13 +68,15 @@ def wait_until_serving(
             if progress != shown.get(server.member):
                 report(f"{server.name}: {progress}")
                 shown[server.member] = progress
-            if answers[server.member].get("import") != imports.get(server.member):
-                # A state has no largest size: as long as it goes in, time is not up.
-                imports[server.member], started_s = answers[server.member].get("import"), time.monotonic()
+            # Without generations: one fresh domain after the other that fails at the same step is no progress.
+            step = (server.member, _GENERATION.sub("", progress) + str(answers[server.member].get("import")))
+            if step not in reached:
+                reached.add(step)
+                timer.restart()
         states = {str(answer.get("state", "starting")) for answer in answers.values()}
         if states == {"serving"} or (may_be_degraded and states <= set(SERVES)):
             return "serving" if states == {"serving"} else "degraded"
-        if time.monotonic() - started_s > limit_s:
+        if not timer.left_s():
             if states & set(SERVES) and states <= {*SERVES, "learning"}:
                 return "degraded"
             raise _late(servers, answers, shown, limit_s)
@@ -83,7 +89,8 @@ def _late(
     late = next(server for server in servers if shown[server.member] != "serving")
     message = f"{late.name} does not serve after {limit_s:g} s: {shown[late.member]}"
     state = str(answers[late.member].get("state", "starting"))
-    return ControlTimeout(message, _HINTS.get(state) or tail_of(Path(late.log), late.log_offset))
+    hint = _HINTS.get(state) or (_BOOT_HINT if " boots" in shown[late.member] else "")
+    return ControlTimeout(message, hint or tail_of(Path(late.log), late.log_offset))
 
 
 def _require_alive(record: ProcessRecord) -> None:

@@ -8,14 +8,17 @@ from replica_manager.config import Config
 from replica_manager.control.cell_view import CellView, look
 from replica_manager.control.errors import ControlTimeout
 from replica_manager.control.orders import order
+from replica_manager.host_load import LoadTimer
 
 POLL_S = 0.3
 
 
 def recover_and_wait(
-    config: Config, *, is_resilient: bool, report: Callable[[str], None], limit_s: float
+    config: Config, *, is_resilient: bool, report: Callable[[str], None], limit_s: float, is_fixed: bool = True
 ) -> Mapping[str, Any]:
     """Have the cell renew its domains; return what came of it: `number`, `recovery`, `renewed`, `given_up`.
+
+    Unless `is_fixed`, progress restarts `limit_s`, and an overloaded host extends it.
 
     Raises:
         ControlTimeout: it has not ended in time; it goes on.
@@ -24,9 +27,9 @@ def recover_and_wait(
     """
     number = int(order(config, "recover", kind="resilient" if is_resilient else "lightweight")["number"])
     report(f"recovery {number} has begun")
-    deadline_s = time.monotonic() + limit_s
+    timer = LoadTimer(limit_s, is_fixed=is_fixed)
     shown = ""
-    while time.monotonic() < deadline_s:
+    while timer.left_s():
         view = look(config)
         for answer in view.answers.values():
             last = answer.get("last_recovery")
@@ -36,6 +39,7 @@ def recover_and_wait(
         if text and text != shown:
             report(text)
             shown = text
+            timer.restart()
         time.sleep(POLL_S)
     raise ControlTimeout(f"recovery {number} has not ended after {limit_s:g} s: {shown}", "see spare status")
 

@@ -9,6 +9,7 @@ from replica_manager.config import Config
 from replica_manager.control.cell_view import CellView, look
 from replica_manager.control.errors import ControlTimeout
 from replica_manager.control.orders import order
+from replica_manager.host_load import LoadTimer
 
 POLL_S = 0.3
 
@@ -30,7 +31,7 @@ def images_to_roll(config: Config, wanted: str, servers: Sequence[int]) -> Mappi
 
 
 def roll_and_wait(
-    config: Config, images: Mapping[int, str], report: Callable[[str], None], limit_s: float
+    config: Config, images: Mapping[int, str], report: Callable[[str], None], limit_s: float, *, is_fixed: bool = True
 ) -> Mapping[str, Any]:
     """Have the cell change to other images; return what came of it, as a row of `roll_outs` of the status.
 
@@ -41,10 +42,12 @@ def roll_and_wait(
     """
     number = int(order(config, "roll", images={str(server): image for server, image in images.items()})["number"])
     report(f"roll-out {number} has begun")
-    return wait_for_end(config, number, report, limit_s)
+    return wait_for_end(config, number, report, limit_s, is_fixed=is_fixed)
 
 
-def halt_and_wait(config: Config, reason: str, report: Callable[[str], None], limit_s: float) -> Mapping[str, Any]:
+def halt_and_wait(
+    config: Config, reason: str, report: Callable[[str], None], limit_s: float, *, is_fixed: bool = True
+) -> Mapping[str, Any]:
     """Halt the roll-out that is under way, and wait until the former images are back.
 
     Raises:
@@ -53,18 +56,22 @@ def halt_and_wait(config: Config, reason: str, report: Callable[[str], None], li
     """
     number = int(order(config, "halt_roll", reason=reason)["number"])
     report(f"roll-out {number} is halted")
-    return wait_for_end(config, number, report, limit_s)
+    return wait_for_end(config, number, report, limit_s, is_fixed=is_fixed)
 
 
-def wait_for_end(config: Config, number: int, report: Callable[[str], None], limit_s: float) -> Mapping[str, Any]:
+def wait_for_end(
+    config: Config, number: int, report: Callable[[str], None], limit_s: float, *, is_fixed: bool = True
+) -> Mapping[str, Any]:
     """Wait until a roll-out has ended, and tell what it does.
+
+    Unless `is_fixed`, progress restarts `limit_s`, and an overloaded host extends it.
 
     Raises:
         ControlTimeout: it has not ended in time; it goes on.
     """
-    deadline_s = time.monotonic() + limit_s
+    timer = LoadTimer(limit_s, is_fixed=is_fixed)
     shown = ""
-    while time.monotonic() < deadline_s:
+    while timer.left_s():
         view = look(config)
         for answer in view.answers.values():
             ended = next((row for row in answer.get("roll_outs", ()) if int(row["number"]) == number), None)
@@ -74,6 +81,7 @@ def wait_for_end(config: Config, number: int, report: Callable[[str], None], lim
         if text and text != shown:
             report(text)
             shown = text
+            timer.restart()
         time.sleep(POLL_S)
     raise ControlTimeout(f"roll-out {number} has not ended after {limit_s:g} s: {shown}", "see spare status")
 

@@ -15,6 +15,7 @@ from typing import Any, Literal, Protocol
 from exec_wrapper.wire import FromWrapper, ToWrapper, WrapperHello
 from replica_manager.execution.errors import LinkError
 from replica_manager.execution.feed import PowerAction
+from replica_manager.host_load import load_timeout
 from replica_manager.hypervisor.hypervisor import (
     DiskLeft,
     DomainEvent,
@@ -275,7 +276,7 @@ class LocalDomains:
             await asyncio.wait([before])
         domain = record.spec.domain_id
         try:
-            async with asyncio.timeout(HYPERVISOR_TIMEOUT_S):
+            async with load_timeout(HYPERVISOR_TIMEOUT_S):
                 await self._ask_until_answered(record, action)
         except (HypervisorError, TimeoutError) as error:
             reason = str(error) or f"no answer in {HYPERVISOR_TIMEOUT_S:g} s"

@@ -15,6 +15,7 @@ from exec_wrapper.wire import FromWrapper, ToWrapper, WrapperHello
 from replica_manager.execution.errors import LinkError
 from replica_manager.execution.large_frames import frame_parts
 from replica_manager.execution.wrapper_session import NO_EPOCH, WrapperLimits, WrapperSession
+from replica_manager.host_load import load_timeout
 from replica_manager.large_values import MemoryBuffer, NewBuffer
 from replica_manager.paced_writer import PacedWriter
 
@@ -55,7 +56,7 @@ class LinkSettings:
     write_buffer_bytes_max: int = 64 * 1024 * 1024
     """Bytes that wait for a domain that does not read, for instance a suspended one.  At least two frames."""
     open_timeout_ms: int = 300_000
-    """From `open` to the echo: a virtual machine boots meanwhile."""
+    """From `open` to the echo: a virtual machine boots meanwhile.  Extended on an overloaded host."""
     new_buffer: NewBuffer = MemoryBuffer
     """Collects a large answer while it arrives."""
 
@@ -219,7 +220,7 @@ class _StreamLink:
         """See `WrapperLink`."""
         timeout_s = self._settings.open_timeout_ms / 1000
         try:
-            async with asyncio.timeout(timeout_s):
+            async with load_timeout(timeout_s):
                 return await self._open(epoch)
         except TimeoutError as error:
             raise LinkError(f"no wrapper answered at {self._target()} within {timeout_s:g} s") from error

@@ -14,6 +14,7 @@ from replica_manager.cell.roles import Role
 from replica_manager.core_output import CoreOutput, NamedEvent
 from replica_manager.execution.feed import Feed, Power
 from replica_manager.execution.request_log import RequestLog, RequestRecord
+from replica_manager.faults.overload import Overload
 from replica_manager.faults.resolving import held_data
 from replica_manager.faults.role_plan import plan_roles
 from replica_manager.faults.stall_clock import StallClock
@@ -69,6 +70,7 @@ class FaultHandling:
         self._voter = voter
         self._rest = rest
         self.clock = StallClock(settings.stall_start_ms, settings.stall_max_ms)
+        self.overload = Overload(server, cell)
         self._deserted = 0
         """The number that is held because nobody is left to live through it."""
         self._looked_ms = 0
@@ -213,16 +215,17 @@ class FaultHandling:
         stall.attempts += 1
         stall.round_from = self._cell.sequence + 1
         stall.due_ms = now_ms + min(self._settings.stall_max_ms, self.clock.limit_ms << min(stall.attempts - 1, 8))
-        self._order_stalled(record, is_late, output)
+        self._order_stalled(record, is_late, now_ms, output)
 
-    def _order_stalled(self, record: RequestRecord, is_late: bool, output: CoreOutput) -> None:
+    def _order_stalled(self, record: RequestRecord, is_late: bool, now_ms: int, output: CoreOutput) -> None:
         """Ask for as many domains as are needed: if votes only diverge, those that are still to come may agree."""
         votes = self._voter.counted_votes(record)
         matching = max(Counter(votes.values()).values(), default=0)
         silent = sum(1 for active in self._cell.domains_in(Role.ACTIVE) if active.domain not in votes)
         count = max(1, self._cell.threshold - matching - (0 if is_late else silent))
-        # A client can make a correct domain rewind, and so be late.  Its own server suspects it if that lasts.
-        suspects = is_late and not self._cell.mode.is_best_effort
+        # A correct domain is late if a client makes it rewind, or its host is overloaded.  Its own server judges it.
+        is_excused = self._cell.mode.is_best_effort or self.overload.excuses(self._awaited(record), now_ms)
+        suspects = is_late and not is_excused
         stalled = Stalled(record.sequence, self._cell.sequence, sorted(votes), count, suspects)
         output.proposals.append(encode_entry(stalled))
         data = {"sequence": record.sequence, "contributed": sorted(votes), "count": count, "late": is_late}

@@ -17,6 +17,7 @@ from replica_manager.cell.roles import Role
 from replica_manager.core_output import CoreOutput
 from replica_manager.execution.feed import Feed, Power
 from replica_manager.execution.request_log import RequestLog
+from replica_manager.faults.overload import Overload
 from replica_manager.identifiers import DomainId
 
 EXTRA_FACTOR = 4
@@ -47,9 +48,15 @@ class DomainWatch:
     """Watches the feeds of one server."""
 
     def __init__(
-        self, settings: WatchSettings, cell: CellState, requests: RequestLog, feeds: Mapping[DomainId, Feed]
+        self,
+        settings: WatchSettings,
+        cell: CellState,
+        requests: RequestLog,
+        feeds: Mapping[DomainId, Feed],
+        overload: Overload | None = None,
     ) -> None:
-        """Nobody is late."""
+        """No domain is late; `overload` extends the time limits."""
+        self._overload = overload
         self._settings = settings
         self._cell = cell
         self._requests = requests
@@ -90,7 +97,9 @@ class DomainWatch:
         # After a pause of this process: what came meanwhile was not late.
         if is_idle or is_late or owed != waiting.owed:
             waiting.owed, waiting.since_ms = owed, now_ms
-        return now_ms - waiting.since_ms
+        if self._overload is None or self._overload.slowdown == 1:
+            return now_ms - waiting.since_ms
+        return int((now_ms - waiting.since_ms) / self._overload.factor(feed.domain, now_ms))
 
     def _is_agreed(self, sequence: int) -> bool:
         record = self._requests.get(sequence)

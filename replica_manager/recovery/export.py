@@ -117,7 +117,9 @@ class Export:
     def on_refused(self, token: int, open_point: int, output: CoreOutput) -> None:
         """The point was void, or another one has taken its place."""
         if self._token == token:
-            self._fail(f"a checkpoint, repair or recovery at {open_point} comes first", output)
+            reason = f"a checkpoint, repair or recovery at {open_point} comes first"
+            output.export.append(ExportFailed(reason, is_displaced=True))
+            self._end(output)
 
     # -- the vote on the state ---------------------------------------------------------------------------------
 

@@ -38,6 +38,7 @@ from replica_manager.ordering.peer_link import join_frames
 from replica_manager.peer_messages import (
     FetchPart,
     FetchResult,
+    Overloaded,
     Part,
     PeerMessage,
     Position,
@@ -190,6 +191,7 @@ def peer_messages() -> list[PeerMessage]:
         Presence("learning", 1000),
         Relay(payloads[0]),
         Returned(1, 1),
+        Overloaded(),
         ResultPart(1, 7, 2, 9, 0, b"part"),
         ResultReceived(1, 4),
     ]

@@ -3,9 +3,12 @@
 import json
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from replica_manager.control.checkpoint import take_checkpoint
+from replica_manager.control.state_transfer import export_state
 from replica_manager.intake.port import Outcome
 from tests.operations.live_cell import LiveCell
 from tests.operations.poisonous_service import POISON
@@ -34,6 +37,23 @@ def test_domains_are_activated_and_retired_by_order(make_cell: Callable[..., Liv
     assert (code, "is retired, not passive" in err) == (1, True)
     code, _, err = cell.spare("retire", "s9.g9", "--yes")
     assert (code, "no domain s9.g9" in err) == (1, True)
+
+
+def test_checkpoints_and_exports_wait_for_each_other_and_for_a_repair(make_cell, tmp_path) -> None:
+    cell = make_cell()
+    cell.ok("cell", "up")
+    cell.put_and_get()
+    cell.ok("retire", "s0.g2", "--yes")
+    with ThreadPoolExecutor(4) as pool:
+
+        def is_repaired_after_a_round() -> bool:
+            checkpoints = [pool.submit(take_checkpoint, cell.config, 300) for _ in range(3)]
+            export = pool.submit(export_state, cell.config, tmp_path / "state", print, may_overwrite=True)
+            assert all(checkpoint.result().is_equal for checkpoint in checkpoints)
+            assert export.result()["parts"] > 0
+            return bool(cell.events("repaired"))
+
+        cell.wait("the repair", is_repaired_after_a_round)
 
 
 def test_a_server_leaves_for_maintenance_and_joins_again(make_cell: Callable[..., LiveCell]) -> None:

@@ -158,20 +158,28 @@ def test_a_caller_that_hangs_up_ends_the_export(cell: CellWithDisk, tmp_path: Pa
     assert cell.recorded == 2 * [("export_failed", {"file": str(tmp_path / "f"), "reason": "it was given up"})]
 
 
-def test_a_repair_that_comes_first_is_named(cell: CellWithDisk, tmp_path: Path) -> None:
-    async def scenario() -> None:
+def test_an_export_that_a_repair_interrupts_goes_on_after_it(cell: CellWithDisk, tmp_path: Path) -> None:
+    async def export() -> list[dict[str, Any]]:
+        return [report async for report in reports(cell.open(), tmp_path / "f")]
+
+    async def scenario() -> int:
         cell.pause(PASSIVE_1)
-        waiting = asyncio.ensure_future(anext(reports(cell.open(), tmp_path / "f")))
-        await asyncio.sleep(0.05)
+        waiting = asyncio.ensure_future(export())
+        await asyncio.sleep(0)
         kill(cell, ACTIVE_0)
         for _ in range(20):
             cell.tick(50)
             await asyncio.sleep(0)
-        with pytest.raises(RequestRefused, match=r"a checkpoint, repair or recovery at \d+ comes first"):
-            await waiting
+        assert cell.told("repair_ordered")
+        cell.proceed(PASSIVE_1)
+        async with asyncio.timeout(60):
+            while not waiting.done():
+                cell.tick(50)
+                await asyncio.sleep(0.01)
+        return waiting.result()[-1]["done"]["point"]
 
-    asyncio.run(scenario())
-    assert os.listdir(tmp_path) == []
+    assert asyncio.run(scenario()) > cell.told("repair_ordered")[0]["point"]
+    assert os.listdir(tmp_path) == ["f"]
 
 
 def test_one_state_is_exported_at_a_time(cell: CellWithDisk, tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ MARGIN_S = 600.0
 @click.option("--image", "wanted", default="", help="NAME or NAME-DIGEST.  [default: what the configuration names]")
 @click.option("-s", "--server", "servers", type=int, multiple=True, help="Only this server; may be given again.")
 @click.option("--halt", is_flag=True, help="Halt the one that is under way: the former images come back.")
-@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: time to boot, and ten minutes]")
+@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: while there is progress]")
 @config_option
 @output_option
 @plan_options
@@ -57,14 +57,16 @@ def roll(
     if halt:
         if not confirm_plan(["bring the former images back"], yes=yes, dry_run=dry_run, needs_answer=False):
             return ExitCode.OK
-        return _show(output, halt_and_wait(config, "the operator halted it", progress(), limit_s))
+        return _show(
+            output, halt_and_wait(config, "the operator halted it", progress(), limit_s, is_fixed=bool(timeout_s))
+        )
     if config.hypervisor.driver == "subprocess" and not any(one.image for one in config.server):
         raise click.UsageError("the domains of this cell have no image: name one in [service], see spare image add")
     images = images_to_roll(config, wanted, servers)
     plan = [f"change server {server} to {image}" for server, image in images.items()]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=False):
         return ExitCode.OK
-    return _show(output, roll_and_wait(config, images, progress(), limit_s))
+    return _show(output, roll_and_wait(config, images, progress(), limit_s, is_fixed=bool(timeout_s)))
 
 
 @click.command()

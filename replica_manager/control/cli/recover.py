@@ -12,7 +12,7 @@ MARGIN_S = 300.0
 
 @click.command()
 @click.option("--resilient", is_flag=True, help="Active domains give their states too: what was executed is compared.")
-@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: time to boot, and five minutes]")
+@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: while there is progress]")
 @config_option
 @output_option
 @click.pass_obj
@@ -26,7 +26,9 @@ def recover(settings: Settings, resilient: bool, timeout_s: float | None, output
     from replica_manager.control.recovery_wait import recover_and_wait
 
     limit_s = timeout_s or config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
-    outcome = recover_and_wait(config, is_resilient=resilient, report=progress(), limit_s=limit_s)
+    outcome = recover_and_wait(
+        config, is_resilient=resilient, report=progress(), limit_s=limit_s, is_fixed=bool(timeout_s)
+    )
     if output == "json":
         print_json(dict(outcome))
     else:
