@@ -21,6 +21,7 @@ from replica_manager.cell.entries import HaltRollOut, ProveImage, RollOutBegun, 
 from replica_manager.cell.point_release import release_point
 from replica_manager.cell.recoveries import Recovery
 from replica_manager.cell.restart_entries import conclude_restart
+from replica_manager.cell.revival import is_reviving
 from replica_manager.cell.roles import Role
 from replica_manager.cell.roll_outs import ATTEMPTS_BACK_MAX, COMPLETE, Done, RollOut, RollPlan, Waiting, plan_roll_out
 from replica_manager.identifiers import DomainId, server_of
@@ -229,6 +230,11 @@ def maybe_end(cell: "CellState", sequence: int) -> tuple[Effect, ...]:
 def _maybe_raise_format(cell: "CellState") -> tuple[Effect, ...]:
     """States are given in the newest format that everybody reads; while a server is away nobody knows what it reads."""
     present = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
+    if is_reviving(cell):
+        # An ended domain may be booted again, and the image of a server without domains is of an unknown format.
+        if {record.server for record in present} != set(cell.members):
+            return ()
+        present += tuple(cell.domains[domain] for domain in cell.revival.ended)
     newest = min((record.state_format for record in present), default=0)
     if newest <= cell.roll_outs.state_format or not all(member.is_live for member in cell.members.values()):
         return ()

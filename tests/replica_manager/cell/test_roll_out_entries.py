@@ -27,6 +27,7 @@ from replica_manager.cell.entries import (
     CellEntry,
     Convicted,
     DomainReady,
+    Ended,
     HaltRollOut,
     NextBooted,
     ProveImage,
@@ -40,11 +41,12 @@ from replica_manager.cell.entries import (
     Stopped,
     Suspected,
     Switch,
+    VersionRaised,
     encode_entry,
 )
 from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
 from replica_manager.cell.roles import Role
-from replica_manager.cell.roll_out_entries import plan_of
+from replica_manager.cell.roll_out_entries import _maybe_raise_format, plan_of
 from replica_manager.cell.roll_outs import Done, RollOut, RollOuts, RollPlan, RollStep, Waiting
 from replica_manager.cell.state_points import RECOVERY
 from replica_manager.identifiers import DomainId
@@ -357,6 +359,29 @@ def test_a_step_that_is_not_the_next_one_does_not_begin() -> None:
     cell.roll(0, 1)
     assert cell.order(entry) == (), "server 0 comes first"
     assert cell.state.recoveries.current is None
+
+
+@pytest.mark.parametrize(("ended", "state_format"), [((), 2), ((A0, A1), 1)])
+def test_the_format_is_not_raised_above_what_an_ended_domain_reads(ended, state_format) -> None:
+    """Its disk may be one of the last copies, and it would be refused when it is booted again."""
+    cell = Cell()
+    cell.order(VersionRaised(3, 0))
+    for domain in (A0, P0, A1, P1):
+        cell.state.table.note_image(cell.state.domains[domain], OLD, 1 if domain in ended else 2)
+    for domain in ended:
+        cell.order(Ended(domain, "killed", cell.state.sequence))
+    _maybe_raise_format(cell.state)
+    assert cell.state.roll_outs.state_format == state_format
+
+
+def test_the_format_is_not_raised_while_a_server_has_no_domain() -> None:
+    cell = Cell()
+    cell.order(VersionRaised(3, 0))
+    for domain in (A0, P0, A1, P1):
+        cell.state.table.note_image(cell.state.domains[domain], OLD, 2)
+    for domain in (A1, P1):
+        cell.order(Stopped(domain, "its image is old", cell.state.sequence))
+    assert _maybe_raise_format(cell.state) == ()
 
 
 def test_when_all_run_the_new_image_states_get_its_format_and_are_compared_next_time() -> None:
