@@ -4,6 +4,7 @@ A recipe says which Debian release and packages, wheels and project packages go 
 and what the guest starts.  A `[variant.NAME]` table adds to it.  `docs/images.md` documents every key.
 """
 
+import re
 import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -13,6 +14,7 @@ import msgspec
 
 from images.apt_sources import DEBIAN_RELEASES
 from images.errors import RecipeInvalid, RecipeUnknown
+from images.typed_text import NotText, character_hint, decode_text
 
 RECIPES: Final = Path(__file__).parent / "recipes"
 VARIANT_SEPARATOR: Final = "+"
@@ -142,9 +144,14 @@ def load_recipe(name: str, directory: Path = RECIPES) -> Recipe:
         known = ", ".join(recipe_names(directory)) or "none"
         raise RecipeUnknown(f"There is no recipe {name!r}.", f"Known recipes: {known}.")
     try:
-        recipe = msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), Recipe)
-    except (tomllib.TOMLDecodeError, msgspec.ValidationError, UnicodeDecodeError) as error:
-        raise RecipeInvalid(f"{path.name}: {error}", "docs/images.md lists the keys of a recipe.") from error
+        text = decode_text(path.read_bytes())
+        recipe = msgspec.convert(tomllib.loads(text), Recipe)
+    except NotText as error:
+        raise RecipeInvalid(f"{path.name} {error}.", error.hint) from error
+    except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
+        place = re.search(r"at line (\d+)", str(error))
+        hint = character_hint(text.split("\n")[int(place[1]) - 1]) if place else ""
+        raise RecipeInvalid(f"{path.name}: {error}", hint or "docs/images.md lists the keys of a recipe.") from error
     mistakes = list(_mistakes(recipe, path))
     if mistakes:
         raise RecipeInvalid(f"{path.name}: " + "; ".join(mistakes) + ".", "docs/images.md lists the keys.")

@@ -57,7 +57,7 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     state_dir: str = "var/cell"
     """Durable files: agreement logs, overlays, keys.  Relative to the configuration file."""
     runtime_dir: str = ""
-    """Sockets; short, and in memory.  Default `/run/spare/<name>`, or below `/dev/shm` where `/run` is on a disk."""
+    """Sockets; short, and in memory.  Default `/run/spare/<name>`, or below `/dev/shm`; see `config_defaults`."""
     durability: Literal["sync", "async", "none"] = "sync"
     fencing: str = "local"
     """`local` (one machine), `none`, or a command; used with `witnesses = 0`."""

@@ -4,7 +4,10 @@ import ipaddress
 import re
 from typing import NamedTuple
 
-_HOST_NAME = re.compile(r"(?=.{1,253}$)[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?(?:\.[A-Za-z0-9-]{1,63})*")
+from images.typed_text import hidden_character
+
+_HOST_NAME = re.compile(r"(?=.{1,253}$)\w(?:[\w-]{0,61}\w)?(?:\.[\w-]{1,63})*\.?", re.ASCII)
+"""With underscores, which container platforms put into names, and with the final dot of an absolute name."""
 
 
 class Address(NamedTuple):
@@ -22,6 +25,8 @@ def parse_address(text: str) -> Address:
     Raises:
         ValueError: `text` is no address; the message says what is wrong with it.
     """
+    if hidden := hidden_character(text):
+        raise ValueError(f'"{text}" contains the character {hidden}')
     host, separator, port_text = text.rpartition(":")
     if not separator:
         raise ValueError(f'"{text}" has no port')
@@ -36,6 +41,8 @@ def _host(host: str) -> str:
             return str(ipaddress.IPv6Address(host[1:-1]))
         except ValueError as error:
             raise ValueError(f'"{host}" is no IPv6 address in brackets') from error
+    if "://" in host:
+        raise ValueError(f'"{host}" is a URL: leave out "{host.partition("://")[0]}://"')
     if ":" in host:
         raise ValueError(f'an IPv6 address stands in brackets: "[{host}]:port"')
     if re.fullmatch(r"[0-9.]+", host):

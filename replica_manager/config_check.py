@@ -5,12 +5,13 @@ members against each other (`config_value_rules`, `config_member_rules`), and fo
 images and disks (`config_environment`).  A mistake is reported once, not again as its consequences.
 """
 
-from collections.abc import Callable
 from pathlib import Path
 
+from images.typed_text import NotText, decode_text
 from replica_manager.config import Config
 from replica_manager.config_decode import decode
 from replica_manager.config_defaults import complete
+from replica_manager.config_effects import check_paths, check_unused
 from replica_manager.config_environment import ImageProblem, check_environment
 from replica_manager.config_findings import ConfigError, Finding, Report
 from replica_manager.config_http import check_certificate, check_http
@@ -54,17 +55,18 @@ def _examine(path: Path) -> tuple[Config, Report]:
     text = read_text(path)
     if isinstance(text, Finding):
         return complete(decode({}, Report(is_partial=True)), path), Report(findings=[text])
-    parsed = parse(text)
+    parsed = parse(text, Config)
     report = Report(
         positions=find_positions(parsed.text),
         findings=list(parsed.findings),
         broken_keys=parsed.broken_keys,
         is_partial=bool(parsed.findings),
     )
-    config = complete(with_image_defaults(decode(parsed.values, report), path, report), path)
+    config = decode(parsed.values, report)
+    check_paths(config, report)
+    config = complete(with_image_defaults(config, path, report), path)
     config = derive_sizes(config, report)
-    rules: tuple[Callable[[Config, Report], None], ...] = (check_values, check_request_size, check_http, check_members)
-    for rule in rules:
+    for rule in (check_values, check_unused, check_request_size, check_http, check_members):
         rule(config, report)
     return config, report
 
@@ -72,18 +74,19 @@ def _examine(path: Path) -> tuple[Config, Report]:
 def read_text(path: Path) -> str | Finding:
     """Return the text of a file that an operator wrote, or why it cannot be one."""
     try:
-        content = path.read_bytes()
+        with path.open("rb") as file:
+            content = file.read(FILE_BYTES_MAX + 1)
+        size = max(len(content), path.stat().st_size)
     except FileNotFoundError:
         return Finding("error", 0, "", "there is no such file", "name one with -c FILE or SPARE_CONFIG")
     except OSError as error:
         return Finding("error", 0, "", f"cannot be read: {error.strerror}")
     if len(content) > FILE_BYTES_MAX:
-        return Finding("error", 0, "", f"has {len(content)} bytes; a configuration has at most {FILE_BYTES_MAX}")
+        return Finding("error", 0, "", f"has {size} bytes; a configuration has at most {FILE_BYTES_MAX}")
     try:
-        return content.decode()
-    except UnicodeDecodeError as error:
-        line = content[: error.start].count(b"\n") + 1
-        return Finding("error", line, "", "is not UTF-8 text")
+        return decode_text(content)
+    except NotText as error:
+        return Finding("error", error.line, "", str(error), error.hint)
 
 
 def _raise_errors(path: Path, report: Report) -> None:

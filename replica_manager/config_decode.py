@@ -14,8 +14,10 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import FieldInfo
 
+from images.typed_text import hidden_character
 from replica_manager.config import Config
-from replica_manager.config_findings import Report, did_you_mean
+from replica_manager.config_findings import Report, closest, did_you_mean
+from replica_manager.config_hints import value_hint
 from replica_manager.config_positions import KeyPath
 
 Section = TypeVar("Section", bound=msgspec.Struct)
@@ -88,7 +90,9 @@ def _strip_meta(wanted: Any) -> tuple[Any, Meta | None]:
 
 def _decode_section(section: type[Section], values: Any, path: KeyPath, report: Report) -> Section:
     if not isinstance(values, dict):
-        report.error(path, f"expected a section, found {_show(values)}", f"write [{path[0]}] on a line of its own")
+        header = f"[[{_dotted(path)}]]" if isinstance(path[-1], int) else f"[{_dotted(path)}]"
+        found = "double brackets" if _is_list_of_tables(values) else _show(values)
+        report.error(path, f"expected a section, found {found}", f"write {header} on a line of its own")
         report.taint(path)
         values = {}
     fields = section_fields(section)
@@ -121,7 +125,8 @@ def _report_wrong(wanted: Any, value: Any, path: KeyPath, report: Report) -> Non
     elif origin is list and isinstance(value, list) and arguments[0] is not str:
         elements = [(index, arguments[0], item) for index, item in enumerate(value)]
     else:
-        report.error(path, f"expected {describe_type(wanted)}, found {_show(value)}", _suggest(wanted, value))
+        hint = value_hint(str(path[-1]), wanted, value)
+        report.error(path, f"expected {describe_type(wanted)}, found {_show(value)}", hint)
         return
     for key, element_type, element in elements:
         try:
@@ -132,7 +137,7 @@ def _report_wrong(wanted: Any, value: Any, path: KeyPath, report: Report) -> Non
 
 def _decode_list(section: type[Section], value: Any, path: KeyPath, report: Report) -> list[Section]:
     if not isinstance(value, list):
-        report.error(path, f"expected one section per {path[-1]}", f"write [[{path[-1]}]] with double brackets")
+        report.error(path, f"expected one section per {path[-1]}", f"write [[{_dotted(path)}]] with double brackets")
         report.taint(path)
         return []
     return [_decode_section(section, element, (*path, index), report) for index, element in enumerate(value)]
@@ -162,22 +167,23 @@ def _stand_in(field: FieldInfo) -> Any:
 
 
 def _report_unknown(values: Mapping[str, Any], known: Sequence[str], path: KeyPath, report: Report) -> None:
+    absent = [name for name in known if name not in values]
     for name in values:
-        if name not in known:
-            is_section = isinstance(values[name], dict) or _is_list_of_tables(values[name])
-            kind = "section" if is_section else "key"
-            report.error((*path, name), f"unknown {kind} `{name}`", _suggest_name(name, known, path, report))
+        if name in known:
+            continue
+        is_section = isinstance(values[name], dict) or _is_list_of_tables(values[name])
+        homes = [home for home in _homes_of(name, report.document or Config) if home != _section_name(path)]
+        meant = "" if homes else closest(name, known)
+        hint = "it belongs " + " or ".join(homes) if homes else did_you_mean(name, [meant] if meant in absent else [])
+        if hidden := hidden_character(name):
+            hint = f"the name contains the character {hidden}"
+        report.error((*path, name), f"unknown {'section' if is_section else 'key'} `{name}`", hint)
+        if meant in absent and closest(name, [meant], cutoff=0.8):
+            report.taint((*path, meant))  # its default is not what was meant
 
 
 def _is_list_of_tables(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and all(isinstance(element, dict) for element in value)
-
-
-def _suggest_name(name: str, known: Sequence[str], path: KeyPath, report: Report) -> str:
-    homes = [home for home in _homes_of(name, report.document or Config) if home != _section_name(path)]
-    if homes:
-        return "it belongs " + " or ".join(homes)
-    return did_you_mean(name, known)
 
 
 def _homes_of(name: str, document: type[msgspec.Struct]) -> list[str]:
@@ -196,22 +202,11 @@ def _homes_of(name: str, document: type[msgspec.Struct]) -> list[str]:
 def _section_name(path: KeyPath) -> str:
     if not path:
         return "at the top of the file, above the first section"
-    return f"into [[{path[0]}]]" if len(path) > 1 else f"into [{path[0]}]"
+    return f"into [[{_dotted(path)}]]" if len(path) > 1 else f"into [{path[0]}]"
 
 
-def _suggest(wanted: Any, value: Any) -> str:
-    base, _ = _strip_meta(wanted)
-    if typing.get_origin(base) is typing.Literal and isinstance(value, str):
-        return did_you_mean(value, typing.get_args(base))
-    if base in (int, float) and isinstance(value, str) and value.replace("_", "").isdigit():
-        return f"write {value} without quotes"
-    if base is bool and isinstance(value, str) and value.lower() in ("true", "false"):
-        return f"write {value.lower()} without quotes"
-    if isinstance(value, dict) and typing.get_origin(base) is typing.Union:
-        return "write a key that contains a dot in quotes"
-    if typing.get_origin(base) is list and isinstance(value, str):
-        return f'write ["{value}"]'
-    return ""
+def _dotted(path: KeyPath) -> str:
+    return ".".join(key for key in path if isinstance(key, str))
 
 
 def _show(value: Any) -> str:

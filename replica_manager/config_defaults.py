@@ -56,7 +56,7 @@ def _complete_cell(cell: CellSection, directory: Path) -> CellSection:
         cell,
         witnesses=mode_of(cell.mode, cell.f).server_count - 1 if cell.witnesses is None else cell.witnesses,
         state_dir=_absolute(cell.state_dir, directory),
-        runtime_dir=_absolute(cell.runtime_dir or f"{_volatile_root()}/spare/{cell.name}", directory),
+        runtime_dir=_absolute(cell.runtime_dir or _default_runtime_dir(cell.name), directory),
     )
 
 
@@ -140,6 +140,21 @@ def _loopback(first_port: int, member: int) -> str:
     return f"127.0.0.1:{first_port + member}"
 
 
+def _default_runtime_dir(name: str) -> str:
+    """Return root's directory, or the user's own one unless root's has this cell or belongs to the user."""
+    user = os.geteuid()
+    shared, own = f"{_volatile_root()}/spare", f"/dev/shm/spare-{user}/{name}"  # noqa: S108
+    is_shared = os.path.exists(f"{shared}/{name}") or os.access(shared, os.W_OK)
+    return f"{shared}/{name}" if user == 0 or (is_shared and not os.path.exists(own)) else own
+
+
+def _with_home(path: str) -> str:
+    try:
+        return os.path.expanduser(path)
+    except ValueError:
+        return path  # no name of a user, which is reported as such
+
+
 def _volatile_root() -> str:
     """Return a directory in memory: libvirt writes and syncs a file there at every suspend and resume of a domain."""
     mounts = (line.split() for line in Path("/proc/mounts").read_text().splitlines())
@@ -148,4 +163,4 @@ def _volatile_root() -> str:
 
 
 def _absolute(path: str, directory: Path) -> str:
-    return os.path.normpath(directory / Path(path).expanduser()) if path else path
+    return os.path.normpath(directory / _with_home(path)) if path else path

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from replica_manager.config import Config, ServerSection
 from replica_manager.config_findings import Report
+from replica_manager.config_hints import command_hint
 from replica_manager.config_positions import KeyPath
 from replica_manager.hypervisor.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
 
@@ -49,14 +50,22 @@ def _check_images(config: Config, report: Report, image_problem: ImageProblem) -
 def _check_program(config: Config, report: Report) -> None:
     command = config.service.command
     if config.hypervisor.driver == "subprocess" and command and shutil.which(command[0]) is None:
-        report.error(("service", "command"), f"`{command[0]}` is not an executable program on this machine")
+        report.error(
+            ("service", "command"), f"`{command[0]}` is not an executable program on this machine", _list_hint(command)
+        )
+
+
+def _list_hint(command: list[str]) -> str:
+    return command_hint(command[0]) if len(command) == 1 and " " in command[0] and "/" not in command[0] else ""
 
 
 def _check_commands(config: Config, report: Report) -> None:
     """Programs that are called when something has happened.  Not needed to start, nor where only a proxy runs."""
     alarm, fencing = config.alarm.command, config.cell.fencing
     if alarm and shutil.which(alarm[0]) is None:
-        report.error(("alarm", "command"), f"the alarm command `{alarm[0]}` is not an executable program")
+        report.error(
+            ("alarm", "command"), f"the alarm command `{alarm[0]}` is not an executable program", _list_hint(alarm)
+        )
     if config.cell.witnesses or fencing in ("none", "local"):
         return
     with suppress(ValueError):  # which is reported as such
@@ -113,6 +122,6 @@ def _is_here(config: Config, host: str) -> bool:
 
 def disk_of(directory: Path) -> int:
     """Return the device of `directory`, or of the nearest directory above that exists."""
-    while not directory.exists() and directory != directory.parent:
+    while not os.path.exists(directory) and directory != directory.parent:
         directory = directory.parent
     return directory.stat().st_dev

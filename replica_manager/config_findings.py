@@ -108,9 +108,16 @@ def render_path(path: KeyPath) -> str:
     return text
 
 
+def closest(wrong: str, known: Iterable[str], cutoff: float = 0.6) -> str:
+    """Return the known word that `wrong` is probably a misspelling of, or an empty string."""
+    words = list(known)
+    for spelling in (wrong.lower().replace("-", "_"), wrong):
+        if close := difflib.get_close_matches(spelling, words, n=1, cutoff=cutoff):
+            return close[0]
+    return ""
+
+
 def did_you_mean(wrong: str, known: Iterable[str]) -> str:
     """Return a suggestion for a mistyped word, or an empty string if nothing is near."""
-    close = difflib.get_close_matches(wrong.lower().replace("-", "_"), known, n=1, cutoff=0.6)
-    if not close:
-        close = difflib.get_close_matches(wrong, known, n=1, cutoff=0.6)
-    return f"did you mean `{close[0]}`?" if close else ""
+    meant = closest(wrong, known)
+    return f"did you mean `{meant}`?" if meant else ""

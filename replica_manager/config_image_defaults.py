@@ -41,6 +41,6 @@ def _has_generic_adapter(config: Config) -> bool:
     for name in names:
         try:
             found.append(catalog.resolve(name, is_fault_injection_allowed=True))
-        except (ImageError, OSError):
+        except (ImageError, OSError, ValueError):
             continue  # another host's image, or reported when a domain is to boot it
     return bool(found) and all(image.manifest.has_generic_adapter for image in found)

@@ -1,5 +1,7 @@
 """What servers and witnesses of a cell must fulfil together: numbers, addresses, directories, fault domains."""
 
+import itertools
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
@@ -8,7 +10,7 @@ from replica_manager.cell.modes import mode_of
 from replica_manager.cell_paths import SOCKET_PATH_BYTES_MAX, CellPaths
 from replica_manager.config import Config, ServerSection, WitnessSection
 from replica_manager.config_addresses import Address, parse_address
-from replica_manager.config_findings import Report
+from replica_manager.config_findings import Report, render_path
 from replica_manager.config_positions import KeyPath
 from replica_manager.network.address_plan import plan_addresses
 
@@ -16,8 +18,11 @@ F: KeyPath = ("cell", "f")
 MODE: KeyPath = ("cell", "mode")
 WITNESSES: KeyPath = ("cell", "witnesses")
 KIND: KeyPath = ("cell", "kind")
+NETWORK: KeyPath = ("cell", "network")
+LISTEN: KeyPath = ("service", "listen")
 
-OWN_ADDRESSES = frozenset(("127.0.0.1", "::1", "localhost", "0.0.0.0", "::"))  # noqa: S104  (compared, not bound)
+ANY_ADDRESS = "0.0.0.0"  # noqa: S104  (compared, not bound)
+OWN_ADDRESSES = frozenset(("127.0.0.1", "::1", "localhost", ANY_ADDRESS, "::"))
 """Addresses that every host and every namespace has for itself."""
 
 
@@ -103,6 +108,22 @@ def _check_addresses(config: Config, report: Report) -> None:
             report.error(path, f"{text} is also {other[0]}[{other[1]}].{other[2]}", uses=(other,))
 
 
+def _check_wildcards(config: Config, report: Report) -> None:
+    """`0.0.0.0:P` takes port P of every IPv4 address, within one member or a whole cell on loopback."""
+    is_one_network = (config.cell.kind, config.cell.network) == ("one-machine", "loopback")
+    bound: list[tuple[KeyPath, Address]] = []
+    for path, text, _ in _addresses(config):
+        is_unused = path[-1] == "framed_address" and config.service.listen == "framed"
+        if not is_unused and (is_one_network or path[-1] != "publish"):
+            with suppress(ValueError):  # which is reported as such
+                bound.append((path, parse_address(text)))
+    for (wide_path, wide), (path, address) in itertools.permutations(bound, 2):
+        is_covered = wide.host == ANY_ADDRESS != address.host and re.fullmatch("[0-9.]+|localhost", address.host)
+        if is_covered and wide.port == address.port and (is_one_network or path[:2] == wide_path[:2]):
+            message = f"port {wide.port} of every address includes {address.host}, which is {render_path(path)}"
+            report.error(wide_path, message, "give one of them another port", uses=(path, KIND, NETWORK, LISTEN))
+
+
 def _check_chosen_addresses(config: Config, report: Report) -> None:
     """A cell of namespaces has its own networks; an address of the machine would be out of reach inside them."""
     if config.cell.kind != "one-machine" or config.cell.network != "namespaces":
@@ -122,7 +143,9 @@ def _check_chosen_addresses(config: Config, report: Report) -> None:
             "private_address": plan.private[member],
         }
         if chosen.get(str(path[-1])) is not None and text != str(chosen[str(path[-1])]):
-            report.error(path, "the namespaces of a one-machine cell choose their addresses", hint, uses=(KIND,))
+            report.error(
+                path, "the namespaces of a one-machine cell choose their addresses", hint, uses=(KIND, NETWORK)
+            )
 
 
 def _id_at(config: Config, path: KeyPath) -> int:
@@ -136,7 +159,7 @@ def _check_framed_addresses(config: Config, report: Report) -> None:
     if config.service.listen == "framed":
         for index in given:
             message = 'unused: with listen = "framed" the public address speaks the framed protocol'
-            report.warning(("server", index, "framed_address"), message, uses=(("service", "listen"),))
+            report.warning(("server", index, "framed_address"), message, uses=(LISTEN,))
     elif given and len(given) < len(config.server) and not report.is_partial:
         without = next(index for index, server in enumerate(config.server) if not server.framed_address)
         message = f"server[{given[0]}] has a `framed_address`, this server has none"
@@ -213,14 +236,14 @@ def _check_storage(config: Config, report: Report) -> None:
         for directory in server.storage:
             path = ("server", index, "storage")
             if (other := seen.setdefault(directory, path)) != path:
-                report.error(path, f"{directory} belongs to server[{other[1]}] already", uses=(other,))
+                report.error(path, f"{directory} belongs to server[{other[1]}] already", uses=(other, KIND))
 
 
 def _check_socket_length(config: Config, report: Report) -> None:
     paths = CellPaths.of(config)
     for server in config.server:
         longest = paths.longest_socket(server.id, config.hypervisor.driver)
-        excess = len(longest.encode()) - SOCKET_PATH_BYTES_MAX
+        excess = len(longest.encode(errors="surrogateescape")) - SOCKET_PATH_BYTES_MAX
         if excess > 0:
             report.error(
                 ("cell", "runtime_dir"),
@@ -246,6 +269,7 @@ _RULES: Sequence[Callable[[Config, Report], None]] = (
     _check_witness_count,
     _check_ids,
     _check_addresses,
+    _check_wildcards,
     _check_chosen_addresses,
     _check_framed_addresses,
     _check_hosts,

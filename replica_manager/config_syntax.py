@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from replica_manager.config_findings import Finding
+from replica_manager.config_hints import line_hint
 
 SYNTAX_ERRORS_MAX = 20
 """More than this is not a configuration file."""
@@ -17,7 +18,7 @@ SYNTAX_ERRORS_MAX = 20
 _PLACE = re.compile(r" \(at (?:line (?P<line>\d+), column (?P<column>\d+)|end of document)\)$")
 _OPEN_VALUE = re.compile(r"=.*(?:\[[^\]]*|\{[^}]*|\"\"\"|''')$")
 _HEADER = re.compile(r"\s*\[{1,2}[\w. -]+\]{1,2}\s*(?:#.*)?")
-_KEY = re.compile(r"\s*([\w-]+)\s*=")
+_KEY = re.compile(r"\W*([\w-]+)\W*?[=:]")
 _STATEMENT = re.compile(r"\s*(?:\[|[\w.\"' -]+=)")
 
 
@@ -33,8 +34,11 @@ class ParsedText:
     """Keys on wrong lines: the operator gave them, with values that nobody knows."""
 
 
-def parse(text: str) -> ParsedText:
-    """Return everything in `text` that is TOML, and a finding for everything that is not."""
+def parse(text: str, document: type | None = None) -> ParsedText:
+    """Return everything in `text` that is TOML, and a finding for everything that is not.
+
+    `document` is the kind of file, from which hints know the types of its keys.
+    """
     lines = text.replace("\r\n", "\n").split("\n")
     findings: list[Finding] = []
     broken_keys: set[str] = set()
@@ -47,7 +51,8 @@ def parse(text: str) -> ParsedText:
             line, message = _place_of(str(error), lines)
             # Below a blanked `key = [` stands the rest of its list: the same mistake, reported once.
             if line != continues_at or _STATEMENT.match(lines[line]):
-                findings.append(Finding("error", line + 1, "", f"not TOML: {message}", _hint(message, lines[line])))
+                hint = line_hint(message, lines[line], document)
+                findings.append(Finding("error", line + 1, "", f"not TOML: {message}", hint))
             broken_keys.update(_KEY.findall(lines[line])[:1])
             goes_on = _goes_on(lines[line], message, is_rest=line == continues_at)
             last = _blank_statement(lines, line)
@@ -91,7 +96,7 @@ def _blank_statement(lines: list[str], line: int) -> int:
         lines[line:] = [""] * (len(lines) - line)
         lines[:line] = [""] * line
         return len(lines)
-    is_header = lines[line].lstrip().startswith("[")
+    is_header = lines[line].lstrip().lstrip("\N{BYTE ORDER MARK}\N{ZERO WIDTH SPACE}").startswith("[")
     lines[line] = ""
     last = line
     while is_header and last + 1 < len(lines) and not lines[last + 1].lstrip().startswith("["):
@@ -105,24 +110,3 @@ def _goes_on(line: str, message: str, *, is_rest: bool) -> bool:
     if message.startswith("Unclosed"):
         return False
     return bool(_OPEN_VALUE.search(line)) or (is_rest and not _STATEMENT.match(line))
-
-
-def _hint(message: str, line: str) -> str:
-    value = line.partition("=")[2].strip()
-    if "\N{NO-BREAK SPACE}" in line:
-        return "the line contains a no-break space; type an ordinary one"
-    if line.startswith("```"):
-        return "delete this line of Markdown"
-    if "\r" in line:
-        return "save the file with LF or CRLF line endings"
-    if message == "Invalid value" and re.fullmatch(r"[A-Za-z_./:-][\w./:-]*", value):
-        return {"True": "write true", "False": "write false"}.get(value, f'text needs quotes: "{value}"')
-    if message.startswith("Unclosed array"):
-        return "the list that begins here is never closed by `]`"
-    if message.startswith("Cannot declare"):
-        return "a section may stand only once; servers and witnesses have double brackets: [[server]]"
-    if message.startswith(("Illegal character", "Unterminated", 'Expected "\'"')):
-        return "the closing quote is missing"
-    if message.startswith("Cannot overwrite"):
-        return "the key stands twice"
-    return ""

@@ -82,7 +82,7 @@ def _check_driver(config: Config, report: Report) -> None:
     for index, server in enumerate(config.server):
         if not server.image and not report.is_partial:
             path = ("server", index, "image") if report.is_given(("server", index, "image")) else image
-            report.error(path, "no image for the domains", 'name one in [service]: image = "key-value"')
+            report.error(path, "no image for the domains", 'name one in [service]: image = "key-value"', uses=(DRIVER,))
             break
     if config.hypervisor.isolation == "none":
         report.error(

@@ -1,9 +1,12 @@
-"""From the configuration to the specification of a domain.  Pure but for reading the image catalog."""
+"""From the configuration to the specification of a domain."""
 
-from collections.abc import Iterable, Iterator
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import exec_wrapper
 from replica_manager.boot_image import boot_image, image_of_disk, open_catalog, program_image, runs_command
 from replica_manager.cell_paths import CellPaths
 from replica_manager.config import Config, ServerSection
@@ -53,6 +56,7 @@ class DomainSpecs:
                 disk_path=storage / domain,
                 console_path=console,
                 command=tuple(_with_program(self._config.service.command, program)),
+                environment=_wrapper_environment(self._config.service.command, runtime),
                 reuse_disk=reuse_disk,
             )
         disk = storage / disk_name(self._config, domain)
@@ -95,6 +99,19 @@ class DomainSpecs:
             cmdline=image.cmdline,
             reuse_disk=reuse_disk,
         )
+
+
+def _wrapper_environment(command: Sequence[str], runtime: Path) -> dict[str, str]:
+    """Let `python3 -m exec_wrapper` find this release's wrapper, and nothing else of the manager's environment."""
+    if not re.match(r"python[0-9.]* -m exec_wrapper\b", " ".join(command)):
+        return {}
+    link = runtime / "lib" / "exec_wrapper"
+    link.parent.mkdir(parents=True, exist_ok=True)
+    target = Path(exec_wrapper.__file__).parent
+    if link.resolve() != target.resolve():
+        link.unlink(missing_ok=True)
+        link.symlink_to(target)
+    return {"PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(link.parent))))}
 
 
 def _with_program(command: Iterable[str], program: "Program | None") -> Iterator[str]:

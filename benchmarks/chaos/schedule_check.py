@@ -48,7 +48,7 @@ def load_schedule(path: Path) -> Schedule:
 
 def examine(text: str) -> tuple[Schedule, Report]:
     """Return what `text` says, and everything that is wrong with it.  Pure."""
-    parsed = parse(text)
+    parsed = parse(text, Schedule)
     report = Report(
         positions=find_positions(parsed.text),
         findings=list(parsed.findings),

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from images.errors import RecipeInvalid
+from images.typed_text import NotText, decode_text
 
 SECRETS_DIRECTORY_NAME: Final = "secrets"
 SALT: Final = ".salt"
@@ -44,8 +45,11 @@ def read_secret(directory: Path, name: str) -> str:
         OSError: it does not exist or cannot be read.
     """
     path = directory / name
-    value = path.read_text(encoding="utf-8", errors="replace").rstrip("\r\n")
-    if not value or not value.isprintable() or "\N{REPLACEMENT CHARACTER}" in value:
+    try:
+        value = decode_text(path.read_bytes()).rstrip("\n")
+    except NotText as error:
+        raise RecipeInvalid(f"The secret {path} {error}.", error.hint) from error
+    if not value or not value.isprintable():
         raise RecipeInvalid(
             f"The secret {path} must be one non-empty line of text.", "Correct it, or delete it to have one generated."
         )

@@ -15,6 +15,7 @@ from exec_wrapper.errors import UsageError
 from images.services.compiler import database_server, source_files, split_refusal
 from images.services.schema import DESCRIPTION_FILE, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
+from images.typed_text import decode_text
 from replica_manager.config_check import read_text
 from replica_manager.config_decode import decode_as
 from replica_manager.config_findings import ConfigError, Finding, Report, did_you_mean
@@ -54,12 +55,12 @@ def load_description(path: Path) -> ServiceDescription:
 
 
 def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
-    if not path.exists():
+    if not os.path.exists(path):
         return None, [Finding("error", 0, "", "there is no such file", "`spare service new` writes one")]
     text = read_text(path)
     if isinstance(text, Finding):
         return None, [text]
-    parsed = parse(text.removeprefix("\N{BYTE ORDER MARK}"))
+    parsed = parse(text, ServiceDescription)
     report = Report(find_positions(parsed.text), list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
     service = decode_as(ServiceDescription, parsed.values, report)
     for rule in (_check_web, _check_databases, _check_state, _check_patterns, _check_names, _check_work):
@@ -72,7 +73,7 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
 
 def _check_cell_file(service: ServiceDescription, path: Path, report: Report) -> None:
     try:
-        image = tomllib.loads(path.read_text("utf-8-sig"))["service"]["image"]
+        image = tomllib.loads(decode_text(path.read_bytes()))["service"]["image"]
     except (OSError, ValueError, KeyError, TypeError):
         return  # A site needs no cell file, and `spare cell check` reports the mistakes of one.
     if isinstance(image, str) and not re.fullmatch(f"{re.escape(service.name)}(-{_DIGEST})?|{_DIGEST}", image):
@@ -88,6 +89,8 @@ def _check_web(service: ServiceDescription, report: Report) -> None:
         report.error((name,), f"[{given[0]}] already answers HTTP requests", "keep one of the two sections")
     if given == ["http"] and not service.process and not report.is_partial:
         report.error(("http",), "no process listens on this socket", "add a [[process]]", uses=(("process",),))
+    if given == ["http"] and report.is_given(("body_mib_max",)):
+        report.warning(("body_mib_max",), "has no effect without [php] or [gunicorn]", "set the limit in the service")
     port = service.url.rpartition(":")[2]
     if port.isdigit() and not 0 < int(port) < 65536:
         report.error(("url",), f"the port {port} is not between 1 and 65535")

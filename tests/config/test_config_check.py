@@ -211,12 +211,12 @@ storage = ["/a", "/a"]
         ("[cell]\nname = shop\n", 'text needs quotes: "shop"'),
         ("[service]\ncommand = 'x'\n", 'write ["x"]'),
         ("[server]\nid = 0\n", "write [[server]] with double brackets"),
-        (
-            "[server]\n[server]\n",
-            "a section may stand only once; servers and witnesses have double brackets: [[server]]",
-        ),
+        ("[server]\n[server]\n", "a section may stand only once, unless every occurrence has double brackets"),
         ("[cell]\nf = 1\nf = 2\n", "the key stands twice"),
-        ("[service]\ncommand = ['a',\n[cell]\n", "the list that begins here is never closed by `]`"),
+        (
+            "[service]\ncommand = ['a',\n[cell]\n",
+            "the list that begins here is never closed by `]`, or a comma is missing in it",
+        ),
         ("[cell]\nname = 'x\nf = 1\n", "the closing quote is missing"),
         ("cell = 3\n", "write [cell] on a line of its own"),
     ],
@@ -261,7 +261,7 @@ def with_cell(extra: str) -> str:
         (SMALLEST + '[hypervisor]\ndriver = "lxc"\nisolation = "vm"\n', (7, "hypervisor.isolation"), "not isolated"),
         (
             SMALLEST.replace('image = "key-value"', "") + '[hypervisor]\ndriver = "lxc"\n',
-            (3, "service.image"),
+            (6, "service.image"),
             "no image",
         ),
         (SMALLEST + "[timeouts]\ncrash_ms = 1999\n", (6, "timeouts.crash_ms"), "from 2000"),

@@ -57,5 +57,5 @@ def test_examples_of_the_document_are_right(example: str, tmp_path: Path) -> Non
     """They can be copied."""
     assert tomllib.loads(example)["cell"]["name"]
     path = tmp_path / "spare.toml"
-    path.write_text(example.replace('runtime_dir = "run"', 'runtime_dir = "/run/spare/try"'))
+    path.write_text(example)
     assert load(path).cell.f == 1

@@ -15,6 +15,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
+from images.typed_text import decode_text
 from replica_manager.services.errors import ServiceError
 from replica_manager.services.rehearsal.browser import Browser
 
@@ -79,7 +80,7 @@ def read_har(path: Path) -> list[Entry]:
         ServiceError: the file is no HAR file, or has no HTTP request.
     """
     try:
-        entries = msgspec.json.decode(path.read_bytes().removeprefix(b"\xef\xbb\xbf"), type=_Archive).log.entries
+        entries = msgspec.json.decode(decode_text(path.read_bytes()), type=_Archive).log.entries
         entries = [entry for entry in entries if urlsplit(entry.request.url).scheme in ("http", "https")]
     except (msgspec.DecodeError, ValueError) as error:
         raise ServiceError(f"{path} is not a HAR file: {error}", _HINT) from error

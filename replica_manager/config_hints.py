@@ -1,0 +1,129 @@
+"""What to write instead of a value or a line that is wrong.  Pure.
+
+A hint that spells out a value is given only if that value is accepted.
+"""
+
+import json
+import re
+import shlex
+import types
+import typing
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from images.typed_text import character_hint, hidden_character
+from replica_manager.config_findings import did_you_mean
+
+_ASSIGNMENT = re.compile(r"\s*([\w-]+)\s*=\s*(.*?)(?:\s+#.*)?\s*")
+_TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
+_NUMBER = re.compile(r"(?:0|[1-9][0-9]{0,30}(?:_[0-9]{3})*)(\.[0-9]+)?")
+_SHELL_SYNTAX = re.compile(r"[|&;<>$`*]|^\w+=")
+
+
+def value_hint(key: str, wanted: Any, value: Any) -> str:
+    """Return a hint for a `value` of `key` that is not of the type `wanted`; empty if there is none."""
+    base = _base(wanted)
+    if isinstance(value, dict):
+        return "write a key that contains a dot in quotes" if _is_union(wanted) else ""
+    if isinstance(value, str) and (hidden := hidden_character(value)):
+        return f"the value contains the character {hidden}"
+    if typing.get_origin(base) is typing.Literal:
+        return did_you_mean(value, typing.get_args(base)) if isinstance(value, str) else ""
+    if isinstance(value, str):
+        hint = _text_hint(key, wanted, value)
+        return f"{hint} without quotes" if hint == f"write {value.lower()}" else hint
+    return _text_hint(key, wanted, str(value)) if base is bool else ""
+
+
+def line_hint(message: str, line: str, document: type | None) -> str:
+    """Return a hint for a `line` of a `document` on which `tomllib` has failed with `message`."""
+    start = line.lstrip()
+    if "\r" in line:
+        return "save the file with LF or CRLF line endings"
+    if hint := character_hint(line):
+        return hint
+    if start.startswith((";", "//")):
+        return "a comment begins with #"
+    if re.match(r"[\w-]+\s*:", start):
+        return "write `key = value`, with an equals sign"
+    if message.startswith("Unclosed array"):
+        is_closed = start.partition("#")[0].rstrip().endswith("]")
+        return "separate the elements with commas" if is_closed else _UNCLOSED
+    if message.startswith(("Cannot declare", "Cannot overwrite")):
+        return _REPEATED_SECTION if start.startswith("[") else "the key stands twice"
+    if message.startswith(("Unescaped", "Invalid hex value")):
+        return "write each backslash twice, or put the text in single quotes"
+    if message.startswith(("Illegal character '\\n'", "Unterminated", 'Expected "\'"')):
+        return "the closing quote is missing"
+    found = _ASSIGNMENT.fullmatch(line)
+    if found is None or not found[2] or found[2][0] in "\"'[{":
+        return ""
+    hints = {_text_hint(found[1], wanted, found[2]) for wanted in _types_of(found[1], document)} - {""}
+    return hints.pop() if len(hints) == 1 else ""
+
+
+_UNCLOSED = "the list that begins here is never closed by `]`, or a comma is missing in it"
+_REPEATED_SECTION = "a section may stand only once, unless every occurrence has double brackets"
+
+
+def command_hint(command: str) -> str:
+    """Return how a command line is written as a list."""
+    try:
+        words = shlex.split(command)
+    except ValueError:
+        words = []
+    if not words or _SHELL_SYNTAX.search(command):
+        return "write a list with one text for each word; no shell interprets it"
+    return f"write {_literal(words)}"
+
+
+def _text_hint(key: str, wanted: Any, text: str) -> str:
+    """Return how `text` is written as a value of the type `wanted`."""
+    base = _base(wanted)
+    if base is bool:
+        return f"write {_literal(_TRUTH[text.lower()])}" if text.lower() in _TRUTH else "write true or false"
+    if base in (int, float):
+        if (number := _NUMBER.fullmatch(text)) is None:
+            return "write a plain number, without a unit, separators or leading zeros" if text[:1].isdigit() else ""
+        return f"write {text}" if _is_accepted(float(text) if number[1] else int(text), wanted) else ""
+    if typing.get_origin(base) is list:
+        if key == "command":
+            return command_hint(text)
+        is_one = not re.search(r"[\s,]", text) and _is_accepted([text], wanted)
+        return f"write {_literal([text])}" if is_one else 'write a list with one text for each element: ["a", "b"]'
+    return f"text needs quotes: {_literal(text)}" if _is_accepted(text, wanted) else ""
+
+
+def _types_of(key: str, section: type | None) -> Iterator[Any]:
+    """Yield the type of every field named `key` in `section` and the sections within it."""
+    if isinstance(section, type) and issubclass(section, msgspec.Struct):
+        for field in msgspec.structs.fields(section):
+            if field.name == key:
+                yield field.type
+            for inner in (field.type, *typing.get_args(field.type)):
+                yield from _types_of(key, inner)
+
+
+def _is_union(wanted: Any) -> bool:
+    return typing.get_origin(wanted) in (typing.Union, types.UnionType)
+
+
+def _base(wanted: Any) -> Any:
+    """Return a type without its bounds; of a union the first."""
+    while _is_union(wanted) or typing.get_origin(wanted) is typing.Annotated:
+        wanted = typing.get_args(wanted)[0]
+    return wanted
+
+
+def _is_accepted(value: Any, wanted: Any) -> bool:
+    try:
+        msgspec.convert(value, wanted, strict=True)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+def _literal(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False)
