@@ -19,7 +19,7 @@ from typing import Any
 from benchmarks.environment import PROJECT, commit, environment
 from replica_manager.control.errors import ControlError
 from tests.power_loss.cell import PowerCell, write_cell_file
-from tests.power_loss.rounds import MACHINE_PACE, SUBPROCESS_PACE, PowerLoss, moment_of
+from tests.power_loss.rounds import COMMON_CAUSES, MACHINE_PACE, SUBPROCESS_PACE, PowerLoss, moment_of
 
 DIRECTORY = PROJECT / "var" / "power-loss"
 
@@ -31,6 +31,7 @@ def main() -> int:
     )
     parser.add_argument("--driver", choices=("libvirt", "subprocess"), default="libvirt", help="default: libvirt")
     parser.add_argument("--durability", choices=("sync", "async", "none"), default="sync", help="default: sync")
+    parser.add_argument("--cause", choices=COMMON_CAUSES, help="instead of power cuts")
     parser.add_argument("--rounds", type=int, default=20, help="power cuts (default: 20)")
     parser.add_argument("--seed", type=int, default=0, help="default: drawn")
     parser.add_argument("--log-entries", type=int, default=500, help="entries between checkpoints (default: 500)")
@@ -41,6 +42,7 @@ def main() -> int:
     if options.directory is None:
         # Or the control that must lose something would replace the report that it is the control of.
         options.directory = DIRECTORY if options.durability == "sync" else DIRECTORY / options.durability
+        options.directory /= options.cause or ""
     run = Run(options)
     try:
         return run.go()
@@ -61,7 +63,7 @@ class Run:
         options.directory.mkdir(parents=True, exist_ok=True)
         self._settings: dict[str, Any] = {
             "driver": options.driver, "durability": options.durability, "log_entries_max": options.log_entries,
-            "commit": commit(),
+            "commit": commit(), "cause": options.cause,
         }  # fmt: skip
         self._report = options.directory / "report.json"
         self._document = self._former() or {
@@ -124,7 +126,7 @@ class Run:
         _tell(f"the cell serves after {game.go_up():.1f} s")
         while len(rounds) < self._options.rounds:
             number = len(rounds) + 1
-            row = game.play(number, moment_of(number) if self._is_sync else "load")
+            row = game.play(number, self._options.cause or (moment_of(number) if self._is_sync else "load"))
             rounds.append({**row.row(), "is_right": row.is_right})
             self._write()
             _tell(f"{number}/{self._options.rounds} {json.dumps(row.row())}")
@@ -140,7 +142,16 @@ class Run:
             shutil.rmtree(directory)
         directory.mkdir(mode=0o700)
         name = f"power-{zlib.crc32(bytes(options.directory.resolve())):08x}"
-        write_cell_file(file, name, options.driver, options.durability, options.log_entries, options.images, 20)
+        write_cell_file(
+            file,
+            name,
+            options.driver,
+            options.durability,
+            options.log_entries,
+            options.images,
+            20,
+            is_supervised=options.cause == "full-disk",
+        )
         return PowerCell(file)
 
     def _write(self) -> None:

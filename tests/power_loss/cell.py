@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
-from benchmarks.chaos.disk_faults import cut_off
+from benchmarks.chaos.disk_faults import cut_off, fill
 from benchmarks.loopback_ports import free_port
 from replica_manager.cell_paths import CellPaths, MemberKind
 from replica_manager.config_addresses import Address, parse_address
@@ -36,6 +36,8 @@ BOOT_S = 600.0
 """Longest start of a cell: emulated machines boot for minutes on a busy machine."""
 ASK_S = 30.0
 POLL_S = 0.05
+SHUTDOWN_SPREADS_S = (0.0, 0.05, 0.5, 3.0)
+"""From the first signal to the last one."""
 SPARE = (sys.executable, "-P", "-m", "replica_manager")
 DISK_MIB = {"subprocess": 64, "libvirt": 512}
 
@@ -47,7 +49,7 @@ network = "{network}"
 state_dir = "state"
 {runtime_dir}state_disk_mib = {disk_mib}
 durability = "{durability}"
-restart = "never"
+restart = "{restart}"
 [limits]
 log_entries_max = {log_entries_max}
 [updates]
@@ -72,7 +74,15 @@ image_dir = "{images}"
 
 
 def write_cell_file(
-    file: Path, name: str, driver: Driver, durability: str, log_entries_max: int, images: Path, refresh_updates_max: int
+    file: Path,
+    name: str,
+    driver: Driver,
+    durability: str,
+    log_entries_max: int,
+    images: Path,
+    refresh_updates_max: int,
+    *,
+    is_supervised: bool = False,
 ) -> None:
     """Write the configuration of a cell with f = 1 and a witness."""
     is_local = driver == "subprocess"
@@ -82,6 +92,7 @@ def write_cell_file(
         runtime_dir='runtime_dir = "run"\n' if is_local else "",
         disk_mib=DISK_MIB[driver],
         durability=durability,
+        restart="always" if is_supervised else "never",
         log_entries_max=log_entries_max,
         refresh_updates_max=refresh_updates_max,
     )
@@ -151,6 +162,27 @@ class PowerCell:
             cut_off(directory)  # mounted in the meantime; twice does no harm
         detach_state_disks(self.paths, lambda _line: None)
         self._copy_disks()
+
+    def shut_down(self, chance: random.Random) -> None:
+        """Send SIGTERM to every process, in random order and spacing, as hosts do that shut down."""
+        victims, spread_s = self._processes(), chance.choice(SHUTDOWN_SPREADS_S)
+        chance.shuffle(victims)
+        for victim in victims:
+            time.sleep(chance.uniform(0, 2 * spread_s / len(victims)))  # the spacing is what the round is about
+            send(victim, signal.SIGTERM)
+        while victims := self._processes():
+            for victim in victims:
+                send(victim, signal.SIGTERM)
+            wait_until_ended(victims, patience_s=60.0)
+
+    def fill_disks(self, seconds: float) -> None:
+        """Keep the disks of all members full for so long, like a runaway log that takes whatever becomes free."""
+        fillings, end_s = set(), time.monotonic() + seconds
+        while time.monotonic() < end_s:
+            fillings |= {fill(directory) for directory in find_state_disks(self.paths)}
+            time.sleep(POLL_S)
+        for filling in fillings:
+            filling.unlink()
 
     def _copy_disks(self) -> None:
         """Go on with copies of the disks.

@@ -14,10 +14,13 @@ from tests.power_loss.cell import BOOT_S, PowerCell
 from tests.power_loss.tokens import Judgement, Ledger, judge
 from tests.power_loss.users import Users, read_everything, repeat_open
 
-Moment = Literal["load", "twice", "repair", "rejoin", "absent", "reading"]
+Moment = Literal["load", "twice", "repair", "rejoin", "absent", "reading", "shutdown", "full-disk"]
 MOMENTS: tuple[Moment, ...] = ("load", "twice", "load", "repair", "reading", "rejoin", "load", "absent")
 """What is going on, round after round: `twice` is a second cut while the cell comes back from the first; `absent` has
 one server stay away at first; in `reading` few requests write, so that disks say nothing of most numbers."""
+COMMON_CAUSES: tuple[Moment, ...] = ("shutdown", "full-disk")
+"""Instead of a power cut: all hosts shut down, or all disks are full for a while."""
+FULL_S = (2.0, 8.0)
 READING_SHARE = {"reading": 0.98}
 READING_SHARE_ELSE = 0.2
 DISKS = 3
@@ -122,7 +125,7 @@ class PowerLoss:
         row = Round(number, moment, round(chance.uniform(*self._pace.load_s), 3))
         users = Users(
             self._cell.addresses, self.ledger, number, self._pace.client_count, self._seed,
-            READING_SHARE.get(moment, READING_SHARE_ELSE),
+            READING_SHARE.get(moment, READING_SHARE_ELSE), may_be_skipped=moment in COMMON_CAUSES,
         )  # fmt: skip
         try:
             self._cut_under_load(row, users, chance)
@@ -147,8 +150,21 @@ class PowerLoss:
                 self._break_something(row.moment, chance)
                 time.sleep(chance.uniform(0.0, self._pace.fault_s))
             assert self._cell.disk_count == DISKS, "a member has no disk of its own: nothing would be lost"
-            self._cell.cut_power(chance)
+            if row.moment == "shutdown":
+                self._cell.shut_down(chance)
+            elif row.moment == "full-disk":
+                self._outlast_full_disks(row, users, chance)
+            else:
+                self._cell.cut_power(chance)
         row.acknowledged, row.unanswered = users.acknowledged, len(users.open_requests)
+
+    def _outlast_full_disks(self, row: Round, users: Users, chance: random.Random) -> None:
+        """No command is given: the cell must acknowledge writes again and restore its redundancy by itself."""
+        self._cell.fill_disks(chance.uniform(*FULL_S))
+        freed_s = time.monotonic()
+        users.wait_for(users.acknowledged + self._pace.tokens_min, BOOT_S)
+        self._cell.wait_for_states(lambda states: set(states) == {"serving"}, BOOT_S)
+        row.serves_again_s = round(time.monotonic() - freed_s, 2)
 
     def _break_something(self, moment: Moment, chance: random.Random) -> None:
         server = chance.randrange(len(self._cell.config.server))
@@ -167,7 +183,7 @@ class PowerLoss:
                 self._interrupted_restart(chance.uniform(0.2, 1.1) * self._restart_s, chance)
         if row.moment == "absent":
             row.serves_again_s = self._without_one(users, chance)
-        else:
+        elif row.moment != "full-disk":
             row.serves_again_s = round(self.go_up(), 2)
             if row.moment == "load":
                 self._restart_s = row.serves_again_s

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.environment import PROJECT
-from tests.power_loss.rounds import moment_of
+from tests.power_loss.rounds import COMMON_CAUSES, moment_of
 
 pytestmark = [pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -43,6 +43,13 @@ def test_nothing_acknowledged_is_lost_in_power_cuts(tmp_path: Path) -> None:
     code, rows = _play(tmp_path, "--rounds", "2", "--seed", "5")
     assert (code, len(rows)) == (0, 2), rows
     assert all(row["is_right"] for row in rows)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cause", COMMON_CAUSES)
+def test_nothing_acknowledged_is_lost_in_a_common_cause(cause: str, tmp_path: Path) -> None:
+    code, rows = _play(tmp_path, "--rounds", "3", "--seed", "5", "--cause", cause)
+    assert (code, [row["moment"] for row in rows]) == (0, [cause] * 3), rows
 
 
 def test_a_log_that_is_never_synced_loses_what_was_acknowledged(tmp_path: Path) -> None:

@@ -46,6 +46,8 @@ class Users:
     acknowledged: int = 0
     failures: list[str] = field(default_factory=list)
     """What must not happen: the service refused a token."""
+    may_be_skipped: bool = False
+    """Whether domains end in this round, so that the cell may skip a request that it has not acknowledged."""
     _is_over: bool = False
 
     @contextmanager
@@ -128,7 +130,7 @@ class Users:
         if outcome in EXECUTED and (outcome is Outcome.REPLY_LOST or reply[:1] == OK):
             self.ledger.acknowledge(token)
             self.acknowledged += 1
-        else:
+        elif not (outcome is Outcome.SKIPPED and self.may_be_skipped):
             self.failures.append(f"{token}: {outcome.name} {reply[:40]!r}")
 
 
@@ -167,7 +169,7 @@ def repeat_open(addresses: Sequence[Address], users: Users, limit_s: float) -> d
             said[outcome.name] = said.get(outcome.name, 0) + 1
             if outcome in EXECUTED:
                 users.ledger.acknowledge(request.token)
-            else:
+            elif not (outcome is Outcome.SKIPPED and users.may_be_skipped):
                 users.failures.append(f"{request.token} repeated: {outcome.name} {reply[:40]!r}")
         for connection in connections:
             connection.close()
