@@ -14,6 +14,7 @@ from tests.simulation.cell.images import check_alone, is_bad, newest_format
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.nondeterminism import RewindingDomain
 from tests.simulation.cell.rules import require
+from tests.simulation.cell.version_1 import believes_any_cursor, has_missed_a_roll_out
 from tests.simulation.fake_domain import FakeDisk, FakeDomain
 
 if TYPE_CHECKING:
@@ -163,7 +164,7 @@ class HostedDomains:
         if replica is None:
             return
         hello = self._behaviour(domain).hello(replica.hello())
-        if hello is not None and hello.cursor > BELIEVABLE_MAX and server.core.cell.version == 1:
+        if hello is not None and hello.cursor > BELIEVABLE_MAX and believes_any_cursor(server.core):
             hello = replica.hello()  # programs of version 1 believe every number at a restart: decision 0016
         if hello is None:
             server.later(HELLO_LIMIT_US, lambda: self._fail_boot(domain, "its wrapper says nothing"))
@@ -281,7 +282,7 @@ class HostedDomains:
         """
         frame, newest = self._handed[domain][0], self.running[domain].newest_format
         is_outdated = isinstance(frame, TakeState | SetState) and frame.state_format > newest
-        return is_outdated and self._server.core.cell.version == 1
+        return is_outdated and has_missed_a_roll_out(self._server.core, self._server.history, domain)
 
     def _meets_its_end(self, domain: DomainId) -> bool:
         """Whether a domain dies of what it does now, or soon after, and its last answers have not left it.

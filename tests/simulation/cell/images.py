@@ -25,6 +25,7 @@ from tests.simulation.cell.misbehaviour import (
 )
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.rules import require
+from tests.simulation.cell.version_1 import has_missed_a_roll_out
 from tests.simulation.cell.world import World
 
 if TYPE_CHECKING:
@@ -108,17 +109,15 @@ def check_alone(booting: "SimulatedServer") -> None:
 
 def check_images(servers: "Sequence[SimulatedServer]", history: "History") -> None:
     """In the end every domain is on the image of its server, and none on a bad one."""
-    changes = [data for _, kind, data in history.core_events if kind == "role_changed"]
-    repaired = {change["domain"] for change in changes if change["reason"] == "repaired"}
     for server in servers:
         cell = server.core.cell
         require(not any(map(is_bad, cell.roll_outs.settled.values())), "images", cell.roll_outs.settled)
         for record in (*cell.domains_in(Role.ACTIVE), *cell.domains_in(Role.PASSIVE)):
             wanted = cell.roll_outs.settled.get(record.server, "")
             is_undecided = cell.roll_outs.current is not None  # it waits for a server that is away
-            # A repair that was under way when the roll-out ended; programs of version 1 do not wait for it.
-            was_overtaken = cell.version == 1 and record.domain in repaired
-            is_allowed = record.image == wanted or is_undecided or was_overtaken
+            is_allowed = (
+                record.image == wanted or is_undecided or has_missed_a_roll_out(server.core, history, record.domain)
+            )
             require(is_allowed, "images", f"{record}, settled is {wanted}")
 
 

@@ -5,7 +5,6 @@ from typing import Any
 
 from agreement.identifiers import Identity, MemberId
 from replica_manager.cell.modes import ModeName
-from replica_manager.cell.roll_out_entries import UNPROVEN
 from tests.simulation.cell import checkers, domain_checkers, rest
 from tests.simulation.cell.canary import Plant
 from tests.simulation.cell.checkers import Model
@@ -20,6 +19,7 @@ from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, Options, dra
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.server import SimulatedServer
 from tests.simulation.cell.settled_model import SettledModel, check_best_effort
+from tests.simulation.cell.version_1 import has_retired_too_many
 from tests.simulation.cell.world import World
 
 SAFETY_PHASE_US = 6_500_000
@@ -149,8 +149,7 @@ class Run:
         """
         return self.faults.operator.has_lost or any(
             server.core.cell.version == 1
-            and len(domain_checkers.present_voters(server)) < server.core.cell.threshold
-            and any(record.reason == UNPROVEN for record in server.core.cell.domains.values())
+            and has_retired_too_many(server.core, len(domain_checkers.present_voters(server)))
             for server in self.live
         )
 
