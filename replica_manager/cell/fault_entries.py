@@ -25,7 +25,7 @@ from replica_manager.cell.entries import (
 from replica_manager.cell.point_release import release_point
 from replica_manager.cell.poison import Death
 from replica_manager.cell.restart_entries import conclude_restart
-from replica_manager.cell.revival import note_ended
+from replica_manager.cell.revival import is_reviving, note_ended
 from replica_manager.cell.roles import Role
 from replica_manager.identifiers import DomainId
 
@@ -193,7 +193,7 @@ def conclude_skips(cell: "CellState", sequence: int) -> tuple[Effect, ...]:
 
     for number, token, objection in cell.poison.conclude(cell.live_servers, can_go_on):
         domains = () if objection else tuple(map(DomainId, executed[number]))
-        if not objection:
+        if not objection and is_reviving(cell):
             cell.revival.note_skip(number)
         for record in filter(None, map(cell.domains.get, domains)):
             # Its votes on what came later, and its state, may show the number, though it did nothing wrong.

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from replica_manager.cell.cell_state import CellState
 
 FIRST_VERSION_OF_REVIVAL = 3
+SKIPS_KEPT = 1024
 
 
 class End(NamedTuple):
@@ -49,23 +50,26 @@ class Revival:
     """Restarts in a row before the newest one after which no request was decided."""
     doubtful_through: int = 0
     """A number up to here may have been answered by a process that can no longer say so."""
+    skipped: list[int] = field(default_factory=list)
+    """The newest numbers that were skipped.  A restarted server would otherwise report them as executed."""
 
     def note_skip(self, sequence: int) -> None:
         """A number is skipped; domains that are not running cannot be asked whether they have executed it."""
+        self.skipped = [*self.skipped, sequence][-SKIPS_KEPT:]
         for domain, end in self.ended.items():
             self.ended[domain] = end._replace(skipped=min(end.skipped or sequence, sequence))
 
     def row(self) -> list[object]:
         """Return everything in a canonical order."""
         ended = [[domain, *end] for domain, end in sorted(self.ended.items())]
-        return [ended, self.wanted_at, sorted(self.paused.items()), self.attempt, self.doubtful_through]
+        return [ended, self.wanted_at, sorted(self.paused.items()), self.attempt, self.doubtful_through, self.skipped]
 
     @classmethod
     def of_row(cls, row: list[Any]) -> "Revival":
         """Return what `row` wrote."""
-        ended, wanted_at, paused, attempt, doubtful_through = row
+        ended, wanted_at, paused, attempt, doubtful_through, skipped = row
         ends = {DomainId(domain): End(*end) for domain, *end in ended}
-        return cls(ends, wanted_at, dict(paused), attempt, doubtful_through)
+        return cls(ends, wanted_at, dict(paused), attempt, doubtful_through, list(skipped))
 
 
 def is_reviving(cell: "CellState") -> bool:

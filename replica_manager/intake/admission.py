@@ -193,7 +193,7 @@ class Admission:
 
         A server that joined the cell after the first one has no reply to it, but others have (`has_others`).
         """
-        if effect.first_sequence in self._skipped:
+        if effect.first_sequence in self._skipped or effect.first_sequence in self._cell.revival.skipped:
             self.on_decided(output, effect.client, effect.number, Outcome.SKIPPED)
             return
         failure = self._failures.get(effect.client)

@@ -192,7 +192,7 @@ def _another(owner: Any, name: str) -> Any:
     if isinstance(value, Settlement):
         return Settlement(5, 7)
     if isinstance(value, Revival):
-        return Revival({DomainId("s0.g1"): End(4, 3)}, 9, {1: 2}, 1, 6)
+        return Revival({DomainId("s0.g1"): End(4, 3)}, 9, {1: 2}, 1, 6, [3])
     recovery = Recovery(2, "resilient", 7, 5, 9, [Renewal(0, "s0.g3", 1, True, "s0.g1", "s0.g2", 8)], [1], [(2, "x")])
     recovery.place, recovery.image = Role.PASSIVE, "shop-2"
     roll_out = RollOut(2, 7, 5, {0: "b"}, {0: "a", 1: "a"}, [1], "s0.g3", "doubts", {1: "gone"}, {0: 2}, 9)

@@ -7,8 +7,14 @@ from dataclasses import replace
 
 import pytest
 
+from replica_manager.cell.cell_state import CellState
+from replica_manager.cell.effects import RequestRepeated
 from replica_manager.cell.roles import Role
+from replica_manager.core_output import CoreOutput
 from replica_manager.identifiers import DomainId
+from replica_manager.intake.admission import Admission
+from replica_manager.intake.port import Outcome, Submission
+from tests.replica_manager.lockstep_cell import RecordingSink
 from tests.simulation.cell.options import ALL_END, COMMON_CAUSES, POISON, Options, quiet, with_common_cause
 from tests.simulation.cell.run import Run
 
@@ -151,3 +157,18 @@ def test_a_request_from_before_a_power_cut_is_never_skipped_automatically() -> N
     run.options = replace(run.options, common_cause=ALL_END)  # the retries have ended all domains
     run.go()
     assert run.history.events["skip"] == 0
+
+
+def test_a_skipped_request_is_not_reported_as_executed_after_the_log_is_cut() -> None:
+    run = Run(0, replace(newest(), checkpoint_entries=20))
+    wait(run, 1)
+    run.clients[0].is_to_kill = True
+    run.go()
+    (skipped, *_) = (one for one in run.history.operations if one.is_skipped)
+    for core in (server.core for server in run.servers):
+        restarted = Admission(CellState.decode(core.cell.encode()), 10, 1000)
+        sink, output = RecordingSink(), CoreOutput()
+        restarted.wait(output, sink, Submission(skipped.client, skipped.number, skipped.payload))
+        (sequence, *_) = (at for at, request in run.history.requests() if request.payload == skipped.payload)
+        restarted.on_repeated(output, RequestRepeated(skipped.client, skipped.number, sequence), None, has_others=True)
+        assert [reply.outcome for reply in output.replies] == [Outcome.SKIPPED]
