@@ -218,6 +218,8 @@ class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """How long nothing may move while a state is given or set."""
     progress_ms: Milliseconds = 1000
     boot_ms: Milliseconds = 300_000
+    unanswered_ms: Milliseconds = 5_000
+    """A server at which requests wait for so long without any answer reports `not_serving`."""
 
 
 class AlarmSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -6,9 +6,12 @@ a broken peer: the connection ends.
 
 import msgspec
 
+from agreement.identifiers import MemberId
 from agreement.messages import Message as AgreementMessage
 
 DIGEST_BYTES = 32
+LINKS_SINCE = 3
+"""The version of a link from which `Links` is sent on it."""
 
 
 class _PeerMessage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -146,6 +149,14 @@ class Overloaded(_PeerMessage, frozen=True, tag=70):
     """The sender's host is overloaded; sent every second while that lasts, from version 3 on."""
 
 
+class Links(_PeerMessage, frozen=True, tag=71):
+    """Whom the sender hears; only for `health`.  A server sends it every second, and a witness answers with its own."""
+
+    incarnation: int
+    """With which the sender votes; 0: it is a server that does not serve."""
+    heard: list[MemberId]
+
+
 def _require_digests(sequences: list[int], digests: bytes) -> None:
     if len(digests) not in (DIGEST_BYTES * len(sequences), 2 * DIGEST_BYTES * len(sequences)):
         raise ValueError(f"{len(digests)} bytes of digests for {len(sequences)} sequence numbers")
@@ -167,4 +178,4 @@ ManagerMessage = (
     | ResultReceived
     | Overloaded
 )
-PeerMessage = AgreementMessage | ManagerMessage
+PeerMessage = AgreementMessage | ManagerMessage | Links

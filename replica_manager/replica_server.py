@@ -32,15 +32,17 @@ from exec_wrapper.wire import FromWrapper, WrapperHello
 from replica_manager.audit.audit_log import AuditLog
 from replica_manager.cell.cell_state import CellState, encode_joiners
 from replica_manager.cell.effects import RequestResolved, StateCompared, StateRefused
-from replica_manager.cell.roles import Role
 from replica_manager.cell_checkpoints import put_version
 from replica_manager.clock import Clock, SystemClock
 from replica_manager.control.event_log import EventLog
 from replica_manager.core_output import CoreOutput
 from replica_manager.errors import CheckpointUnderWay
-from replica_manager.execution.feed import Power, PowerAction
+from replica_manager.execution.feed import PowerAction
 from replica_manager.execution.local_domains import LocalDomains
 from replica_manager.faults.fencing import Fencing
+from replica_manager.health.judgement import judge
+from replica_manager.health.monitor import HealthMonitor
+from replica_manager.health.verdict import Health
 from replica_manager.identifiers import DomainId
 from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.intake_pause import IntakePause
@@ -55,6 +57,7 @@ from replica_manager.part_spool import PartSpool
 from replica_manager.peer_messages import (
     FetchPart,
     FetchResult,
+    Links,
     ManagerMessage,
     Overloaded,
     Part,
@@ -158,6 +161,7 @@ class ReplicaServer:
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
         """How far the import of a state into the first domains is; its owner sets it."""
         self.pause = IntakePause(lambda: core.admission.waiting_count, events.record)
+        self.monitor = HealthMonitor(core)
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None
         self.refresh_count = 0
@@ -200,6 +204,7 @@ class ReplicaServer:
         self.core.buffer.wanted_on_disk = self._log.wanted_on_disk
         self._provide_snapshots()
         self._maybe_write_version()
+        self.monitor.on_timer(monotonic_ms(), self.driver.core, self.channel.post)
         self._loop.call_later(TICK_S, self._tick)
 
     def _arm(self) -> None:
@@ -339,7 +344,9 @@ class ReplicaServer:
         now_ms = monotonic_ms()
         try:
             for message in messages:
-                if not isinstance(message, MANAGER_MESSAGES):
+                if isinstance(message, Links):
+                    self.monitor.on_links(member, message)
+                elif not isinstance(message, MANAGER_MESSAGES):
                     self.driver.receive(member, message)
                 elif member.is_server:
                     self.core.on_peer_message(member.number, message, now_ms)
@@ -356,6 +363,7 @@ class ReplicaServer:
         assert spoken is not None, "a link that is up has greeted"
         self.events.record("peer_up", member=str(member), version=spoken.version, release=spoken.release)
         self.core.raising.on_up(member, spoken.version)
+        self.monitor.on_up(member, spoken.version)
         if member.is_server:
             self._told.pop(member.number, None)
             self.core.on_peer_up(member.number)
@@ -365,6 +373,7 @@ class ReplicaServer:
         """A link broke."""
         self.events.record("peer_down", member=str(member))
         self.core.raising.on_down(member)
+        self.monitor.on_down(member)
         if member.is_server:
             self.core.on_peer_down(member.number)
             self._touch()
@@ -622,21 +631,12 @@ class ReplicaServer:
     @property
     def state(self) -> str:
         """`starting`, `serving`, `degraded`, `not_serving`, or the value of another `Standing`."""
-        feeds = self.core.feeds.values()
-        if self.core.standing is not Standing.SERVING:
-            return str(self.core.standing.value)
-        if self.has_left:
-            return "not_serving"
-        is_booting = any(feed.power is Power.STARTING and feed.role is not Role.STARTING for feed in feeds)
-        if is_booting or self.driver.core.leader is None:
-            return "starting"
-        cell = self.core.cell
-        if self.driver.core.is_cut_off or len(cell.domains_in(Role.ACTIVE)) < cell.threshold:
-            return "not_serving"
-        is_whole = len(cell.live_servers) == cell.mode.server_count and cell.has_all_roles
-        oldest_open = self.core.requests.get(self.core.buffer.prefix + 1)
-        is_agreed = oldest_open is None or not oldest_open.is_contested
-        return "serving" if is_whole and is_agreed else "degraded"
+        return self.health.state
+
+    @property
+    def health(self) -> Health:
+        """Whether clients are answered, what the cell tolerates, and why."""
+        return judge(self.monitor.facts(self.driver.core, has_left=self.has_left, is_paused=self.pause.is_paused))
 
 
 def _snake_case(name: str) -> str:

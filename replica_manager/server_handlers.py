@@ -64,7 +64,7 @@ class ServerHandlers:
             "server": core.settings.server,
             "release": release(),
             "cell": self._config.cell.name,
-            "state": server.state,
+            **server.health.report(),
             "leader": None if node.leader is None else str(node.leader),
             "is_leader": node.is_leader,
             "configuration": node.configuration.number,

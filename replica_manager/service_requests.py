@@ -100,7 +100,7 @@ class ServiceRequests:
 
     @property
     def _is_serving(self) -> bool:
-        return self._server.state in ("serving", "degraded")
+        return self._server.health.takes_commands
 
     @property
     def _images(self) -> frozenset[str]:

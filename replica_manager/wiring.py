@@ -263,6 +263,9 @@ class ServerAssembly:
             self._config.limits.log_bytes_max,
         )
         self.server.audit = self._audit
+        monitor, timeouts = self.server.monitor, self._config.timeouts
+        monitor.silence_ms, monitor.unanswered_ms = timeouts.crash_ms, timeouts.unanswered_ms
+        monitor.is_listening = False
         self.server.on_staying, self.server.on_restart_wanted = self._stay, self._restart
         self._set_aside = SetAside(self._config, core, self.events.record)
         self._audit.open(self._standing.value, core.cell, is_loss=self._has_loss)
@@ -597,6 +600,7 @@ class ServerAssembly:
             drop_dead_clients(sock)
             server = await self._loop.create_server(listener.connection, sock=sock, backlog=BACKLOG)
             self._stack.callback(server.close)
+        self.server.monitor.is_listening |= is_public
         self.events.record("intake_open", address=f"{address.host}:{address.port}")
 
     def release_ports(self) -> None:

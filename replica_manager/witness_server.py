@@ -35,6 +35,7 @@ from replica_manager.ordering.peer_port import PeerEvent
 from replica_manager.ordering.peer_tls import PeerTls
 from replica_manager.ordering.peer_transport import TlsPeerTransport
 from replica_manager.ordering.stable_log import SqliteStableStorage
+from replica_manager.peer_messages import Links
 from replica_manager.protocol_version import OLDEST_VERSION
 from replica_manager.release import release
 from replica_manager.server_settings import agreement_settings, first_members
@@ -103,8 +104,9 @@ class WitnessServer:
         require_readable(self.storage, newest)
         self.core = make_witness(config, own, self.storage, is_born=is_born, is_complete=is_complete)
         addresses = private_addresses(config)
-        self.channel: PeerChannel[Message] = PeerChannel(
-            Message,
+        self._others = sorted(set(addresses) - {own})
+        self.channel: PeerChannel[Message | Links] = PeerChannel(
+            Message | Links,
             ChannelHandler(
                 on_messages=self._on_messages,
                 on_up=lambda member: report("peer_up", {"member": str(member)}),
@@ -158,10 +160,14 @@ class WitnessServer:
         self.has_failed = True
         self.end(reason)
 
-    def _on_messages(self, member: MemberId, messages: list[Message]) -> None:
+    def _on_messages(self, member: MemberId, messages: list[Message | Links]) -> None:
         try:
             for message in messages:
-                self.driver.receive(member, message)
+                if not isinstance(message, Links):
+                    self.driver.receive(member, message)
+                elif member.is_server:
+                    heard = list(filter(self.channel.transport.is_up, self._others))
+                    self.channel.post(member, Links(self.core.identity.incarnation, heard))
         except MalformedMessage as error:
             self.channel.transport.disconnect(member, RefusalReason.MESSAGE, str(error))
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from replica_manager.config_addresses import Address
 from replica_manager.control.errors import ProcessError
 from replica_manager.control.metrics import Snapshot, new_registry, render
+from replica_manager.health.verdict import SERVES
 
 REQUEST_HEAD_BYTES_MAX = 8 * 1024
 CONNECTIONS_MAX = 32
@@ -24,7 +25,8 @@ READ_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 5.0
 SNAPSHOT_TIMEOUT_S = 2.0
 """A replica manager whose loop does not give its status within this time does not serve."""
-SERVING_STATES = ("serving", "degraded")
+SERVING_STATES = SERVES
+_HEALTH_KEYS = ("cell", "server", "leader", "delivered", "stable", "faults_tolerated_now", "conditions")
 
 _TEXT = "text/plain; charset=utf-8"
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
@@ -186,7 +188,7 @@ class AdminServer:
     async def _health(self) -> _Answer:
         status = await self._take_snapshot()
         state = "not_answering" if status is None else str(status.get("state", "not_serving"))
-        shown = {key: (status or {}).get(key) for key in ("cell", "server", "leader", "delivered", "stable")}
+        shown = {key: (status or {}).get(key) for key in _HEALTH_KEYS}
         body = json.dumps({"state": state, **shown}, default=str).encode() + b"\n"
         code = HTTPStatus.OK if state in SERVING_STATES else HTTPStatus.SERVICE_UNAVAILABLE
         return _Answer(code, _JSON, body)

@@ -50,7 +50,9 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("request_skipped", "request_skipped"),
     AlarmRule("cell_reboots", "cell_reboots"),
     AlarmRule("below_threshold", "below_threshold"),
+    AlarmRule("not_serving", "not_serving"),
     # The cell tolerates fewer faults than configured.
+    AlarmRule("degraded", "degraded"),
     AlarmRule("server_left", "membership_changed", _is_departure),
     AlarmRule("server_rejoins", "rejoining"),
     AlarmRule("server_lags", "server_lags"),

@@ -11,6 +11,7 @@ from replica_manager.control.control_client import ControlClient
 from replica_manager.control.errors import ControlError, ControlTimeout, ControlUnavailable
 from replica_manager.control.keeper_process import find_keeper
 from replica_manager.control.process_records import ProcessRecords
+from replica_manager.health.verdict import SERVES, Effect
 
 ASK_TIMEOUT_S = 5.0
 COMING = ("starting", "restarting", "returning", "learning")
@@ -40,9 +41,21 @@ class CellView:
         is_whole = not self.silent and "ended" not in self.witnesses.values() and not self._lost_elsewhere()
         if states and is_whole and all(state == "serving" for state in states):
             return "serving"
-        if any(state in ("serving", "degraded") for state in states):
+        if any(state in SERVES for state in states):
             return "degraded"
         return next((state for state in COMING if state in states), "not_serving")
+
+    @property
+    def faults_tolerated_now(self) -> int | None:
+        """The lowest figure of the servers that serve; None: they are of a release that gives none."""
+        serving = [answer for answer in self.answers.values() if answer.get("state") in SERVES]
+        figures: list[int] = [answer["faults_tolerated_now"] for answer in serving if "faults_tolerated_now" in answer]
+        return min(figures, default=None if serving else 0)
+
+    def conditions(self) -> list[Mapping[str, str]]:
+        """Return what the servers find wrong, each thing once, the worst first."""
+        found = {one["text"]: one for answer in self.answers.values() for one in answer.get("conditions", ())}
+        return [one for effect in Effect for one in found.values() if one["effect"] == effect]
 
     def state_of(self, server: int) -> str:
         """Return a server's own word; `elsewhere` or `not live` for one on another host; `no answer`."""

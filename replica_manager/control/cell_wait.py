@@ -121,6 +121,8 @@ def progress_of(server: int, answer: Mapping[str, Any]) -> str:
         return f"{state}; {imported['domain']} takes the imported state in, {share} %"
     if state == "returning" and answer.get("waits_for"):
         return f"{state}; waits for " + ", ".join(f"server {number}" for number in answer["waits_for"])
+    if state == "not_serving" and answer.get("conditions"):
+        return f"{state}; {answer['conditions'][0]['text']}"
     if state in ("learning", "degraded") and repair:
         parts = f" {repair['parts']} of {repair['parts_total']}" if repair.get("parts_total") else ""
         return f"{state}; {repair['domain']} {repair['step']}{parts}"

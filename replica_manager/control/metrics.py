@@ -13,10 +13,14 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from replica_manager.health.verdict import Kind
+
 SERVER_STATES = ("starting", "serving", "degraded", "not_serving", "returning", "restarting", "learning")
 ROLES = ("starting", "passive", "active", "retired")
 COUNTERS_MAX = 500
 """Counters are named in the code; this bounds a scrape should one ever be named by others."""
+_MEDIAN = "log_write_ms_p50"
+"""Stands among the counters of the status, but is a gauge."""
 
 Snapshot = Callable[[], Mapping[str, Any]]
 """Gives the status of the server, as the control socket's `status`."""
@@ -39,7 +43,11 @@ class _Measure(NamedTuple):
 _SERVER_MEASURES = (
     _Measure("spare_is_leader", "Whether this server leads the agreement.", ("is_leader",)),
     _Measure("spare_configuration", "Number of the current configuration of the cell.", ("configuration",)),
-    _Measure("spare_faults_tolerated", "Faults that the cell tolerates.", ("f",)),
+    _Measure("spare_faults_tolerated", "Faults that the whole cell is configured to tolerate.", ("f",)),
+    _Measure("spare_faults_tolerated_now", "Further faults that the cell survives now.", ("faults_tolerated_now",)),
+    _Measure("spare_protocol_version", "Protocol version that the cell speaks.", ("version", "cell")),
+    _Measure("spare_log_write_median_seconds", "Median time of a log write.", ("counters", _MEDIAN), False, 1e-3),
+    _Measure("spare_log_write_ms_p50_total", "Deprecated: the same in milliseconds.", ("counters", _MEDIAN)),
     _Measure("spare_stability_threshold", "Matching votes that make a reply stable.", ("threshold",)),
     _Measure("spare_delivered_sequence", "Newest sequence number delivered by the agreement.", ("delivered",)),
     _Measure("spare_stable_sequence", "End of the contiguous stable prefix.", ("stable",)),
@@ -97,6 +105,7 @@ class StatusCollector(Collector):
         for measure in _SERVER_MEASURES:
             yield _family(measure, (), [((), status)])
         yield _one_of("spare_server_state", "State of the server.", ("state",), SERVER_STATES, [((), status)], "state")
+        yield _conditions(status.get("conditions", ()))
         domains = [
             ((str(domain.get("domain", "")), str(domain.get("server", ""))), domain)
             for domain in status.get("domains", ())
@@ -156,9 +165,16 @@ def _one_of(
     return family
 
 
+def _conditions(conditions: Sequence[Mapping[str, Any]]) -> Metric:
+    family = GaugeMetricFamily("spare_conditions", "What is wrong now: conditions of each kind.", labels=("kind",))
+    for kind in Kind:
+        family.add_metric((kind.value,), sum(one["kind"] == kind for one in conditions))
+    return family
+
+
 def _counters(counters: Mapping[str, Any]) -> Iterator[Metric]:
     for name in sorted(counters)[:COUNTERS_MAX]:
         value = counters[name]
-        if isinstance(value, int | float):
+        if isinstance(value, int | float) and name != _MEDIAN:
             metric_name = "spare_" + _NOT_IN_A_NAME.sub("_", name.lower()).removesuffix("_total")
             yield CounterMetricFamily(metric_name, f"Count of {name.replace('_', ' ')}.", value=value)

@@ -10,8 +10,9 @@ from replica_manager.control.cell_network import Reporter
 from replica_manager.control.cell_view import look
 from replica_manager.control.control_client import ControlClient
 from replica_manager.control.errors import ControlUnavailable, RequestRefused
+from replica_manager.health.verdict import SERVES as SERVES
+from replica_manager.health.verdict import takes_commands
 
-SERVES = ("serving", "degraded")
 TIMEOUT_S = 30.0
 """For a server to take the order; what follows has no limit but the cell's own."""
 
@@ -45,7 +46,7 @@ def export_state(
 
 def _first_serving(config: Config) -> int:
     view = look(config)
-    serving = [server for server, answer in sorted(view.answers.items()) if answer.get("state") in SERVES]
+    serving = [server for server, answer in sorted(view.answers.items()) if takes_commands(answer)]
     if not serving:
         raise ControlUnavailable(f"no server of cell {config.cell.name} serves", "see spare status")
     return serving[0]

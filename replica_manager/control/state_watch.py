@@ -1,14 +1,17 @@
-"""Notes when a server has become something else to its clients, and when nothing is answered here."""
+"""Turns the health of a server into events: its changes of state, and the alarms for what lasts."""
 
 from collections.abc import Callable
 from typing import Protocol
 
+from replica_manager.health.verdict import Condition, Effect, Health, Kind
+
 BELOW_LOOKS = 4
 """Looks in a row: between a fault and the promotion that follows it, a few milliseconds below are no news."""
+_BELOW_THRESHOLD = (Kind.TOO_FEW_DOMAINS, Kind.NO_QUORUM)
 
 
 class Watched(Protocol):
-    """A server that is looked at."""
+    """A server that is looked at.  If it has a `health` too, alarms name the cause."""
 
     @property
     def state(self) -> str:
@@ -20,18 +23,44 @@ class StateWatch:
     """Looks at one server now and then."""
 
     def __init__(self, record: Callable[..., None]) -> None:
-        """`record` takes the events `state_changed` and `below_threshold`."""
+        """`record` takes the events `state_changed`, `below_threshold`, `not_serving` and `degraded`."""
         self._record = record
         self._state = "starting"
-        self._below = 0
+        self._looks: dict[Condition, int] = {}
+        """How many looks in a row have found each condition."""
+        self._stopped_looks = 0
+        self._told: set[str] = set()
+        """The alarms of the present outage."""
 
     def note(self, server: Watched) -> None:
         """Look once."""
-        state = server.state
-        if state != self._state:
-            self._record("state_changed", state=state, was=self._state)
-            self._state = state
-        self._below = self._below + 1 if state == "not_serving" else 0
-        if self._below == BELOW_LOOKS:
-            cause = "fewer domains are active than votes are needed, or no quorum of servers is in reach"
-            self._record("below_threshold", text=f"no request is answered: {cause}")
+        health: Health = getattr(server, "health", None) or Health(server.state)
+        if health.state != self._state:
+            kinds = [one.kind.value for one in health.conditions if one.effect is not Effect.WARNING]
+            self._record("state_changed", state=health.state, was=self._state, conditions=kinds)
+            self._state = health.state
+        self._note_outage(health)
+        gaps = health.with_effect(Effect.DEGRADED) if health.state == "degraded" else []
+        self._looks = {one: self._looks.get(one, 0) + 1 for one in gaps}
+        if BELOW_LOOKS in self._looks.values():
+            tolerated = health.faults_tolerated_now
+            data = _describe(f"degraded, faults tolerated now: {tolerated}", gaps)
+            self._record("degraded", faults_tolerated_now=tolerated, **data)
+
+    def _note_outage(self, health: Health) -> None:
+        stops = health.with_effect(Effect.NOT_SERVING)
+        if health.state != "not_serving" or [one.kind for one in stops] == [Kind.INTAKE_PAUSED]:
+            self._stopped_looks = 0
+            self._told.clear()
+            return
+        self._stopped_looks += 1
+        is_below = not stops or any(one.kind in _BELOW_THRESHOLD for one in stops)
+        alarm = "below_threshold" if is_below else "not_serving"
+        if self._stopped_looks >= BELOW_LOOKS and alarm not in self._told:
+            self._told.add(alarm)
+            self._record(alarm, **_describe("no request is answered", stops))
+
+
+def _describe(summary: str, conditions: list[Condition]) -> dict[str, object]:
+    text = "; ".join([summary, *(one.text for one in conditions)])
+    return {"text": text, "conditions": [one.kind.value for one in conditions]}

@@ -13,6 +13,9 @@ STATUS: dict[str, Any] = {
     "is_leader": True,
     "configuration": 3,
     "f": 1,
+    "faults_tolerated_now": 0,
+    "conditions": [{"effect": "degraded", "kind": "witness_missing", "text": "witness 0 does not answer"}],
+    "version": {"cell": 3},
     "threshold": 2,
     "delivered": 120,
     "stable": 118,
@@ -23,7 +26,7 @@ STATUS: dict[str, Any] = {
     "recoveries": {"begun": 12, "incomplete_in_a_row": 2},
     "rolling": {"begun": 3, "under_way": 1, "goes_back": 0},
     "state_format": 2,
-    "counters": {"votes_sent": 240, "Fsyncs-total": 3, "requests_total": 11},
+    "counters": {"votes_sent": 240, "Fsyncs-total": 3, "requests_total": 11, "log_write_ms_p50": 2.0},
     "cpu_seconds": 1.5,
     "rss_bytes": 50_000_000,
     "domains": [
@@ -56,6 +59,22 @@ def test_numbers_of_the_status_are_metrics_with_units() -> None:
     assert samples["spare_manager_cpu_seconds_total", ()] == 1.5
     assert samples["spare_server_state", (("state", "serving"),)] == 1
     assert samples["spare_server_state", (("state", "degraded"),)] == 0
+
+
+def test_health_is_in_the_metrics() -> None:
+    """The configured number stays; the present one and its cause stand beside it."""
+    samples = samples_of(STATUS)
+    assert (samples["spare_faults_tolerated", ()], samples["spare_faults_tolerated_now", ()]) == (1, 0)
+    assert samples["spare_conditions", (("kind", "witness_missing"),)] == 1
+    assert samples["spare_conditions", (("kind", "server_missing"),)] == 0
+
+
+def test_the_median_is_a_gauge_under_both_names() -> None:
+    """Prometheus would take each fall of a counter for a reset."""
+    text = render(new_registry(lambda: STATUS)).decode()
+    assert "# TYPE spare_log_write_median_seconds gauge\nspare_log_write_median_seconds 0.002\n" in text
+    assert "# TYPE spare_log_write_ms_p50_total gauge\nspare_log_write_ms_p50_total 2.0\n" in text
+    assert text.count("\nspare_log_write_ms_p50_total ") == 1
 
 
 def test_domains_are_labels() -> None:

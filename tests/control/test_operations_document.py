@@ -39,9 +39,9 @@ def test_every_exit_code_stands_in_the_document() -> None:
 
 def test_every_metric_stands_in_the_document_and_no_other() -> None:
     """Dashboards are written from this table."""
-    scrape = render(new_registry(lambda: {**STATUS, "counters": {}})).decode()
+    scrape = render(new_registry(lambda: {**STATUS, "counters": {"log_write_ms_p50": 2.0}})).decode()
     measured = set(re.findall(r"^(spare_\w+)", scrape, re.MULTILINE))
-    documented = set(re.findall(r"`(spare_[a-z_]+)", section("Metrics and health").split("Worth an alarm")[0]))
+    documented = set(re.findall(r"`(spare_[a-z0-9_]+)", section("Metrics and health").split("Worth an alarm")[0]))
     assert documented - measured == set()
     assert measured - documented == set()
 

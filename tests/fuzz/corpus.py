@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import msgspec
 
 from agreement.changes import Batch, Entry, ServerJoined, ServerLeft, encode_batch
+from agreement.identifiers import MemberId
 from agreement.messages import Message
 from exec_wrapper.encoding import encode_frame
 from exec_wrapper.examples import key_value_commands as commands
@@ -38,6 +39,7 @@ from replica_manager.ordering.peer_link import join_frames
 from replica_manager.peer_messages import (
     FetchPart,
     FetchResult,
+    Links,
     Overloaded,
     Part,
     PeerMessage,
@@ -194,6 +196,7 @@ def peer_messages() -> list[PeerMessage]:
         Overloaded(),
         ResultPart(1, 7, 2, 9, 0, b"part"),
         ResultReceived(1, 4),
+        Links(1, [MemberId.server(1), MemberId.witness(0)]),
     ]
 
 

@@ -10,6 +10,7 @@ from replica_manager.control.cli.output import bytes_text, seconds_text, state_t
 from replica_manager.control.recovery_wait import merged_recovery, recovery_text
 from replica_manager.control.roll_wait import roll_out_text
 from replica_manager.control.version_view import version_lines, version_of
+from replica_manager.health.verdict import Kind
 
 SERVER_COLUMNS = (
     *("SERVER", "STATE", "LEADER", "DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "LAST REFRESH"),
@@ -28,6 +29,8 @@ def status_document(view: CellView) -> dict[str, Any]:
         "state": view.state,
         "mode": view.config.cell.mode,
         "f": view.config.cell.f,
+        "faults_tolerated_now": view.faults_tolerated_now,
+        "conditions": view.conditions(),
         "threshold": view.newest.get("threshold"),
         "leader": view.newest.get("leader"),
         "configuration": view.newest.get("configuration"),
@@ -55,6 +58,8 @@ def status_tables(view: CellView) -> Any:
     newest = view.newest
     head = Text.assemble((f"cell {view.config.cell.name}", "bold"), "  ", state_text(view.state))
     head.append(f"   {_kind_text(view.config)}")
+    if view.answers and view.faults_tolerated_now is not None:
+        head.append(f" (now {view.faults_tolerated_now})")
     if newest:
         head.append(f"   votes needed {newest.get('threshold')}   leader {newest.get('leader') or 'none'}")
         head.append(f"   configuration {newest.get('configuration')}   version {version_of(newest)}")
@@ -79,7 +84,10 @@ def _kind_text(config: Config) -> str:
 def trouble_lines(view: CellView) -> list[str]:
     """Return a sentence for everything that an operator should know of now."""
     newest = view.newest
-    lines = [f"{row['domain']} is suspected: {row['reason']}" for row in newest.get("suspected", ())]
+    versions = version_lines(view)  # these name the members that hold the version back
+    shown = [one for one in view.conditions() if not (versions and one["kind"] == Kind.VERSION_HELD_BACK)]
+    lines = [f"{one['effect'].replace('_', ' ')}: {one['text']}" for one in shown]
+    lines += [f"{row['domain']} is suspected: {row['reason']}" for row in newest.get("suspected", ())]
     lines += [f"{row['domain']} was {row['reason']}" for row in newest.get("convicted", ())]
     for server, answer in sorted(view.answers.items()):
         if answer.get("waits_for"):
@@ -93,7 +101,7 @@ def trouble_lines(view: CellView) -> list[str]:
             lines.append(f"server {server} repairs: {repair_text(answer['repair'])}")
         if answer.get("export"):
             lines.append(f"server {server} exports: {export_text(answer['export'])}")
-    lines += version_lines(view)
+    lines += [f"warning: {line}" for line in versions]
     recovery = merged_recovery(view)
     if recovery is not None:
         lines.append(f"recovery {recovery['number']} ({recovery['kind']}) is {recovery_text(recovery)}")

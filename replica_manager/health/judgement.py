@@ -1,0 +1,191 @@
+"""The one function that decides a server's health from plain facts."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from itertools import combinations
+
+from agreement.identifiers import MemberId
+from replica_manager.cell.modes import Mode
+from replica_manager.health.verdict import Condition, Effect, Health, Kind
+from replica_manager.protocol_version import NEWEST_VERSION
+from replica_manager.standing import Standing
+
+VERSION_1_DEFECTS = (
+    "protocol version 1 has known defects: one faulty domain can disrupt a restart, the departure of a server can stop"
+    " the cell, and a roll-out can leave a domain on the former image; upgrade and start every member"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """What one server knows at one moment.  The defaults say that nothing is wrong."""
+
+    own: MemberId
+    mode: Mode
+    standing: Standing = Standing.SERVING
+    is_starting: bool = False
+    """Whether its first domains boot, its ports are not open yet, or it has never known a leader."""
+    has_left: bool = False
+
+    servers: tuple[int, ...]
+    """Those that have not left the cell."""
+    witness_count: int
+    hears: Mapping[MemberId, frozenset[MemberId]]
+    """Whom each member hears; known for this server and for the members that report it."""
+    unable: frozenset[MemberId] = frozenset()
+    """Members that are heard but cannot vote: they are coming back, or have lost their log."""
+    leader: MemberId | None
+    is_cut_off: bool = False
+    """See `Node.is_cut_off`."""
+
+    threshold: int
+    active_count: int
+    clean_domains: Mapping[int, int]
+    """Active and passive domains that are not suspected, by server."""
+    lacking: tuple[int, ...] = ()
+    """Servers without a clean passive domain; in a baseline, without a clean active one."""
+    is_reboot_pending: bool = False
+
+    held_request: int = 0
+    """The request that no domain is fed, and that all later ones wait for; 0: none."""
+    undecided_request: int = 0
+    """The oldest open request, if the votes on it differ; 0: none."""
+    is_stalled: bool = False
+    """Whether requests have waited, or the intake has been full, for `unanswered_ms` without any answer."""
+    is_intake_full: bool = False
+    is_intake_paused: bool = False
+
+    version: int = NEWEST_VERSION
+    version_max: int = NEWEST_VERSION
+    """`speak_at_most` of this server."""
+    emulation_reason: str = ""
+    """Why guests are emulated although KVM was preferred; empty: they are not."""
+
+
+def judge(facts: Facts) -> Health:
+    """Return the health of the server that knows `facts`."""
+    warnings = tuple(Condition(Effect.WARNING, *one) for one in _warnings(facts))
+    if facts.standing is not Standing.SERVING:
+        return Health(facts.standing.value, 0, warnings)
+    network = _Network(facts)
+    gaps = tuple(Condition(Effect.DEGRADED, *one) for one in _gaps(facts, network))
+    if facts.is_starting and not facts.has_left:
+        return Health("starting", 0, gaps + warnings)
+    stops = tuple(Condition(Effect.NOT_SERVING, *one) for one in _stops(facts, network))
+    if stops:
+        return Health("not_serving", 0, stops + gaps + warnings)
+    tolerated = min(_tolerated_by_agreement(facts, network), _tolerated_by_domains(facts, network))
+    return Health("degraded" if gaps else "serving", tolerated, gaps + warnings)
+
+
+class _Network:
+    """Which members are there, and which of them have links."""
+
+    def __init__(self, facts: Facts) -> None:
+        self._facts = facts
+        self.servers = [MemberId.server(number) for number in facts.servers]
+        self.witnesses = [MemberId.witness(number) for number in range(facts.witness_count)]
+        self._voters = self.servers + self.witnesses[: len(self.servers) - 1]
+        heard = {facts.own}.union(*(members for one, members in facts.hears.items() if one.is_server))
+        self.present = [one for one in self.servers + self.witnesses if one in heard and one not in facts.unable]
+
+    def is_linked(self, one: MemberId, other: MemberId) -> bool:
+        """Believe the end whose word is the newest; a link on which neither end reports counts as working."""
+        for end in sorted((one, other), key=lambda member: (member != self._facts.own, member)):
+            if end in self._facts.hears:
+                return (other if end == one else one) in self._facts.hears[end]
+        return True
+
+    def spare_votes(self, server: MemberId) -> int:
+        """Return how many more voters `server` reaches than a quorum needs."""
+        voters = (one for one in self._voters if one in self.present)
+        return sum(one == server or self.is_linked(server, one) for one in voters) - len(self.servers)
+
+
+def _stops(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
+    own, leader = _name(facts.own), facts.leader
+    if leader is not None and leader != facts.own and not network.is_linked(facts.own, leader):
+        leader = None
+    if facts.has_left:
+        yield Kind.LEFT_CELL, f"the cell went on without {own}"
+    elif facts.is_cut_off or network.spare_votes(leader or facts.own) < 0:
+        yield Kind.NO_QUORUM, f"{own} reaches no quorum of servers and witnesses"
+    elif leader is None:
+        yield Kind.NO_LEADER, f"{own} reaches no leader"
+    if facts.active_count < facts.threshold:
+        yield Kind.TOO_FEW_DOMAINS, f"a reply needs {facts.threshold} active domains, the cell has {facts.active_count}"
+    if facts.is_reboot_pending:
+        yield Kind.REBOOT_PENDING, "the cell is about to restart, to boot the domains that have ended"
+    if facts.held_request:
+        yield Kind.REQUEST_HELD, f"request {facts.held_request} is held, and all later requests wait for it"
+    elif facts.is_stalled and facts.is_intake_full:
+        yield Kind.INTAKE_FULL, f"{own} refuses requests: a limit on what may wait is reached"
+    elif facts.is_stalled:
+        yield Kind.REQUESTS_STALLED, f"requests wait at {own}, and none was answered within unanswered_ms"
+    if facts.is_intake_paused:
+        yield Kind.INTAKE_PAUSED, f"{own} refuses requests: a command has paused its intake"
+
+
+def _gaps(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
+    for member in [*map(MemberId.server, range(facts.mode.server_count)), *network.witnesses]:
+        if member not in network.present:
+            kind = Kind.SERVER_MISSING if member.is_server else Kind.WITNESS_MISSING
+            yield kind, f"{_name(member)} {_absence(facts, member)}"
+    for one, other in combinations(network.present, 2):
+        if not network.is_linked(one, other):
+            yield Kind.LINK_MISSING, f"{_name(other)} has no link to {_name(one)}"
+    role = "passive" if facts.mode.has_sleepers else "active"
+    for server in facts.servers:
+        if server in facts.lacking:
+            yield Kind.REPLICA_MISSING, f"server {server} has no clean {role} replica"
+        elif facts.clean_domains.get(server, 0) < len(facts.mode.first_roles):
+            yield Kind.REPLICA_MISSING, f"server {server} has no clean active replica"
+    if facts.undecided_request:
+        yield Kind.REQUEST_UNDECIDED, f"the votes on request {facts.undecided_request} differ"
+
+
+def _absence(facts: Facts, member: MemberId) -> str:
+    if member.is_server and member.number not in facts.servers:
+        return "has left the cell"
+    return "is coming back, and cannot vote yet" if member in facts.unable else "does not answer"
+
+
+def _warnings(facts: Facts) -> Iterator[tuple[Kind, str]]:
+    if facts.version < NEWEST_VERSION:
+        is_configured = facts.version_max <= facts.version
+        cause = "speak_at_most holds it back" if is_configured else "not every member is known to speak a newer one"
+        yield Kind.VERSION_HELD_BACK, f"the cell speaks version {facts.version}, not {NEWEST_VERSION}: {cause}"
+    if facts.version == 1:
+        yield Kind.VERSION_DEFECTS, VERSION_1_DEFECTS
+    if facts.emulation_reason:
+        yield Kind.EMULATION, f"{_name(facts.own)} emulates its guests, which is much slower: {facts.emulation_reason}"
+
+
+def _tolerated_by_agreement(facts: Facts, network: _Network) -> int:
+    """Any server may have to lead, so the one with the fewest links counts.  Fencing needs only one server."""
+    servers = [one for one in network.present if one.is_server]
+    if not facts.witness_count:
+        return max(0, len(servers) - 1)
+    return max(0, min(map(network.spare_votes, servers), default=0))
+
+
+def _tolerated_by_domains(facts: Facts, network: _Network) -> int:
+    """Return how many faults leave enough clean domains for a vote, however they divide into servers and domains."""
+    mode = facts.mode
+    counts = sorted((facts.clean_domains.get(one.number, 0) for one in network.present if one.is_server), reverse=True)
+    f_prime = mode.f - (mode.server_count - len(facts.servers))
+    silent = len(facts.servers) - len(counts)
+    # With witnesses a crashed server leaves without being fenced, after which a vote needs one more domain.
+    is_unfenced = facts.witness_count > 0 or facts.threshold > f_prime + 1
+
+    def survives(crashes: int, domain_faults: int) -> bool:
+        gone = silent + crashes
+        needed = mode.threshold(f_prime - gone, has_unfenced_departure=is_unfenced) if gone else facts.threshold
+        return sum(counts[crashes:]) - domain_faults >= needed
+
+    counted = range(f_prime - silent, 0, -1)
+    return next((n for n in counted if all(survives(crashes, n - crashes) for crashes in range(n + 1))), 0)
+
+
+def _name(member: MemberId) -> str:
+    return f"{'server' if member.is_server else 'witness'} {member.number}"

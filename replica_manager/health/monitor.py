@@ -1,0 +1,152 @@
+"""Collects the facts about one server: from its cores, from its peers' reports, and from watching its requests."""
+
+from collections import Counter
+from collections.abc import Callable
+from typing import NamedTuple
+
+from agreement.identifiers import MemberId
+from agreement.node import Node
+from replica_manager.cell.copies import copies
+from replica_manager.cell.roles import Role
+from replica_manager.execution.feed import Power
+from replica_manager.execution.request_log import RequestRecord
+from replica_manager.health.judgement import Facts
+from replica_manager.manager_core import ManagerCore
+from replica_manager.peer_messages import LINKS_SINCE, Links
+from replica_manager.standing import Standing
+
+LOOK_MS = 250
+REPORT_MS = 1_000
+STEP_MS_MAX = 2 * LOOK_MS
+"""The monitor's clock advances by at most this per look: a pause of this process is not the silence of another."""
+
+
+class _Peer(NamedTuple):
+    """A member to which a connection is open."""
+
+    is_reporting: bool
+    """Whether it sends `Links`.  An older program counts as heard for as long as its connection is open."""
+    heard_ms: int
+    report: Links | None = None
+
+
+class HealthMonitor:
+    """Watches one server.  The shell sets the public attributes."""
+
+    def __init__(self, core: ManagerCore) -> None:
+        """Have heard no member."""
+        self._core = core
+        self.silence_ms = 4_000
+        """A member that has not reported for so long is missing."""
+        self.unanswered_ms = 5_000
+        self.is_listening = True
+        """Whether the ports for clients are open."""
+        self.emulation_reason = ""
+        self._peers: dict[MemberId, _Peer] = {}
+        self._clock_ms = 0
+        self._looked_ms: int | None = None
+        self._reported: Links | None = None
+        self._report_at_ms = 0
+        self._has_known_leader = False
+        self._awaited: tuple[int, ...] | None = None
+        self._awaited_since_ms = 0
+
+    def on_up(self, member: MemberId, version: int) -> None:
+        """A link is new; `version` is spoken on it."""
+        self._peers[member] = _Peer(version >= LINKS_SINCE, self._clock_ms)
+
+    def on_down(self, member: MemberId) -> None:
+        """A link broke."""
+        self._peers.pop(member, None)
+
+    def on_links(self, member: MemberId, report: Links) -> None:
+        """A member says whom it hears."""
+        self._peers[member] = _Peer(True, self._clock_ms, report)
+
+    def on_timer(self, now_ms: int, node: Node, post: Callable[[MemberId, Links], None]) -> None:
+        """A tick; `post` sends a report to a member."""
+        if self._looked_ms is None or now_ms - self._looked_ms >= LOOK_MS:
+            self._clock_ms += 0 if self._looked_ms is None else min(STEP_MS_MAX, now_ms - self._looked_ms)
+            self._looked_ms = now_ms
+            self._has_known_leader |= node.leader is not None
+            awaited = self._awaited_now(self._unanswered())
+            if awaited != self._awaited:
+                self._awaited, self._awaited_since_ms = awaited, self._clock_ms
+        is_serving = self._core.standing is Standing.SERVING
+        report = Links(node.identity.incarnation if is_serving else 0, sorted(self._heard()))
+        if report != self._reported or now_ms >= self._report_at_ms:
+            self._reported, self._report_at_ms = report, now_ms + REPORT_MS
+            for member, peer in self._peers.items():
+                if peer.is_reporting:
+                    post(member, report)
+
+    def _heard(self) -> frozenset[MemberId]:
+        limit_ms = self._clock_ms - self.silence_ms
+        return frozenset(one for one, peer in self._peers.items() if not peer.is_reporting or peer.heard_ms > limit_ms)
+
+    def _unanswered(self) -> list[RequestRecord]:
+        """Return the requests behind the newest one that has an outcome, oldest first."""
+        requests, found = self._core.requests, []
+        for sequence in range(requests.last, self._core.buffer.prefix, -1):
+            record = requests.get(sequence)
+            if record is None:
+                continue
+            if record.is_complete or record.is_settled:
+                break
+            found.append(record)
+        return found[::-1]
+
+    def _awaited_now(self, unanswered: list[RequestRecord]) -> tuple[int, ...] | None:
+        """Return a value that stays the same for as long as clients wait in vain; None: no client waits."""
+        core = self._core
+        # One request on which votes differ does not hold up the next.  Two in a row may mean that all of them differ.
+        if len(unanswered) > 1 or (unanswered and not unanswered[0].is_contested):
+            return (unanswered[0].sequence,)
+        if core.gate.is_full:
+            return (core.admission.answered, core.buffer.prefix)
+        waiting_count = core.admission.waiting_count
+        ordered = (one for one in core.requests.records(core.buffer.prefix + 1) if not one.is_complete)
+        if waiting_count and waiting_count > sum(1 for _ in ordered):
+            return (core.admission.answered, core.buffer.prefix, core.cell.sequence)
+        return None
+
+    def facts(self, node: Node, *, has_left: bool = False, is_paused: bool = False) -> Facts:
+        """Return what is known now."""
+        core, cell = self._core, self._core.cell
+        own, heard = MemberId.server(core.settings.server), self._heard()
+        reports = {one: peer.report for one, peer in self._peers.items() if one in heard and peer.report is not None}
+        named = node.configuration.latest_incarnation
+        is_booting = any(
+            feed.power is Power.STARTING and feed.role is not Role.STARTING for feed in core.feeds.values()
+        )
+        clean = [record for record in copies(cell) if not record.suspicion]
+        relied_on = Role.PASSIVE if cell.mode.has_sleepers else Role.ACTIVE
+        unanswered, oldest = self._unanswered(), core.requests.get(core.buffer.prefix + 1)
+        held = core.resolving.held_by_restart() or next((one for one in unanswered if one.is_held), None)
+        is_unchanged = self._awaited is not None and self._awaited == self._awaited_now(unanswered)
+        return Facts(
+            own=own,
+            mode=cell.mode,
+            standing=core.standing,
+            is_starting=is_booting or not self.is_listening or not (self._has_known_leader or node.leader),
+            has_left=has_left,
+            servers=cell.live_servers,
+            witness_count=core.settings.witness_count,
+            hears={own: heard} | {one: frozenset(report.heard) for one, report in reports.items()},
+            unable=frozenset(one for one, report in reports.items() if report.incarnation != named(one)),
+            leader=node.leader,
+            is_cut_off=node.is_cut_off,
+            threshold=cell.threshold,
+            active_count=len(cell.domains_in(Role.ACTIVE)),
+            clean_domains=Counter(record.server for record in clean),
+            lacking=tuple(sorted(set(cell.live_servers) - {one.server for one in clean if one.role is relied_on})),
+            is_reboot_pending=bool(cell.revival.wanted_at) or core.rebooting.paused_ms is not None,
+            held_request=0 if held is None else held.sequence,
+            undecided_request=oldest.sequence if oldest is not None and oldest.is_contested else 0,
+            is_stalled=is_unchanged and self._clock_ms - self._awaited_since_ms >= self.unanswered_ms,
+            is_intake_full=core.gate.is_full,
+            is_intake_paused=is_paused,
+            version=cell.version,
+            version_max=core.settings.newest_version,
+            emulation_reason=self.emulation_reason,
+        )

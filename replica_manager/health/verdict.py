@@ -1,0 +1,87 @@
+"""The health of one server, and the words for it.  Imports nothing of the server, so commands can use it."""
+
+import enum
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+SERVES = ("serving", "degraded")
+"""States in which clients are answered."""
+
+
+class Effect(enum.StrEnum):
+    """What a condition does to clients."""
+
+    NOT_SERVING = "not_serving"
+    DEGRADED = "degraded"
+    WARNING = "warning"
+
+
+class Kind(enum.StrEnum):
+    """What is wrong.  The values appear in JSON, metrics and alarms."""
+
+    LEFT_CELL = "left_cell"
+    NO_QUORUM = "no_quorum"
+    NO_LEADER = "no_leader"
+    TOO_FEW_DOMAINS = "too_few_domains"
+    REBOOT_PENDING = "reboot_pending"
+    REQUEST_HELD = "request_held"
+    REQUESTS_STALLED = "requests_stalled"
+    INTAKE_FULL = "intake_full"
+    INTAKE_PAUSED = "intake_paused"
+    SERVER_MISSING = "server_missing"
+    WITNESS_MISSING = "witness_missing"
+    LINK_MISSING = "link_missing"
+    REPLICA_MISSING = "replica_missing"
+    REQUEST_UNDECIDED = "request_undecided"
+    VERSION_HELD_BACK = "version_held_back"
+    VERSION_DEFECTS = "version_defects"
+    EMULATION = "emulation"
+
+
+_CLIENTS_ONLY = frozenset((Kind.REQUEST_HELD, Kind.REQUESTS_STALLED, Kind.INTAKE_FULL, Kind.INTAKE_PAUSED))
+"""With these the cell still orders entries, so an operator's command can take effect."""
+
+
+class Condition(NamedTuple):
+    """One thing that is wrong."""
+
+    effect: Effect
+    kind: Kind
+    text: str
+    """A sentence for the operator.  Every server uses the same one for the same fault of the cell."""
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The verdict on one server."""
+
+    state: str
+    """`starting`, `serving`, `degraded`, `not_serving`, or the value of another `Standing`."""
+    faults_tolerated_now: int = 0
+    """A lower bound for the further faults, of any kind and at once, after which clients are still answered."""
+    conditions: tuple[Condition, ...] = ()
+
+    def with_effect(self, effect: Effect) -> list[Condition]:
+        """Return the conditions that have `effect`."""
+        return [one for one in self.conditions if one.effect is effect]
+
+    @property
+    def takes_commands(self) -> bool:
+        """Whether the server is a working member of the cell, even if its clients wait or are refused."""
+        stops = {one.kind for one in self.with_effect(Effect.NOT_SERVING)}
+        return self.state in SERVES or (self.state == "not_serving" and stops <= _CLIENTS_ONLY)
+
+    def report(self) -> dict[str, Any]:
+        """Return the keys that it adds to a server's status."""
+        return {
+            "state": self.state,
+            "faults_tolerated_now": self.faults_tolerated_now,
+            "takes_commands": self.takes_commands,
+            "conditions": [{key: str(value) for key, value in one._asdict().items()} for one in self.conditions],
+        }
+
+
+def takes_commands(status: Mapping[str, Any]) -> bool:
+    """Read `Health.takes_commands` from the status of a server of any release."""
+    return bool(status.get("takes_commands", status.get("state") in SERVES))

@@ -1,0 +1,1 @@
+"""The judgement of health, and what it is made from."""
