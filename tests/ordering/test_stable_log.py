@@ -35,7 +35,7 @@ def test_the_files_are_readable_by_the_owner_alone(tmp_path: Path) -> None:
     storage = SqliteStableStorage(tmp_path / "log.db")
     storage.write([Put(b"a", b"1")])
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
-    assert modes == {"log.db": 0o600, "log.db-wal": 0o600}
+    assert modes == {"log.db": 0o600, "log.db-wal": 0o600, "log.db-tail": 0o600}
     storage.close()
 
 

@@ -146,7 +146,8 @@ def _is_cut(cell: LiveCell, server: int) -> bool:
     """Whether the log begins at a checkpoint.  Reads a copy, since the server holds the lock."""
     with tempfile.TemporaryDirectory() as directory:
         for path in cell.paths.state("server", server).glob("agreement.db*"):
-            shutil.copy(path, directory)
+            if not path.name.endswith("-tail"):  # it would be ahead of the files that were copied before it
+                shutil.copy(path, directory)
         with closing(SqliteStableStorage(Path(directory) / "agreement.db")) as storage:
             return read_checkpoint(storage) is not None
 
