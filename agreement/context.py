@@ -62,7 +62,10 @@ class Context:
         self.campaign: Campaign | None = None
         self.proposer: Proposer | None = None
         self.fenced: set[MemberId] = set()
-        """Servers of this configuration that have surely stopped for ever; of use only without witnesses."""
+        """Members of this configuration that a quorum does without: fenced servers in a cell without witnesses, and
+        those that `Electing` gives up on the operator's word."""
+        self.vouched: frozenset[MemberId] = frozenset()
+        """With witnesses: servers that the operator has declared lost, and that have not left yet."""
         self.is_removed = False
         """A later configuration does not name this incarnation."""
         self.gap: tuple[int, int] | None = None
@@ -90,7 +93,7 @@ class Context:
     def set_rule(self) -> None:
         """Recompute the quorum rule, after `configuration` or `fenced` changed."""
         rule = self.configuration.rule
-        self.rule = rule.without(self.fenced) if self.fenced and not self.configuration.witnesses else rule
+        self.rule = rule.without(self.fenced) if self.fenced else rule
 
     @property
     def number(self) -> int:

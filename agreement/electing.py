@@ -240,6 +240,24 @@ class Electing:
         if campaign is not None and context.now_ms >= campaign.asked_ms + context.settings.resend_ms:
             campaign.asked_ms = context.now_ms
             self._ask_again(campaign)
+            self._maybe_go_on_without_majority(campaign)
+
+    def _maybe_go_on_without_majority(self, campaign: Campaign) -> None:
+        """Let the servers that the operator has not declared lost be the quorum, if the witnesses do not make one.
+
+        Every quorum has a server in it, so all later ones meet this one.  An earlier one of lost servers and witnesses
+        alone does not: what it chose is lost.  Witnesses therefore get time to answer, and their votes count.
+        """
+        context = self._context
+        settings = context.settings
+        is_due = (
+            context.now_ms - context.started_ms >= settings.crash_timeout_ms
+            and context.now_ms - campaign.started_ms >= 2 * settings.resend_ms
+        )
+        if context.vouched and is_due and {context.own, *context.peers} - context.vouched <= campaign.promised:
+            context.fenced.update(context.vouched, context.configuration.witness_ids)
+            context.set_rule()
+            self.maybe_lead()
 
     def _ask_again(self, campaign: Campaign) -> None:
         context = self._context
@@ -272,6 +290,8 @@ class Electing:
     def _is_missed(self, server: MemberId, campaign: Campaign) -> bool:
         """Whether witnesses stand in for `server`: it is silent, and not only slower to start than we are."""
         context = self._context
+        if server in context.vouched:
+            return True
         heard_ms = self._last_heard_ms.get(server)
         if heard_ms is None:
             return context.now_ms - context.started_ms >= context.settings.startup_grace_ms

@@ -52,8 +52,8 @@ class Node:
             now_ms: monotonic time.
             admit: applied by the leader to the payload of each entry just before it is proposed.
             start: how this server comes to its memory.
-            vouched: servers for which the operator vouches that they have stopped for ever; only for the restart of a
-                cell without witnesses.
+            vouched: servers for which the operator vouches that they have stopped for ever; only for a restart.
+                They leave; if no majority is left, what only they and the witnesses had chosen is lost.
 
         Raises:
             AmnesiaError: `storage_content` does not fit `identity` and `start`.

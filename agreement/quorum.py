@@ -41,7 +41,7 @@ class QuorumRule:
     needed: int
 
     def without(self, excused: Iterable[MemberId]) -> "QuorumRule":
-        """The rule for a cell without witnesses, after `excused` servers were fenced."""
+        """The rule that needs everybody but `excused`: fenced servers, or lost ones together with all witnesses."""
         remaining = self.members - frozenset(excused)
         assert remaining, "a rule needs at least one member"
         return QuorumRule(remaining, len(remaining))

@@ -138,6 +138,16 @@ def discard_configurations(before: int) -> list[Write]:
     return [Discard(prefix, prefix + end) for prefix in (_PROMISE, _SLOT, _END, _FLOOR)]
 
 
+def delete_from(configuration: int, slot: int) -> list[Write]:
+    """Forget this slot and all that follows it, in this configuration and in later ones."""
+    last = b"\xff"
+    return [
+        DeleteRange(_SLOT + _POSITION.pack(configuration, slot), _SLOT + last),
+        DeleteRange(_configuration_key(_END, configuration), _END + last),
+        DeleteRange(_configuration_key(_PROMISE, configuration + 1), _PROMISE + last),
+    ]
+
+
 def delete_everything() -> Write:
     """Forget all that this package has stored."""
     return DeleteRange(PREFIX, PREFIX_END)

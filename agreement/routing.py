@@ -86,7 +86,11 @@ class Router:
         self._learning.replay(stored)
         if start is Start.RECOVERED and not context.cell.witnesses:
             context.role = Role.STARTING
+        elif start is Start.RECOVERED and context.is_member:
+            context.vouched = vouched
         self._enter(led_before=False)
+        for server in sorted(context.vouched):
+            self.changing.want(ServerLeft(server.number, fenced=True))
         self._electing.hasten()
 
     def _clings_to_leader(self, candidate: MemberId) -> bool:
@@ -360,6 +364,7 @@ class Router:
 
     def _enter(self, led_before: bool) -> None:
         context = self.context
+        context.vouched = context.vouched.intersection(context.peers)  # not the incarnation that joins later
         self._electing.enter_configuration(led_before)
         self.changing.enter_configuration()
         self._restarting.enter_configuration()

@@ -6,7 +6,7 @@ since, and would make an incomplete log count as complete.
 
 A server does not go on with an incomplete log, but comes back as somebody new.  If all do, as when each is started by
 itself after a loss of power, nobody is left to learn from; so the log is kept until a peer serves, for an operator who
-accepts the loss of its end.
+accepts the loss of its end.  So is a log that is damaged, an older copy, or that of a server which has left the cell.
 
 Source: design "Agreement stage", Identity and A4 (`S4` of its list of traps).
 """
@@ -14,8 +14,9 @@ Source: design "Agreement stage", Identity and A4 (`S4` of its list of traps).
 import os
 from pathlib import Path
 
-from replica_manager.durable_files import make_mark, remove_mark, sync_directory
-from replica_manager.set_aside import aside_path
+from replica_manager.durable_files import make_mark, remove_mark, replace_file, sync_directory
+from replica_manager.outage import NOT_SYNCED
+from replica_manager.set_aside import ASIDE, DAMAGED_LOG, aside_path
 
 CLEAN = "clean-stop"
 """The last process has ended in good order, and everything that it wrote is on the disk."""
@@ -26,6 +27,17 @@ FORMER = "former-log"
 IMPORTING = "import-unfinished"
 """The cell is to begin with an imported state, and the first domains of this server do not hold it yet."""
 LOG = "agreement.db"
+REASON = "reason"
+"""File beside a log that was put aside: why."""
+DAMAGED = "the log is damaged"
+CUT_SHORT = "the end of the log is lost"
+OLDER_COPY = "the log is an older copy"
+"""How some reasons begin."""
+
+
+def label_for(reason: str) -> str:
+    """Return under which label a log is set aside for this reason."""
+    return DAMAGED_LOG if reason.startswith((DAMAGED, CUT_SHORT)) else ASIDE
 
 
 class LogMarks:
@@ -46,6 +58,19 @@ class LogMarks:
     def has_former(self) -> bool:
         """Whether an incomplete log was put aside."""
         return self._has(f"{FORMER}/{LOG}")
+
+    @property
+    def former_reason(self) -> str:
+        """Why a log was put aside; empty: none was.  Release 0.1.0 knew one reason, and did not write it down."""
+        if not self.has_former:
+            return ""
+        file = self._directory / FORMER / REASON
+        return file.read_text(errors="replace") if file.exists() else NOT_SYNCED
+
+    @property
+    def is_unsynced(self) -> bool:
+        """Whether there is a log whose only flaw is that it was not synced before an unclean end."""
+        return self.former_reason == NOT_SYNCED if self.has_former else self._has(LOG) and not self.is_log_whole
 
     def _has(self, mark: str) -> bool:
         return (self._directory / mark).exists()
@@ -71,7 +96,7 @@ class LogMarks:
         """
         remove_mark(self._directory / IMPORTING)
 
-    def put_aside(self) -> None:
+    def put_aside(self, reason: str = NOT_SYNCED) -> None:
         """Put the log aside, which is closed; if there is a former one, what is here since is nobody's: it stays.
 
         Raises:
@@ -79,6 +104,7 @@ class LogMarks:
         """
         if not self.has_former:
             (self._directory / FORMER).mkdir(mode=0o700, exist_ok=True)
+            replace_file(self._directory / FORMER / REASON, reason.encode())
             self._move_log(self._directory, self._directory / FORMER)
 
     def take_up_former(self) -> None:
@@ -108,16 +134,16 @@ class LogMarks:
             OSError: the disk does not take it.
         """
         if self.has_former:
-            (self._directory / FORMER).rename(aside_path(self._directory / FORMER))
+            (self._directory / FORMER).rename(aside_path(self._directory / FORMER, label_for(self.former_reason)))
             sync_directory(self._directory)
 
-    def set_log_aside(self) -> None:
-        """Keep the log, which is closed, from a server that rejoins: it may be needed to feed the former disks.
+    def set_log_aside(self, label: str = ASIDE) -> None:
+        """Move the log, which is closed, to where no start takes it up again.
 
         Raises:
             OSError: the disk does not take it.
         """
-        target = aside_path(self._directory / "log")
+        target = aside_path(self._directory / "log", label)
         target.mkdir(mode=0o700)
         self._move_log(self._directory, target)
 
@@ -148,9 +174,12 @@ class LogMarks:
         """The process has closed its log in good order: bring everything to the disk, then say so.
 
         Raises:
-            OSError: the mark cannot be written; without it the log counts as incomplete.
+            OSError: the log cannot be synced, or the mark not written; without it the log counts as incomplete.
         """
         if self._has_begun:
+            for file in self._directory.glob(f"{LOG}*"):
+                with file.open("rb") as opened:
+                    os.fsync(opened.fileno())  # `os.sync` reports no error
             # The disks of domains count too, and nobody knows all files that are theirs.
             os.sync()
             make_mark(self._directory / CLEAN)

@@ -13,10 +13,10 @@ from agreement.storage import StableStorage
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell_checkpoints import read_checkpoint
 from replica_manager.large_values import ValueBuffer, view_of
+from replica_manager.outage import NOT_SYNCED
 from replica_manager.standing import Standing
 
-NOT_SYNCED = "the log is not synced"
-"""It is there, and its end may be missing."""
+EMPTY = "the log is empty"
 
 
 class Memory(NamedTuple):
@@ -44,7 +44,7 @@ def recall(storage: StableStorage, standing: Standing, *, is_complete: bool) -> 
     if standing is not Standing.RETURNING:
         return Memory(standing)
     if next(storage.scan(PREFIX, PREFIX_END), None) is None:
-        return Memory(Standing.LEARNING, objection="the log is empty")
+        return Memory(Standing.LEARNING, objection=EMPTY)
     if not is_complete:
         return Memory(Standing.LEARNING, objection=NOT_SYNCED)
     identity = read_head(storage).identity

@@ -8,6 +8,7 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from agreement.messages import Message as AgreementMessage
+from agreement.progress import Progress, Seen
 
 DIGEST_BYTES = 32
 LINKS_SINCE = 3
@@ -155,6 +156,22 @@ class Links(_PeerMessage, frozen=True, tag=71):
     incarnation: int
     """With which the sender votes; 0: it is a server that does not serve."""
     heard: list[MemberId]
+
+
+LOG_REPORT_SINCE = 3
+"""The version of a link from which `LogReport` is sent on it."""
+
+
+class LogReport(_PeerMessage, frozen=True, tag=75):
+    """What a server or a witness says of its agreement log; only for `progress_exchange`."""
+
+    progress: Progress
+    loss: str = ""
+    """Why the sender began without the log that it had; empty: it did not, or it is a server that serves again."""
+    has_former_log: bool = False
+    """Whether `--accept-loss` could take that log up again."""
+    seen: Seen | None = None
+    """What the sender remembers of the receiver's log."""
 
 
 def _require_digests(sequences: list[int], digests: bytes) -> None:

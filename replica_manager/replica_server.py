@@ -160,6 +160,8 @@ class ReplicaServer:
         """What is done about silent servers; only without witnesses."""
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
         """How far the import of a state into the first domains is; its owner sets it."""
+        self.outage: Callable[[], dict[str, Any] | None] = lambda: None
+        """What keeps this server from serving, and the command that helps; its owner sets it."""
         self.pause = IntakePause(lambda: core.admission.waiting_count, events.record)
         self.monitor = HealthMonitor(core)
         self._is_halted = False

@@ -73,6 +73,7 @@ class ServerHandlers:
             "certificate": certificate_report(self._key_files),
             "export": server.exports.report(),
             "import": server.importing(),
+            "outage": server.outage(),
             "silent_servers": self._silent_servers(),
             "domains": domain_reports(core, server.domains.observed, suspended_s),
             "last_refresh": server.last_refresh,

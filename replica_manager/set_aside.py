@@ -6,7 +6,8 @@ This is the only place where a server deletes a disk or a log, and it always ask
 | --- | --- |
 | `sN.gG`, `sN.gG.qcow2` | the disk of a retired domain, where it was; a restart may boot it again |
 | `….aside-TIME` | a disk whose name a fresh domain needed, or the log of a server that rejoined |
-| `….former-cell-TIME` | a disk that a new cell found under one of its names; only an operator deletes it |
+| `….former-cell-TIME` | a disk or a log of another history than the cell's; only an operator deletes it |
+| `….damaged-TIME` | a damaged log; only an operator deletes it |
 
 Source: `docs/decisions/0030-keeping-state.md`.
 """
@@ -28,10 +29,10 @@ from replica_manager.identifiers import DomainId
 if TYPE_CHECKING:
     from replica_manager.manager_core import ManagerCore
 
-ASIDE, FORMER_CELL = "aside", "former-cell"
+ASIDE, FORMER_CELL, DAMAGED_LOG = "aside", "former-cell", "damaged"
 SWEEPS_PER_MEASUREMENT = 60
 """Adding up the files of a container's disk takes seconds."""
-_SET_ASIDE = re.compile(rf".+\.({ASIDE}|{FORMER_CELL})-\d{{8}}T\d+")
+_SET_ASIDE = re.compile(rf".+\.({ASIDE}|{FORMER_CELL}|{DAMAGED_LOG})-\d{{8}}T\d+")
 
 
 class Unused(NamedTuple):
@@ -100,6 +101,8 @@ class SetAside:
         """Return why something has to be kept; empty: it may be deleted."""
         if unused.is_of_former_cell and not is_forced:
             return "it holds the state of a former cell"
+        if f".{DAMAGED_LOG}-" in unused.path.name and not is_forced:
+            return "it is a damaged log, which may show what is wrong with the disk"
         return self._core.deletion.objection(unused.domain, is_forced=is_forced)
 
     async def find(self) -> list[Unused]:

@@ -11,10 +11,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from agreement.departure import undo_departure
 from agreement.errors import StorageError
 from agreement.identifiers import Identity, MemberId
 from agreement.node import Node
-from agreement.records import PREFIX, PREFIX_END
+from agreement.progress import Progress
+from agreement.records import PREFIX, PREFIX_END, read_storage
 from exec_wrapper.wire import FromWrapper, WrapperHello
 from images.errors import ImageError
 from replica_manager.agreed_settings import keep_agreed_settings
@@ -24,7 +26,7 @@ from replica_manager.cell.roles import Role
 from replica_manager.cell_checkpoints import delete_all_checkpoints, require_readable
 from replica_manager.cell_paths import CellPaths
 from replica_manager.certificate_watch import watch_certificates
-from replica_manager.clean_stop import LOG, LogMarks
+from replica_manager.clean_stop import DAMAGED, LOG, LogMarks, label_for
 from replica_manager.clock import OffsetClock, SystemClock
 from replica_manager.config import Config
 from replica_manager.config_addresses import Address, parse_address
@@ -60,7 +62,8 @@ from replica_manager.kept_sockets import KeptSockets
 from replica_manager.loop_failures import end_on_failure, raise_failure
 from replica_manager.manager_core import ManagerCore
 from replica_manager.member_addresses import framed_address, peer_credentials, private_addresses, public_address
-from replica_manager.memory import NOT_SYNCED, Memory, read_log, recall
+from replica_manager.member_log import open_log
+from replica_manager.memory import Memory, read_log, recall
 from replica_manager.network.key_files import member_files
 from replica_manager.operator_orders import OperatorOrders
 from replica_manager.ordering.agreement_driver import AgreementDriver
@@ -70,8 +73,11 @@ from replica_manager.ordering.peer_hello import HELLO_SINCE, Hello
 from replica_manager.ordering.peer_tls import PeerTls
 from replica_manager.ordering.peer_transport import TlsPeerTransport
 from replica_manager.ordering.stable_log import SqliteStableStorage
+from replica_manager.outage import NOT_SYNCED, Diagnosis
+from replica_manager.outage_watch import LOOK_S, OutageWatch
 from replica_manager.part_spool import DirectorySpool
-from replica_manager.peer_messages import PeerMessage
+from replica_manager.peer_messages import LogReport, PeerMessage
+from replica_manager.progress_exchange import ProgressExchange
 from replica_manager.protocol_version import ProgramTooOld
 from replica_manager.recording.recorder import Recorder, recording_path
 from replica_manager.recording.recording_format import RecordingHead
@@ -119,8 +125,9 @@ async def run_server(
         config: complete configuration, checked.
         server_id: a server of it.
         is_born: whether the cell starts for the first time.
-        vouched: servers for which the operator vouches that they have stopped for ever; without witnesses only.
-        is_loss_accepted: take the log for complete although it was not synced before an unclean end.
+        vouched: servers for which the operator vouches that they have stopped for ever.
+        is_loss_accepted: take the log for complete although its end may be missing; with `vouched` also that of a
+            server which has left the cell.
         imported: with what the domains of a cell that starts for the first time are filled; None: with nothing.
 
     Raises:
@@ -130,14 +137,14 @@ async def run_server(
     """
     standing = Standing.SERVING if is_born else Standing.RETURNING
     clock = OffsetClock(SystemClock())
-    former_incarnation = 0
+    former_incarnation, loss = 0, ""
     published = _take_published_socket()
     listening = KeptSockets()
     while True:
         async with contextlib.AsyncExitStack() as stack:
             assembly = ServerAssembly(config, server_id, stack, standing, clock)
             assembly.vouched, assembly.is_loss_accepted = frozenset(vouched), is_loss_accepted
-            assembly.former_incarnation = former_incarnation
+            assembly.former_incarnation, assembly.loss = former_incarnation, loss
             assembly.imported = imported
             assembly.published, assembly.listening = published, listening
             stack.callback(assembly.release_ports)
@@ -153,12 +160,14 @@ async def run_server(
             code = await assembly.serve()
         if assembly.outdated is not None:
             raise assembly.outdated
+        # The operator's word is about this start: a server that was vouched for may have joined again since.
+        is_loss_accepted, vouched = False, () if assembly.has_served else vouched
         if assembly.has_to_restart:
-            standing, is_loss_accepted = Standing.RETURNING, False
+            standing, loss = Standing.RETURNING, ""
             continue
         if not assembly.has_to_rejoin:
             return code
-        standing, former_incarnation = Standing.LEARNING, assembly.former_incarnation
+        standing, former_incarnation, loss = Standing.LEARNING, assembly.former_incarnation, assembly.rejoin_reason
 
 
 class ServerAssembly:
@@ -195,6 +204,11 @@ class ServerAssembly:
         self._halting: list[Callable[[], None]] = []
         self.vouched: frozenset[int] = frozenset()
         self.is_loss_accepted = False
+        self.loss = ""
+        """Why this server began without the log that it had."""
+        self.rejoin_reason = ""
+        self.has_served = False
+        self._opened: SqliteStableStorage | None = None
         self.imported: ImportedState | None = None
         """With what the first domains of a new cell are filled."""
         self.published: int | None = None
@@ -292,6 +306,8 @@ class ServerAssembly:
         self.server.begin()
         await self._channel.transport.open()
         self._stack.push_async_callback(self._channel.transport.close)
+        self._stack.push_async_callback(self._exchange.close)
+        self._exchange.begin()
         if self._standing is Standing.SERVING and not self._ended.done():
             self._building = asyncio.current_task()
             await self._boot_domains()
@@ -311,38 +327,54 @@ class ServerAssembly:
 
     def _open_storage(self) -> None:
         directory = self._paths.state("server", self._id)
-        is_whole = self.marks.is_log_whole
-        self._has_loss = self.is_loss_accepted and not is_whole
+        is_sole_survivor = self.is_loss_accepted and bool(self.vouched)
+        self._has_loss = is_sole_survivor or (self.is_loss_accepted and not self.marks.is_log_whole)
         if self._has_loss:
             self.marks.take_up_former()
+        is_complete = self.marks.is_log_whole or self.is_loss_accepted
         self._open_log()
         is_empty = next(iter(self.storage.scan(PREFIX, PREFIX_END)), None) is None
         if self._standing is Standing.SERVING and (self.marks.has_former or not is_empty):
             raise (ImportUnfinished if self.marks.is_importing else CellHasServed)(self._paths.state_dir)
         require_readable(self.storage, self._config.cell.speak_at_most)
-        self._memory = recall(self.storage, self._standing, is_complete=is_whole or self.is_loss_accepted)
+        if is_sole_survivor:
+            self.storage.write(undo_departure(read_storage(read_log(self.storage, self._spool.new_buffer()))))
+        self._memory = recall(self.storage, self._standing, is_complete=is_complete)
         if self.marks.is_importing and self._memory.standing is Standing.RETURNING:
             self._memory = Memory(Standing.LEARNING, objection="the import with which the cell began was not finished")
         if self._memory.standing is Standing.LEARNING and not is_empty:
             self.storage.close()
-            if self._memory.objection == NOT_SYNCED:
-                self.marks.put_aside()
+            if self._memory.objection in ("", NOT_SYNCED):
+                self.marks.put_aside(self._memory.objection or self.loss)
             else:
                 self.marks.set_log_aside()
             self._open_log()
         self._standing = self._memory.standing
+        self.loss = self.marks.former_reason or self._memory.objection or self.loss
+        self._has_former_log = self.marks.has_former and not self.loss.startswith(DAMAGED)
         keep_agreed_settings(directory, self._config, is_new=self._standing is Standing.SERVING)
         if self._memory.objection:
-            self.events.record("memory_lost", reason=self._memory.objection)
+            self.events.record("memory_lost", reason=self.loss)
 
     def _open_log(self) -> None:
-        path = self._paths.state("server", self._id) / LOG
+        """Open the log; one that is damaged is put aside, and an empty one takes its place."""
+        directory, durability = self._paths.state("server", self._id), self._config.cell.durability
         try:
-            self.storage = SqliteStableStorage(path, self._config.cell.durability)
+            log = open_log(directory, durability, accepts_loss=self.is_loss_accepted)
+            if isinstance(log, str):
+                if self._standing is Standing.SERVING:
+                    raise CellHasServed(self._paths.state_dir)
+                if self.marks.has_former:
+                    self.marks.set_log_aside(label_for(log))
+                else:
+                    self.marks.put_aside(log)
+                log = SqliteStableStorage(directory / LOG, durability)
         except StorageError as error:
             self.events.record("storage_failed", reason=str(error))
             raise
-        self._stack.callback(self.storage.close)
+        self.storage = self._opened = log
+        self._stack.callback(log.close)
+        log.on_sync_failure = lambda error: self._loop.call_soon_threadsafe(self._on_storage_failure, error)
 
     def _open_audit(self) -> None:
         """Before the server is made, so that it is closed after it: nothing is recorded behind the last record."""
@@ -379,16 +411,22 @@ class ServerAssembly:
         # A cell never goes back behind the version that it has agreed on.
         hello = partial(self._hello, release())
         addresses = private_addresses(self._config)
+        directory, is_born = self._paths.state("server", self._id), self._standing is Standing.SERVING
+        self._exchange: ProgressExchange = ProgressExchange(
+            directory, self._log_report, self._on_older_copy, is_born=is_born
+        )
+        handler: ChannelHandler[PeerMessage] = ChannelHandler(
+            on_messages=self.server.on_peer_messages,
+            on_up=self.server.on_peer_up,
+            on_down=self.server.on_peer_down,
+            on_event=self.server.on_peer_event,
+        )
         self._channel: PeerChannel[PeerMessage] = PeerChannel(
-            PeerMessage,
-            ChannelHandler(
-                on_messages=self.server.on_peer_messages,
-                on_up=self.server.on_peer_up,
-                on_down=self.server.on_peer_down,
-                on_event=self.server.on_peer_event,
-            ),
+            PeerMessage | LogReport,
+            self._exchange.guard(handler),
             lambda handler: TlsPeerTransport(addresses, own, tls, handler, generator=random.Random(), hello=hello),
         )
+        self._exchange.channel = self._channel
         self._begin_log()
         self.driver: AgreementDriver = AgreementDriver(
             node,
@@ -406,6 +444,26 @@ class ServerAssembly:
         self._stack.callback(self.driver.close)
         self._halting.append(self.driver.close)
 
+    def _log_report(self) -> LogReport:
+        progress = Progress(self.driver.core.identity.incarnation, self.storage.serial, self.storage.runs)
+        standing = self.server.core.standing
+        if standing is Standing.LEARNING:
+            return LogReport(progress, self.loss, self._has_former_log and not self._has_tidied)
+        is_joiner = standing is Standing.RETURNING and not self.driver.core.is_member
+        return LogReport(progress, "it ended before it had joined the cell again" if is_joiner else "")
+
+    def _on_older_copy(self, reason: str) -> None:
+        self.events.record("memory_lost", reason=reason)
+        self._rejoin(reason, self.driver.core.identity.incarnation)
+
+    def _watch_for_outage(self) -> None:
+        servers = [MemberId.server(server.id) for server in self._config.server]
+        has_hosts = self._config.cell.kind == "hosts"
+        diagnosis = Diagnosis(MemberId.server(self._id), servers, self.vouched, has_hosts=has_hosts)
+        watch = OutageWatch(diagnosis, self.server, self._exchange, self._log_report)
+        self.server.outage = watch.report
+        self._spawn(_every(LOOK_S, watch.look))
+
     def _begin_log(self) -> None:
         """Not before everything that may refuse this start was asked: a refusal leaves the marks as they are."""
         self.marks.begin()
@@ -415,7 +473,10 @@ class ServerAssembly:
     async def leave_mark(self) -> None:
         """Say that the log is complete, if everything was closed in good order."""
         is_needless = self.has_to_rejoin or (self.has_to_restart and self.marks.is_log_whole)
-        if not self.has_failed and not is_needless:
+        if self._opened is not None and self._opened.sync_failure is not None:
+            if not self.has_failed:  # the last sync, at the close
+                raise self._opened.sync_failure
+        elif not self.has_failed and not is_needless:
             await asyncio.to_thread(self.marks.end)
 
     def _hello(self, release: str) -> Hello:
@@ -629,6 +690,7 @@ class ServerAssembly:
             self._spawn(_every(STATE_INTERVAL_S, partial(StateWatch(self.events.record).note, self.server)))
             self._spawn(_every(OBSERVE_INTERVAL_S, self._set_aside.sweep))
             self._make_fencing()
+            self._watch_for_outage()
         reason = await self._ended
         for task in self._tasks:
             task.cancel()
@@ -670,7 +732,7 @@ class ServerAssembly:
         if self._is_leaving:
             self._end("the operator had this server leave the cell")
         elif not self.is_over:
-            self.has_to_rejoin = True
+            self.has_to_rejoin, self.rejoin_reason = True, reason
             self.former_incarnation = max(self.former_incarnation, former_incarnation)
             self.events.record("rejoining", reason=reason)
             self._end(reason)
@@ -691,6 +753,7 @@ class ServerAssembly:
 
     def _on_standing(self, standing: Standing) -> None:
         if standing is Standing.SERVING:
+            self.has_served = True
             self._spawn(asyncio.to_thread(self._trust_log))
             self._spawn(self._open_intake())
 

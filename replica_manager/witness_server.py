@@ -16,17 +16,20 @@ from agreement.errors import MalformedMessage
 from agreement.identifiers import Identity, MemberId
 from agreement.messages import Message
 from agreement.output import Event
+from agreement.progress import Progress
 from agreement.records import PREFIX, PREFIX_END, read_storage
 from agreement.storage import StableStorage
 from agreement.witness import Witness
 from replica_manager.cell_checkpoints import require_readable
 from replica_manager.cell_paths import CellPaths
-from replica_manager.clean_stop import LogMarks
+from replica_manager.clean_stop import LOG, LogMarks, label_for
 from replica_manager.config import Config
 from replica_manager.end_signals import end_signals
 from replica_manager.errors import CellHasServed
 from replica_manager.loop_failures import end_on_failure
 from replica_manager.member_addresses import peer_credentials, private_addresses
+from replica_manager.member_log import open_log
+from replica_manager.memory import EMPTY
 from replica_manager.ordering.errors import RefusalReason
 from replica_manager.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
 from replica_manager.ordering.peer_channel import ChannelHandler, PeerChannel
@@ -35,7 +38,9 @@ from replica_manager.ordering.peer_port import PeerEvent
 from replica_manager.ordering.peer_tls import PeerTls
 from replica_manager.ordering.peer_transport import TlsPeerTransport
 from replica_manager.ordering.stable_log import SqliteStableStorage
-from replica_manager.peer_messages import Links
+from replica_manager.outage import NOT_SYNCED
+from replica_manager.peer_messages import Links, LogReport
+from replica_manager.progress_exchange import ProgressExchange
 from replica_manager.protocol_version import OLDEST_VERSION
 from replica_manager.release import release
 from replica_manager.server_settings import agreement_settings, first_members
@@ -57,32 +62,46 @@ async def run_witness(
         is_loss_accepted: take the log for complete although it was not synced before an unclean end.
 
     Raises:
+        AlreadyRuns: another process is this witness.
         StorageError: its log cannot be opened.
         TransportError: its keys cannot be loaded or its peer port cannot be opened.
         ProgramTooOld: a newer program has written its log.
     """
-    async with contextlib.AsyncExitStack() as stack:
-        server = WitnessServer(config, witness_id, report, is_born=is_born, is_loss_accepted=is_loss_accepted)
-        stack.callback(server.leave_mark)
-        stack.callback(server.close_storage)
-        loop = asyncio.get_running_loop()
-        end_on_failure(loop, report, server.halt)
-        for number in (signal.SIGINT, *end_signals()):
-            loop.add_signal_handler(number, server.end, f"signal {number.name}")
-        stack.push_async_callback(server.close)
-        await server.open()
-        reason = await server.ended
-        report("witness_stopping", {"reason": reason})
-    return 1 if server.has_failed else 0
+    loss = ""
+    while True:
+        async with contextlib.AsyncExitStack() as stack:
+            server = WitnessServer(
+                config, witness_id, report, is_born=is_born, is_loss_accepted=is_loss_accepted, loss=loss
+            )
+            stack.callback(server.leave_mark)
+            stack.callback(server.close_storage)
+            loop = asyncio.get_running_loop()
+            end_on_failure(loop, report, server.halt)
+            for number in (signal.SIGINT, *end_signals()):
+                loop.add_signal_handler(number, server.end, f"signal {number.name}")
+            stack.push_async_callback(server.close)
+            await server.open()
+            reason = await server.ended
+            report("witness_stopping", {"reason": reason})
+        if server.has_failed or not server.older_copy:
+            return 1 if server.has_failed else 0
+        is_born, is_loss_accepted, loss = False, False, server.older_copy
 
 
 class WitnessServer:
     """One running witness."""
 
     def __init__(
-        self, config: Config, witness_id: int, report: Report, *, is_born: bool, is_loss_accepted: bool = False
+        self,
+        config: Config,
+        witness_id: int,
+        report: Report,
+        *,
+        is_born: bool,
+        is_loss_accepted: bool = False,
+        loss: str = "",
     ) -> None:
-        """Open the storage and take up its memory; `open` begins to talk.
+        """Open the storage and take up its memory, unless `loss` says why not; `open` begins to talk.
 
         Raises:
                 StorageError, TransportError, ProgramTooOld: as for `run_witness`.
@@ -95,28 +114,45 @@ class WitnessServer:
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Done with the reason when the witness is to stop."""
         self.has_failed = False
+        self.older_copy = ""
+        """Why the witness has ended to begin again without its log."""
         newest = config.cell.speak_at_most
         tls = PeerTls(peer_credentials(paths.keys, config.cell.name, own), says_hello=newest >= HELLO_SINCE)
         hello = Hello(OLDEST_VERSION, newest, release())
         self.marks = LogMarks(directory, config.cell.durability)
         is_complete = self.marks.is_log_whole or is_loss_accepted
-        self.storage = SqliteStableStorage(directory / "agreement.db", config.cell.durability)
+        log = loss or open_log(directory, config.cell.durability, accepts_loss=is_loss_accepted)
+        if isinstance(log, str):
+            if is_born:
+                raise CellHasServed(Path(config.cell.state_dir))
+            self.marks.set_log_aside(label_for(log))
+            loss, log = log, SqliteStableStorage(directory / LOG, config.cell.durability)
+        self.storage = log
+        log.on_sync_failure = lambda error: self.ended.get_loop().call_soon_threadsafe(self._on_failure, error)
+        is_empty = next(log.scan(PREFIX, PREFIX_END), None) is None
+        self._loss = "" if is_born else loss or (EMPTY if is_empty else "" if is_complete else NOT_SYNCED)
+        if self._loss:
+            report("memory_lost", {"reason": self._loss})
+        self._exchange = ProgressExchange(directory, self._log_report, self._on_older_copy, is_born=is_born)
         require_readable(self.storage, newest)
         self.core = make_witness(config, own, self.storage, is_born=is_born, is_complete=is_complete)
         addresses = private_addresses(config)
         self._others = sorted(set(addresses) - {own})
         self.channel: PeerChannel[Message | Links] = PeerChannel(
-            Message | Links,
-            ChannelHandler(
-                on_messages=self._on_messages,
-                on_up=lambda member: report("peer_up", {"member": str(member)}),
-                on_down=lambda member: report("peer_down", {"member": str(member)}),
-                on_event=self._on_peer_event,
+            Message | Links | LogReport,
+            self._exchange.guard(
+                ChannelHandler(
+                    on_messages=self._on_messages,
+                    on_up=lambda member: report("peer_up", {"member": str(member)}),
+                    on_down=lambda member: report("peer_down", {"member": str(member)}),
+                    on_event=self._on_peer_event,
+                )
             ),
             lambda handler: TlsPeerTransport(
                 addresses, own, tls, handler, generator=random.Random(), hello=lambda: hello
             ),
         )
+        self._exchange.channel = self.channel
         # Not before everything that may refuse this start was asked: a refusal leaves the marks as they are.
         self.marks.begin()
         self.driver = MemberDriver(
@@ -133,10 +169,12 @@ class WitnessServer:
         """Begin to talk to the servers."""
         self._report("witness_started", {"identity": str(self.core.identity)})
         await self.channel.transport.open()
+        self._exchange.begin()
 
     async def close(self) -> None:
         """Stop talking and writing; idempotent."""
         self.driver.close()
+        await self._exchange.close()
         await self.channel.transport.close()
 
     def close_storage(self) -> None:
@@ -146,8 +184,11 @@ class WitnessServer:
 
     def leave_mark(self) -> None:
         """Say that the log is complete, if everything was closed in good order."""
-        if not self.has_failed:
-            self.marks.end()
+        if self.has_failed:
+            return
+        if self.storage.sync_failure is not None:  # the last sync, at the close
+            raise self.storage.sync_failure
+        self.marks.end()
 
     def end(self, reason: str) -> None:
         """Let `run_witness` return."""
@@ -171,6 +212,16 @@ class WitnessServer:
         except MalformedMessage as error:
             self.channel.transport.disconnect(member, RefusalReason.MESSAGE, str(error))
 
+    def _log_report(self) -> LogReport:
+        progress = Progress(self.core.identity.incarnation, self.storage.serial, self.storage.runs)
+        return LogReport(progress, self._loss)
+
+    def _on_older_copy(self, reason: str) -> None:
+        if not self.ended.done():
+            self.older_copy = reason
+            self.driver.close()
+            self.end(reason)
+
     def _on_peer_event(self, event: PeerEvent) -> None:
         self._report(*named(event))
 
@@ -179,6 +230,7 @@ class WitnessServer:
             self._report(*named(event))
 
     def _on_failure(self, error: Exception) -> None:
+        self._report("storage_failed", {"reason": str(error)})
         self.has_failed = True
         self.end(f"the agreement log cannot be written: {error}")
 

@@ -51,6 +51,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("cell_reboots", "cell_reboots"),
     AlarmRule("below_threshold", "below_threshold"),
     AlarmRule("not_serving", "not_serving"),
+    AlarmRule("recovery_needed", "recovery_needed"),
     # The cell tolerates fewer faults than configured.
     AlarmRule("degraded", "degraded"),
     AlarmRule("server_left", "membership_changed", _is_departure),

@@ -12,7 +12,13 @@ from replica_manager.control.cell_directories import claim, require_own, require
 from replica_manager.control.cell_down import discard, plan_down, plan_fresh, take_down, take_down_whole
 from replica_manager.control.cell_import import confirm_import, import_words
 from replica_manager.control.cell_network import CellNetwork, Reporter, certificate_addresses, member_id
-from replica_manager.control.cell_restart_plan import PLAIN, Restart, require_complete_logs
+from replica_manager.control.cell_restart_plan import (
+    PLAIN,
+    Restart,
+    require_complete_logs,
+    reset_witnesses,
+    set_absent_aside,
+)
 from replica_manager.control.cell_wait import wait_until_serving
 from replica_manager.control.errors import ProcessError
 from replica_manager.control.keeper_process import ensure_keeper, find_keeper
@@ -41,6 +47,11 @@ def is_running(config: Config) -> bool:
     # Whom the operator had leave is not missed.
     wanted = [record for record in records.read() if not records.is_held(record.kind, record.member)]
     return bool(wanted) and _all_run(wanted, config)
+
+
+def has_running_member(config: Config) -> bool:
+    """Say whether any member of the cell runs."""
+    return any(record.is_alive for record in ProcessRecords(CellPaths.of(config).processes).read())
 
 
 def bring_up(
@@ -86,6 +97,7 @@ def bring_up(
         if imported is not None:
             confirm_import(config, imported, report)
         mark_served(paths.state_dir)
+        set_absent_aside(config, restart, report)
         if config.cell.restart == "always":
             ensure_keeper(paths, report)
         return state
@@ -152,6 +164,7 @@ def _start(
     attach_state_disks(config, report)
     if not is_new:
         require_complete_logs(config, restart)  # the marks are on the disks
+        reset_witnesses(config, restart)
         report("restarting the cell from its disks")
     network.up(report)
     publish = {("server", server.id): server.publish for server in config.server}

@@ -9,6 +9,7 @@ from typing import Any
 from replica_manager.cell_paths import CellPaths
 from replica_manager.config import Config
 from replica_manager.control.cell_network import Reporter
+from replica_manager.control.cell_restart_plan import require_no_outage
 from replica_manager.control.control_client import ControlClient
 from replica_manager.control.errors import ControlError, ControlTimeout, ProcessError
 from replica_manager.control.member_process import ending, tail_of
@@ -22,7 +23,7 @@ SERVES = ("serving", "degraded")
 _GENERATION = re.compile(r"\.g\d+")
 _BOOT_HINT = "a domain is still booting: see state_dir/log/DOMAIN.console, or raise [timeouts] boot_ms"
 _HINTS = {
-    "returning": "every server of the last configuration has to start; without witnesses `spare cell up --without N`"
+    "returning": "every server of the last configuration has to start; `spare cell up --without N`"
     " goes on without one that has stopped for ever",
     "restarting": "a domain does not come back from its disk: see state_dir/log/DOMAIN.console and `spare events`",
     "learning": "no server serves from which it could learn: `spare cell down`, `spare cell up --accept-loss`",
@@ -73,6 +74,7 @@ def wait_until_serving(
             if step not in reached:
                 reached.add(step)
                 timer.restart()
+        require_no_outage(answers.values())
         states = {str(answer.get("state", "starting")) for answer in answers.values()}
         if states == {"serving"} or (may_be_degraded and states <= set(SERVES)):
             return "serving" if states == {"serving"} else "degraded"

@@ -76,6 +76,10 @@ class PeerChannel(Generic[MessageT]):
         if self._flush_handle is None:
             self._flush_handle = asyncio.get_running_loop().call_soon(self.flush)
 
+    def drop_posted(self, member: MemberId) -> None:
+        """Forget what was posted to a member and is not sent yet, so that the next message is the first on a link."""
+        self._posted.pop(member, None)
+
     def flush(self) -> None:
         """Send now what was posted; otherwise the next iteration of the event loop does."""
         if self._flush_handle is None:

@@ -140,7 +140,7 @@ class SqliteStableStorage:
         self.runs: tuple[Run, ...] = ()
         self.sync_failure: StorageError | None = None
         """A background sync has failed: the log is not complete, however it is closed."""
-        self.on_sync_failure: Callable[[StorageError], None] = lambda _error: None
+        self.on_sync_failure: Callable[[StorageError], object] = lambda _error: None
         """Called in the thread that syncs."""
         self._durability = durability
         self._tail: TailWriter | None = None
@@ -373,7 +373,7 @@ class SqliteStableStorage:
 class _PeriodicSyncer:
     """Syncs the write-ahead log every 10 ms while there is something new in it (`durability = "async"`).
 
-    A sync that fails is not tried again: the kernel has dropped the pages, and the next sync would succeed without them.
+    A failed sync is not tried again: the kernel has dropped the pages, and the next sync would succeed without them.
     """
 
     def __init__(self, path: Path, counters: StorageCounters, on_failure: Callable[[OSError], None]) -> None:

@@ -1,6 +1,5 @@
 """`spare cell up|down|check`."""
 
-from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -59,9 +58,9 @@ def check(settings: Settings, output: str) -> int:
     type=int,
     multiple=True,
     metavar="SERVER",
-    help="witnesses = 0: restart without this server, which has surely stopped for ever; you vouch for it.",
+    help="Restart without this server, which is lost and surely does not run; also if no majority is left.",
 )
-@click.option("--accept-loss", is_flag=True, help="Restart from logs that were not synced before an unclean end.")
+@click.option("--accept-loss", is_flag=True, help="Restart from logs that may lack acknowledged writes.")
 @click.option(
     "--import",
     "import_file",
@@ -121,11 +120,13 @@ def _up(
     from replica_manager.cell_paths import CellPaths
     from replica_manager.control.cell_down import discard, plan_fresh
     from replica_manager.control.cell_network import network_of
-    from replica_manager.control.cell_up import bring_up, clear_leftovers, is_running
+    from replica_manager.control.cell_up import bring_up, clear_leftovers, has_running_member, is_running
     from replica_manager.control.keeper_process import ensure_keeper, restart_what_ended
 
     network = network_of(config)
     is_kept = config.cell.restart == "always" and not dry_run
+    if (restart.without or restart.accepts_loss) and has_running_member(config):
+        raise click.UsageError(f"the cell {config.cell.name} runs: `spare cell down` first, then this command")
     if is_kept and not fresh and restart_what_ended(config, progress()):
         return ExitCode.DEGRADED
     if is_running(config):
@@ -139,11 +140,11 @@ def _up(
     if dry_run:
         deletions = [f"delete {path} with everything in it" for path in old_state]
         filling = [] if imported is None else [f"fill every domain with the state in {imported.path}"]
-        for line in (*deletions, *_up_lines(config), *filling):
+        for line in (*deletions, *_vouching_lines(restart), *_up_lines(config), *filling):
             click.echo(f"would {line}")
         return ExitCode.OK
     if restart.without:
-        confirm_plan(_vouching_lines(restart.without), yes=yes, dry_run=False)
+        confirm_plan(_vouching_lines(restart), yes=yes, dry_run=False)
     if old_state:
         confirm_plan([f"delete {path} with everything in it" for path in old_state], yes=yes, dry_run=False)
         if is_running(config):  # the keeper did not wait for the answer
@@ -238,8 +239,6 @@ def _require_restart_options(config: "Config", without: tuple[int, ...], *, fres
     """Refuse what makes no sense together."""
     if fresh and (without or accept_loss):
         raise click.UsageError("--fresh discards the state that --without and --accept-loss go on with")
-    if without and config.cell.witnesses:
-        raise click.UsageError("--without is for cells with witnesses = 0; this one goes on by itself")
     known = [server.id for server in config.server]
     for server in without:
         if server not in known:
@@ -269,8 +268,15 @@ def _checked_import(config: "Config", file: Path | None, digest: str, *, fresh: 
     return read_import(config, file.absolute(), digest, progress())
 
 
-def _vouching_lines(without: Sequence[int]) -> list[str]:
-    return [f"go on without server {server}: if it still runs anywhere, clients get two answers" for server in without]
+def _vouching_lines(restart: "Restart") -> list[str]:
+    lines = [
+        f"go on without server {server}: if it still runs anywhere, clients get two answers; writes that only it has"
+        " are lost, and its log and disks are set aside"
+        for server in restart.without
+    ]
+    if lines and restart.accepts_loss:
+        lines.append("go on from logs that may be old: every write that was acknowledged after their end is lost")
+    return lines
 
 
 def _findings(path: Path) -> "list[Finding]":

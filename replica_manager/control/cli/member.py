@@ -19,7 +19,7 @@ born_option = click.option(
 loss_option = click.option(
     "--accept-loss",
     is_flag=True,
-    help="Take the log for complete although it was not synced before an unclean end.",
+    help="Take the log for complete although it may lack acknowledged writes.",
 )
 
 
@@ -46,7 +46,7 @@ def witness() -> None:
     "vouched",
     type=int,
     multiple=True,
-    help="witnesses = 0: this server has stopped for ever, you vouch for it; may be given again.",
+    help="Go on without this server, which is lost and surely does not run; may be given again.",
 )
 @click.option(
     "--import",
@@ -74,6 +74,9 @@ def run_server_command(
         raise click.UsageError("--import is for a server that is --born: any other one has a state")
     config = settings.load()
     _require_member([one.id for one in config.server], "server", server_id)
+    for lost in vouched:
+        if lost == server_id or lost not in [one.id for one in config.server]:
+            raise click.BadParameter(f"{lost} is not another server of the cell", param_hint="--without")
     from replica_manager.hypervisor.selection import preload_hypervisor
     from replica_manager.state_files.fitting import ImportedState
     from replica_manager.wiring import run_server

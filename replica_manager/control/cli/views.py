@@ -94,6 +94,8 @@ def trouble_lines(view: CellView) -> list[str]:
             missed = ", ".join(f"server {number}" for number in answer["waits_for"])
             lines.append(f"server {server} has started again and waits for {missed}")
         lines += [_silence_line(server, row) for row in answer.get("silent_servers", ())]
+        if outage := answer.get("outage"):
+            lines += [f"server {server}: {outage['reason']}", f"hint: {outage['hint']}"]
         certificate = answer.get("certificate")
         if certificate and certificate["warning"]:
             lines.append(f"server {server}: {certificate['warning']}")

@@ -1,5 +1,6 @@
 """All members of a cell, the schedule, and the ends and beginnings of processes."""
 
+import copy
 import heapq
 import random
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from agreement.identifiers import Identity, MemberId
 from agreement.messages import Message, ServerLeft
 from agreement.node import Node
 from agreement.output import Event, Output, ServerSuspected
+from agreement.progress import Progress, Seen
 from agreement.records import PREFIX, PREFIX_END, read_storage
 from agreement.witness import Witness
 from tests.simulation.agreement.checkers import Checkers
@@ -31,6 +33,7 @@ class Cluster:
     configuration_type: type[Configuration] = Configuration
     keeps_identity_without_memory = False
     do_disks_lie = False
+    believes_older_copies = False
     """Planted mistakes replace these."""
 
     def __init__(self, options: Options, rng: random.Random) -> None:
@@ -52,6 +55,12 @@ class Cluster:
         self._silent_origins: set[MemberId] = set()
         self._schedule: list[tuple[int, int, Callable[[], None]]] = []
         self._count = 0
+        self._seen: dict[tuple[MemberId, MemberId], Seen | None] = {}
+        """What the first member remembers of the second."""
+        self._copies: dict[MemberId, tuple[int, Disk]] = {}
+        self._restored: dict[MemberId, int] = {}
+        self.older_copy_count = 0
+        """How many were noticed."""
         for identity in self.members:
             self._start(identity, Start.BORN)
 
@@ -76,12 +85,62 @@ class Cluster:
         return False
 
     def _deliver_after(self, delay_ms: int, sender: MemberId, receiver: MemberId, message: Message) -> None:
-        self.after(delay_ms, lambda: self._deliver(sender, receiver, message))
+        source = self.processes.get(sender) if self.options.restores_copies else None
+        report = None if source is None else (source.progress, self._seen.get((sender, receiver)))
+        self.after(delay_ms, lambda: self._deliver(sender, receiver, message, report))
 
-    def _deliver(self, sender: MemberId, receiver: MemberId, message: Message) -> None:
+    def _deliver(
+        self, sender: MemberId, receiver: MemberId, message: Message, report: tuple[Progress, Seen | None] | None
+    ) -> None:
+        """A real link carries its report first; this network keeps no order, so every message carries one."""
         process = self.processes.get(receiver)
-        if process is not None:
-            process.receive(sender, message)
+        if process is None:
+            return
+        if report is not None and not self.believes_older_copies:
+            if process.progress.lacks(report[1]):
+                assert self._restored.get(receiver) == process.identity.incarnation, "taken for an older copy"
+                self.older_copy_count += 1
+                self.lose_memory(receiver)
+                return
+            if report[0].lacks(self._seen.get((receiver, sender))):
+                return
+        process.receive(sender, message)
+
+    def exchange_reports(self) -> None:
+        """Running members tell each other how far their storages are, whatever else they say."""
+        for sender, process in self.processes.items():
+            for receiver in self.processes.keys() - {sender}:
+                self._seen[receiver, sender] = process.progress.after(self._seen.get((receiver, sender)))
+        for receiver, process in list(self.processes.items()):
+            reachable = [one for one in self.processes if one != receiver and self.network.is_perfect]
+            if not self.believes_older_copies and any(
+                process.progress.lacks(self._seen.get((one, receiver))) for one in reachable
+            ):
+                self.older_copy_count += 1
+                self.lose_memory(receiver)
+
+    def copy_or_restore(self, member: MemberId) -> None:
+        """Copy a member's disk; or put a copy back, if all others have seen more than it holds.
+
+        Not one in which the member is the only server: that would go on before it has heard of anybody.
+        """
+        incarnation, disk = self._copies.get(member, (0, self.disks[member]))
+        if incarnation != self.incarnations[member]:
+            self._copies[member] = (self.incarnations[member], copy.deepcopy(self.disks[member]))
+            return
+        progress = Progress(incarnation, disk.serial, disk.runs)
+        is_known = all(progress.lacks(self._seen.get((other, member))) for other in self.disks if other != member)
+        disk.storage.crash(self.rng)
+        since = self.checkers.membership.configurations[disk.durable_configuration(self.cell) - 1 :]
+        if is_known and all(len(one.servers) > 1 for one in since) and self.may_lose_memory(member):
+            self.crash(member)
+            self.disks[member] = self._copies.pop(member)[1]
+            self._restored[member] = incarnation
+            if self.believes_older_copies:
+                self._silent_origins.add(member)  # as in `lose_memory`
+            self.restart(member)
+        elif is_known:
+            del self._copies[member]
 
     def transmit(self, process: Process, output: Output) -> None:
         """Hand the messages of `output` to the network."""
@@ -105,6 +164,7 @@ class Cluster:
 
     def _start(self, identity: Identity, start: Start, vouched: tuple[int, ...] = ()) -> None:
         disk = self.disks[identity.member]
+        disk.begin_run(self._count)
         types = (self.node_type, self.witness_type)
         rng = random.Random(self.rng.getrandbits(32))
         core = start_core(types, identity, self.settings, self.members, disk, rng, self.now_ms, start, vouched)
@@ -182,6 +242,8 @@ class Cluster:
         latest = self.checkers.membership.latest
         process = self.processes.get(member)
         if self._departing.get(member) == self.incarnations[member] or (process and process.is_rejoin_wanted):
+            return False
+        if self._restored.get(member) == self.incarnations[member] and not self.believes_older_copies:
             return False
         if not self.options.has_witnesses and (process is None or self._is_starting(process)):
             return False  # it may find that its peers went on

@@ -29,6 +29,8 @@ class Faults:
             (self._order_departure, 2),
             (self._crash_several, 1),
         ]
+        if cluster.options.restores_copies:
+            self._actions.append((lambda: cluster.copy_or_restore(self._any_member()), 20))
         self._schedule_next()
 
     def stop(self) -> None:
@@ -118,6 +120,8 @@ class Operator:
         self._act()
 
     def _act(self) -> None:
+        if self._cluster.options.restores_copies:
+            self._cluster.exchange_reports()
         for member in sorted(self._cluster.disks) if self.restarts_all else ():
             self._cluster.restart(member)
         for process in list(self._cluster.servers):

@@ -27,6 +27,10 @@ class Options:
     history_bytes_max: int
     goes_by_wire: bool
     """Whether every message is encoded and decoded."""
+    restores_copies: bool = False
+    """Whether members are restored from older copies of their disks."""
+    loses_majority: bool = False
+    """Whether all servers but one are lost in the end, and the operator has that one go on."""
 
     @classmethod
     def draw(cls, rng: random.Random, tolerated_faults: int | None = None, has_witnesses: bool = True) -> "Options":

@@ -98,10 +98,17 @@ class ClusterWithLyingDisks(Cluster):
     do_disks_lie = True
 
 
+class ClusterOfBelievedCopies(Cluster):
+    """A member that was restored from an older copy votes as its former self."""
+
+    believes_older_copies = True
+
+
 PLANTED: dict[str, type[Cluster]] = {
     "forgetful-witness": ClusterWithForgetfulWitness,
     "old-identity": ClusterWithOldIdentities,
     "shrunken-quorum": ClusterOfShrunkenConfigurations,
     "kept-ballot": ClusterWithKeptBallots,
     "lying-disk": ClusterWithLyingDisks,
+    "older-copy": ClusterOfBelievedCopies,
 }

@@ -14,6 +14,7 @@ from agreement.identifiers import Identity, MemberId
 from agreement.messages import Message, ServerJoined
 from agreement.node import Node
 from agreement.output import Event, Output, RejoinNeeded, Removed, SnapshotInstalled, SnapshotWanted
+from agreement.progress import Progress, Run, with_run
 from agreement.records import PREFIX, PREFIX_END, StoredState, read_storage
 from agreement.settings import AgreementSettings
 from agreement.witness import Witness
@@ -31,6 +32,13 @@ class Disk:
         self.storage = FakeStableStorage(is_synced=False)
         self.sequence = 0
         self.digest = b""
+        self.serial = 0
+        self.runs: tuple[Run, ...] = ()
+
+    def begin_run(self, run_id: int) -> None:
+        """Open the storage."""
+        self.serial += 1
+        self.runs = with_run(self.runs, Run(run_id, self.serial))
 
     def durable_configuration(self, cell: Configuration) -> int:
         """In which configuration a restart from this disk would begin."""
@@ -97,6 +105,11 @@ class Process:
         self._postponed: list[Callable[[], None]] = []
         self.delivered_by_node = -1
         """Sequence number of the last delivery of this core; -1 before the first one."""
+
+    @property
+    def progress(self) -> Progress:
+        """What it tells other members of its storage."""
+        return Progress(self.identity.incarnation, self.disk.serial, self.disk.runs)
 
     # --- inputs ------------------------------------------------------------------------------------------------
 
@@ -192,6 +205,7 @@ class Process:
         if not self.is_alive:
             return
         self.disk.storage.sync(count)
+        self.disk.serial += count
         self._is_syncing = False
         self._maybe_sync()
         self.do(lambda: self.node.on_persisted(token, self._world.now_ms))

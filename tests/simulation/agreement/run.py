@@ -28,6 +28,7 @@ class Report:
     witness_replacements: int
     recovered_after_ms: int
     """Virtual time from the last fault until everything was done."""
+    older_copies: int = 0
 
 
 class Liveness(Violation):
@@ -93,6 +94,8 @@ def run_seed(
     clients.stop()
     operator.restarts_all = True
     recovered_after_ms = _run_liveness_phase(cluster, clients, liveness_ms)
+    if options.loses_majority:
+        _lose_majority(cluster, rng, liveness_ms)
     return _report(seed, cluster, recovered_after_ms)
 
 
@@ -110,6 +113,23 @@ def _run_liveness_phase(cluster: Cluster, clients: Clients, liveness_ms: int) ->
     if not cluster.run_until(cluster.now_ms + liveness_ms, lambda: _is_quiet(cluster)):
         raise Liveness(f"entries are missing: {_describe(cluster)}")
     return cluster.now_ms - began_ms
+
+
+def _lose_majority(cluster: Cluster, rng: random.Random, liveness_ms: int) -> None:
+    """All servers were voting, so the survivor has everything that was delivered; some witnesses may survive too."""
+    cluster.run_until(cluster.now_ms + 10_000)  # stalled disks come back
+    clients = Clients(cluster, rng)
+    cluster.run_until(cluster.now_ms + rng.randint(1, 1_000))
+    clients.stop()
+    survivor = rng.choice(cluster.cell.server_ids)
+    others = [member for member in sorted(cluster.disks) if member != survivor]
+    for member in sorted(cluster.disks):
+        cluster.crash(member)
+    for member in others:
+        if member.is_server or rng.random() < 0.7:
+            cluster.lose_memory(member)
+    cluster.restart(survivor, vouched=tuple(member.number for member in others if member.is_server))
+    _run_liveness_phase(cluster, clients, liveness_ms)
 
 
 def _is_complete(cluster: Cluster) -> bool:
@@ -149,6 +169,7 @@ def _report(seed: int, cluster: Cluster, recovered_after_ms: int) -> Report:
         joins=sum(isinstance(entry, ServerJoined) for entry in history),
         witness_replacements=sum(isinstance(entry, WitnessReplaced) for entry in history),
         recovered_after_ms=recovered_after_ms,
+        older_copies=cluster.older_copy_count,
     )
 
 

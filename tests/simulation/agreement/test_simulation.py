@@ -55,6 +55,26 @@ def test_no_schedule_breaks_a_promise_without_witnesses(tolerated_faults: int) -
         assert run_seed(seed, options=options).recovered_after_ms < 120_000
 
 
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 40), marks=pytest.mark.long)], ids=["few", "many"])
+@pytest.mark.slow
+def test_no_older_copy_and_no_lost_majority_breaks_a_promise(seeds: range) -> None:
+    """A restored member joins as a new one; a single survivor goes on with everything that was delivered."""
+    noticed = 0
+    for seed in seeds:
+        options = Options.draw(random.Random(seed), 1 + seed % 2, has_witnesses=seed % 4 != 3)
+        options = dataclasses.replace(
+            options,
+            safety_ms=8_000,
+            fault_interval_ms=300,
+            proposal_interval_ms=80,
+            restores_copies=True,
+            loses_majority=True,
+        )
+        print(f"seed {seed}: {options}")
+        noticed += run_seed(seed, options=options).older_copies
+    assert noticed
+
+
 def test_a_seed_gives_the_same_schedule_again() -> None:
     """A failure can be looked at: everything is drawn from the seed."""
     assert run_seed(5) == run_seed(5)
@@ -67,6 +87,8 @@ def test_a_planted_mistake_splits_the_cell_within_few_schedules(mistake: str) ->
     options = options_for_hunting(tolerated_faults=2)
     if mistake == "lying-disk":
         options = dataclasses.replace(options, tolerated_faults=1, fault_interval_ms=200, sync_max_ms=50)
+    if mistake == "older-copy":
+        options = dataclasses.replace(options, tolerated_faults=1, fault_interval_ms=400, restores_copies=True)
     found = next((seed for seed in range(SEEDS_MAX) if splits(PLANTED[mistake], seed, options)), None)
     assert found is not None, f"{mistake} was not found in {SEEDS_MAX} schedules"
     assert not splits(Cluster, found, options)

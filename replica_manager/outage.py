@@ -1,0 +1,109 @@
+"""Why a server cannot serve although it runs, and which command helps.  Pure.
+
+In:     what this server and the members that it has links to say of their logs.
+Out:    one sentence with the cause, and one with the command; `docs/runbook.md`, "Recovery", has the rest.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
+
+from agreement.configuration import Configuration
+from agreement.identifiers import MemberId
+from replica_manager.peer_messages import LogReport
+
+NOT_SYNCED = "the log is not synced"
+"""It is there, and its end may be missing."""
+_RUNBOOK = "see 'Recovery' in docs/runbook.md"
+
+
+class Outage(NamedTuple):
+    """What keeps a server from serving."""
+
+    reason: str
+    hint: str
+    is_final: bool
+    """Whether only an operator's decision ends it; otherwise members that start may."""
+
+
+def member_name(member: MemberId) -> str:
+    """Return `server 1` or `witness 0`."""
+    return f"{'server' if member.is_server else 'witness'} {member.number}"
+
+
+class Diagnosis:
+    """For one server of one cell."""
+
+    def __init__(
+        self, own: MemberId, servers: Iterable[MemberId], vouched: Collection[int], *, has_hosts: bool
+    ) -> None:
+        """`servers`: all of the cell; `vouched`: those that the operator has declared lost."""
+        self._own = own
+        self._servers = sorted(servers)
+        self._vouched = {MemberId.server(number) for number in vouched}
+        self._has_hosts = has_hosts
+
+    def without_log(self, own: LogReport, peers: Mapping[MemberId, LogReport | None]) -> Outage | None:
+        """This server has no usable log, and waits for one that has."""
+        wanted = [server for server in self._servers if server not in self._vouched]
+        reports = {server: own if server == self._own else peers.get(server) for server in wanted}
+        lost = {server: report for server, report in reports.items() if report is not None and report.loss}
+        if any(server in peers and server not in lost for server in wanted):
+            return None  # that one serves, or says itself why not
+        hint = self._accepting_loss(lost)
+        if absent := [server for server in wanted if server not in lost]:
+            reason = f"{_causes(lost)}; no link to {_names(absent)}"
+            return Outage(reason, f"start {_names(absent)}; if lost for good: {hint}", is_final=False)
+        return Outage(f"no server has a usable log: {_causes(lost)}", hint, is_final=True)
+
+    def without_quorum(self, members: Configuration, peers: Mapping[MemberId, LogReport | None]) -> Outage | None:
+        """This server has its log, and nothing is ordered."""
+        others = [member for member in members.incarnations if member != self._own and member not in self._vouched]
+        lost = {
+            member: report
+            for member in others
+            if (report := peers.get(member)) is not None
+            and (report.loss or not member.is_server)
+            and report.progress.incarnation != members.incarnations[member]
+        }
+        absent = [member for member in others if member not in peers]
+        gone = [member for member in (*lost, *absent) if member.is_server]
+        spare = 1 + len(others) - members.rule.needed if members.witnesses else 0
+        if not gone or len(lost) + len(absent) <= spare:
+            return None
+        command = self._command(self._own.number, {*gone, *self._vouched})
+        hint = f"{command} goes on with the log of {member_name(self._own)}, without writes that it has missed"
+        hint += f"; {_RUNBOOK}"
+        causes = [*([_causes(lost)] if lost else []), *([f"no link to {_names(absent)}"] if absent else [])]
+        reason = f"too few members with a log are left: {'; '.join(causes)}"
+        if len(lost) > spare and any(member.is_server for member in lost):
+            return Outage(reason, hint, is_final=True)
+        return Outage(reason, f"start {_names(absent)}; if lost for good: {hint}", is_final=False)
+
+    def _accepting_loss(self, lost: Mapping[MemberId, LogReport]) -> str:
+        if len(lost) + len(self._vouched) == len(self._servers) and {one.loss for one in lost.values()} == {NOT_SYNCED}:
+            command = self._command("N", self._vouched, "--accept-loss")
+            return f"{command} goes on with these logs, which may lack the last writes; {_RUNBOOK}"
+        commands = [
+            self._command(server.number, set(self._servers) - {server}, "--accept-loss")
+            for server, report in lost.items()
+            if report.has_former_log
+        ]
+        if not commands:
+            return f"restore a directory from a backup, or import a state file into a new cell; {_RUNBOOK}"
+        return f"{' or '.join(commands)} goes on from the log that was set aside, without later writes; {_RUNBOOK}"
+
+    def _command(self, server_id: int | str, without: Iterable[MemberId], *more: str) -> str:
+        flags = " ".join([*(f"--without {server.number}" for server in sorted(without)), *more])
+        if not self._has_hosts:
+            return f"`spare cell up {flags}` (after `spare cell down`)"
+        return f"`spare server run --id {server_id} {flags}`"
+
+
+def _names(members: Iterable[MemberId]) -> str:
+    return ", ".join(map(member_name, members))
+
+
+def _causes(lost: Mapping[MemberId, LogReport]) -> str:
+    return "; ".join(
+        f"{member_name(member)}: {report.loss or 'the log was replaced'}" for member, report in lost.items()
+    )

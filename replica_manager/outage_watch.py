@@ -1,0 +1,41 @@
+"""Looks at one running server, and reports an outage (`outage.py`) once it has lasted."""
+
+from collections.abc import Callable
+from typing import Any
+
+from replica_manager.outage import Diagnosis, Outage
+from replica_manager.peer_messages import LogReport
+from replica_manager.progress_exchange import ProgressExchange
+from replica_manager.replica_server import ReplicaServer
+
+LOOK_S = 0.5
+LOOKS_MIN = 5
+"""A server whose configuration is out of date hears of the newer one in less time."""
+
+
+class OutageWatch:
+    """For `spare status`, `spare cell up` and the alarm `recovery_needed`."""
+
+    def __init__(
+        self, diagnosis: Diagnosis, server: ReplicaServer, exchange: ProgressExchange, own: Callable[[], LogReport]
+    ) -> None:
+        """`own` gives what this server says of its log."""
+        self._diagnosis, self._server, self._exchange, self._own = diagnosis, server, exchange, own
+        self._outage: Outage | None = None
+        self._look_count = 0
+
+    def look(self) -> None:
+        """Call every `LOOK_S`."""
+        own, node, peers = self._own(), self._server.driver.core, self._exchange.peers
+        if own.loss:
+            outage = self._diagnosis.without_log(own, peers)
+        else:
+            outage = self._diagnosis.without_quorum(node.configuration, peers) if node.is_cut_off else None
+        self._look_count = self._look_count + 1 if outage == self._outage else 1
+        self._outage = outage
+        if outage is not None and outage.is_final and self._look_count == LOOKS_MIN:
+            self._server.events.record("recovery_needed", reason=outage.reason, hint=outage.hint)
+
+    def report(self) -> dict[str, Any] | None:
+        """Return the outage as `status` has it."""
+        return self._outage._asdict() if self._outage is not None and self._look_count >= LOOKS_MIN else None

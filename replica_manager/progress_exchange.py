@@ -1,0 +1,135 @@
+"""Members tell each other how far their logs are, and remember it; `agreement/progress.py` has the rule.
+
+A `LogReport` is the first message on every link of version 3, so a member learns that it is an older copy before it
+hears anything else from the member that knows.  Later reports follow once a second while the log grows.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from agreement.identifiers import MemberId
+from agreement.progress import Seen
+from replica_manager.clean_stop import OLDER_COPY
+from replica_manager.durable_files import replace_file
+from replica_manager.ordering.peer_channel import ChannelHandler, PeerChannel
+from replica_manager.outage import member_name
+from replica_manager.peer_messages import LOG_REPORT_SINCE, LogReport
+
+SEEN_FILE = "peer-progress.json"
+"""Not in the log: it outlives a log that is set aside, and writing it is no progress to report."""
+INTERVAL_S = 1.0
+
+
+class ProgressExchange:
+    """One member's part; it stands between the channel and the member's own handler."""
+
+    channel: PeerChannel[Any]
+
+    def __init__(
+        self, directory: Path, own: Callable[[], LogReport], on_older_copy: Callable[[str], None], *, is_born: bool
+    ) -> None:
+        """Take up what was remembered in `directory`, unless the cell is new.
+
+        Args:
+            directory: of the member.
+            own: gives what this member says of itself.
+            on_older_copy: called once, with the reason; no message is passed on after it.
+            is_born: whether the cell starts for the first time.
+        """
+        self._path = directory / SEEN_FILE
+        self._own = own
+        self._on_older_copy = on_older_copy
+        self._seen: dict[str, Seen] = {}
+        if is_born:
+            self._path.unlink(missing_ok=True)
+        with suppress(FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+            self._seen = msgspec.json.decode(self._path.read_bytes(), type=dict[str, Seen])
+        self._saved = dict(self._seen)
+        self._saving: asyncio.Future[None] | None = None
+        self._told: dict[MemberId, LogReport] = {}
+        self._older: set[MemberId] = set()
+        self._is_older = False
+        self._timer: asyncio.TimerHandle | None = None
+        self.peers: dict[MemberId, LogReport | None] = {}
+        """The last report of every member with a link; None: it has sent none."""
+
+    def guard(self, handler: ChannelHandler[Any]) -> ChannelHandler[Any]:
+        """Return the handler for the channel, which has to be set as `channel`."""
+        self._handler = handler
+        return replace(handler, on_messages=self._on_messages, on_up=self._on_up, on_down=self._on_down)
+
+    def begin(self) -> None:
+        """Begin to report every second; `close` ends it."""
+        self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._tick)
+
+    async def close(self) -> None:
+        """Report and save once more; before the links are closed."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._tell_all()
+        self.channel.flush()
+        if self._saving is not None:
+            await self._saving
+        self._save(dict(self._seen))
+
+    def _on_up(self, member: MemberId) -> None:
+        self.peers[member] = None
+        spoken = self.channel.transport.version_with(member)
+        if spoken is not None and spoken.version >= LOG_REPORT_SINCE:
+            self.channel.drop_posted(member)
+            self._tell(member, self._own())
+        self._handler.on_up(member)
+
+    def _on_down(self, member: MemberId) -> None:
+        self.peers.pop(member, None)
+        self._told.pop(member, None)
+        self._older.discard(member)
+        self._handler.on_down(member)
+
+    def _on_messages(self, member: MemberId, messages: list[Any]) -> None:
+        if LogReport in map(type, messages):
+            for message in messages:
+                if isinstance(message, LogReport):
+                    self._on_report(member, message)
+            messages = [message for message in messages if not isinstance(message, LogReport)]
+        if messages and not self._is_older and member not in self._older:
+            self._handler.on_messages(member, messages)
+
+    def _on_report(self, member: MemberId, report: LogReport) -> None:
+        self.peers[member] = report
+        seen = self._seen.get(str(member))
+        if report.progress.lacks(seen):
+            self._older.add(member)  # it ends as soon as it has read the report from here
+        elif (newer := report.progress.after(seen)) is not None:
+            self._seen[str(member)] = newer
+        if not self._is_older and self._own().progress.lacks(report.seen):
+            self._is_older = True
+            self._on_older_copy(f"{OLDER_COPY}: {member_name(member)} has seen later writes of it")
+
+    def _tell(self, member: MemberId, own: LogReport) -> None:
+        self._told[member] = own
+        self.channel.post(member, msgspec.structs.replace(own, seen=self._seen.get(str(member))))
+
+    def _tell_all(self) -> None:
+        own = self._own()
+        for member in [member for member, told in self._told.items() if told != own]:
+            self._tell(member, own)
+
+    def _tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(INTERVAL_S, self._tick)
+        self._tell_all()
+        if self._seen != self._saved and (self._saving is None or self._saving.done()):
+            self._saving = loop.run_in_executor(None, self._save, dict(self._seen))
+
+    def _save(self, seen: dict[str, Seen]) -> None:
+        if seen != self._saved:
+            with suppress(OSError):  # tried again in a second; the log is on the same disk, and raises the alarm
+                replace_file(self._path, msgspec.json.encode(seen))
+                self._saved = seen

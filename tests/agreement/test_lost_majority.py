@@ -1,0 +1,102 @@
+"""On the operator's word the servers that are left go on without a majority."""
+
+import pytest
+
+from agreement.changes import ServerJoined, ServerLeft
+from agreement.departure import undo_departure
+from agreement.identifiers import MemberId
+from agreement.records import PREFIX, PREFIX_END, read_storage
+from tests.agreement.local_cell import S0, S1, S2, W0, LocalCell
+
+
+def cell_of(tolerated_faults: int = 1) -> LocalCell:
+    cell = LocalCell(tolerated_faults)
+    cell.elect()
+    cell.propose(S0, b"before")
+    cell.advance(500)
+    return cell
+
+
+def entries(cell: LocalCell, server: MemberId) -> list[bytes]:
+    return [payload for payload in cell.payloads(server) if payload]
+
+
+def power_cut(cell: LocalCell) -> None:
+    for member in list(cell.cores):
+        cell.crash(member)
+    cell.deliveries.clear()
+
+
+@pytest.mark.parametrize("tolerated_faults", [1, 2, 3])
+def test_one_server_goes_on_only_on_the_operators_word(tolerated_faults: int) -> None:
+    cell = cell_of(tolerated_faults)
+    power_cut(cell)
+    cell.restart(S1)
+    cell.advance(20_000)
+    assert cell.node(S1).leader is None
+    power_cut(cell)
+    cell.restart(S1, vouched=(0, *range(2, tolerated_faults + 1)))
+    cell.propose(S1, b"after")
+    cell.advance(20_000)
+    assert cell.node(S1).configuration.server_ids == (S1,)
+    assert entries(cell, S1) == [b"before", b"after"]
+
+
+def test_a_server_that_is_not_declared_lost_is_waited_for() -> None:
+    cell = cell_of(2)
+    power_cut(cell)
+    cell.restart(S0, vouched=(1,))
+    cell.advance(20_000)
+    assert cell.node(S0).configuration.number == 1
+    cell.restart(S2)
+    cell.advance(30_000)
+    assert cell.node(S2).configuration.server_ids == (S0, S2)
+
+
+def test_what_a_lost_server_chose_with_a_witness_that_is_left_is_kept() -> None:
+    cell = cell_of()
+    cell.crash(S1)
+    cell.propose(S0, b"with the witness")
+    cell.advance(1_500)
+    assert cell.payloads(S0)[-1] == b"with the witness"
+    power_cut(cell)
+    cell.restart(S1, vouched=(0,))
+    cell.advance(1_500)
+    cell.restart(W0)
+    cell.advance(10_000)
+    assert entries(cell, S1) == [b"before", b"with the witness"]
+
+
+def test_the_word_does_not_count_for_the_server_that_joins_later() -> None:
+    cell = cell_of()
+    power_cut(cell)
+    cell.restart(S0, vouched=(1,))
+    cell.advance(10_000)
+    cell.restart_without_memory(S1, 2)
+    cell.advance(1_000)
+    cell.propose_change(S1, ServerJoined(1, 2, b""))
+    cell.advance(5_000)
+    assert cell.node(S0).configuration.server_ids == (S0, S1)
+    cell.crash(S1)
+    cell.propose(S0, b"alone")
+    cell.advance(30_000)
+    assert b"alone" not in cell.payloads(S0)
+
+
+def test_a_server_that_has_left_goes_on_from_just_before_its_departure() -> None:
+    cell = cell_of()
+    storage = cell.storages[S1]
+    assert undo_departure(read_storage(storage.scan(PREFIX, PREFIX_END))) == []
+    cell.propose_change(S1, ServerLeft(1, fenced=False))
+    cell.advance(1_000)
+    cell.propose(S0, b"without it")
+    cell.advance(1_000)
+    assert cell.node(S1).is_removed
+    power_cut(cell)
+    storage.write(undo_departure(read_storage(storage.scan(PREFIX, PREFIX_END))))
+    cell.checkers = LocalCell().checkers  # another history, on purpose
+    cell.checkers.origins.record_proposal(cell.members[0], 1, b"before")
+    cell.restart(S1, vouched=(0,))
+    cell.advance(10_000)
+    assert cell.node(S1).configuration.server_ids == (S1,)
+    assert entries(cell, S1) == [b"before"]
