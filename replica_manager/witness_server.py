@@ -78,7 +78,7 @@ async def run_witness(
             loop = asyncio.get_running_loop()
             end_on_failure(loop, report, server.halt)
             for number in (signal.SIGINT, *end_signals()):
-                loop.add_signal_handler(number, server.end, f"signal {number.name}")
+                loop.add_signal_handler(number, server.stop, f"signal {number.name}")
             stack.push_async_callback(server.close)
             await server.open()
             reason = await server.ended
@@ -194,6 +194,11 @@ class WitnessServer:
         """Let `run_witness` return."""
         if not self.ended.done():
             self.ended.set_result(reason)
+
+    def stop(self, reason: str) -> None:
+        """End on the operator's word, also if the witness was about to begin again."""
+        self.older_copy = ""
+        self.end(reason)
 
     def halt(self, reason: str) -> None:
         """A broken invariant: nothing may be said or written any more."""

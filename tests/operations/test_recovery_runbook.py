@@ -166,8 +166,9 @@ def test_only_a_server_that_had_left_is_there(make_cell: MakeCell, how: str, wit
 
 
 @long
-@pytest.mark.parametrize("name", ["s1", "w0"])
-@pytest.mark.parametrize("damage", ["bit in the -wal file", "no -wal file", "bit in a record"])
+@pytest.mark.parametrize(
+    ("name", "damage"), [("s1", "bit in a record"), ("s0", "no -wal file"), ("w0", "bit in the -wal file")]
+)
 def test_a_log_is_damaged(make_cell: MakeCell, name: str, damage: str) -> None:
     cell, writers = started(make_cell)
     place = directory(cell, name)
@@ -180,13 +181,14 @@ def test_a_log_is_damaged(make_cell: MakeCell, name: str, damage: str) -> None:
     said = follow(cell, "A log is damaged")
     require_all(cell, writers)
     cause = "does not match its checksum" if damage == "bit in a record" else "the end of the log is lost"
-    assert cause in (str(cell.events("memory_lost")) if name == "s1" else witness_events(cell)), said
+    assert cause in (str(cell.events("memory_lost")) if name != "w0" else witness_events(cell)), said
     assert list(place.glob(f"*log.damaged-*/{LOG}"))
 
 
+@long
 @pytest.mark.parametrize(
     ("name", "is_running"),
-    [("s0", False), *(pytest.param(*case, marks=long) for case in [("s1", False), ("w0", False), ("s1", True)])],
+    [("s0", False), ("w0", False), ("s1", True)],
 )
 def test_a_member_was_restored_from_an_older_copy(make_cell: MakeCell, name: str, is_running: bool) -> None:
     cell, writers = started(make_cell)

@@ -17,6 +17,7 @@ from agreement.identifiers import Identity, MemberId
 from agreement.records import PREFIX, PREFIX_END, read_storage
 from replica_manager.cell_paths import CellPaths
 from replica_manager.config import CellSection, Config, ServerSection, ServiceSection, WitnessSection
+from replica_manager.control.errors import AlreadyRuns
 from replica_manager.errors import CellHasServed
 from replica_manager.ordering.errors import RefusalReason, TransportError
 from replica_manager.ordering.peer_port import PeerRefused
@@ -70,6 +71,31 @@ def test_a_witness_is_not_born_over_the_memory_of_a_former_cell(tmp_path: Path) 
     asyncio.run(life_of(config))
     with pytest.raises(CellHasServed):
         asyncio.run(life_of(config))
+
+
+def test_a_second_process_of_a_witness_is_told_that_it_runs_already(tmp_path: Path) -> None:
+    make_keys(tmp_path / "keys")
+    config = make_config(tmp_path)
+
+    async def both() -> None:
+        first = WitnessServer(config, 0, ignore, is_born=True)
+        with pytest.raises(AlreadyRuns, match="runs already"):
+            WitnessServer(config, 0, ignore, is_born=False)
+        await first.close()
+        first.close_storage()
+
+    asyncio.run(both())
+
+
+def test_a_witness_whose_log_is_damaged_keeps_it_and_does_not_speak_under_its_old_name(tmp_path: Path) -> None:
+    make_keys(tmp_path / "keys")
+    config = make_config(tmp_path)
+    asyncio.run(life_of(config))
+    log = CellPaths.of(config).state("witness", 0) / "agreement.db"
+    damaged = log.read_bytes().replace(b"a/i\x93", b"a/i\x92")
+    log.write_bytes(damaged)
+    assert asyncio.run(life_of(config, is_born=False)).incarnation > 1
+    assert [file.read_bytes() for file in log.parent.glob("log.damaged-*/agreement.db")] == [damaged]
 
 
 def test_a_witness_whose_disk_was_lost_does_not_speak_under_its_old_name(tmp_path: Path) -> None:

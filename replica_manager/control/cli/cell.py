@@ -125,8 +125,8 @@ def _up(
 
     network = network_of(config)
     is_kept = config.cell.restart == "always" and not dry_run
-    if (restart.without or restart.accepts_loss) and has_running_member(config):
-        raise click.UsageError(f"the cell {config.cell.name} runs: `spare cell down` first, then this command")
+    if not fresh and has_running_member(config):
+        _require_no_recovery(config, restart)
     if is_kept and not fresh and restart_what_ended(config, progress()):
         return ExitCode.DEGRADED
     if is_running(config):
@@ -229,6 +229,18 @@ def _alone(config: "Config", *, dry_run: bool, is_vital: bool = True) -> Abstrac
                 raise
             progress()(f"{error}; going on without")
     return turn
+
+
+def _require_no_recovery(config: "Config", restart: "Restart") -> None:
+    """Do not tell an operator whose cell needs a recovery that it runs already."""
+    from replica_manager.control.cell_restart_plan import require_no_outage
+    from replica_manager.control.cell_view import look
+    from replica_manager.control.cell_wait import SERVES
+
+    view = look(config)
+    if (restart.without or restart.accepts_loss) and view.state not in SERVES:
+        raise click.UsageError(f"the cell {config.cell.name} runs: `spare cell down` first, then this command")
+    require_no_outage(view.answers.values())
 
 
 def _runs(config: "Config") -> click.UsageError:
