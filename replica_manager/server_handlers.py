@@ -70,6 +70,7 @@ class ServerHandlers:
             "configuration": node.configuration.number,
             **cell_report(core),
             "version": self._version(),
+            "emulation_reason": server.monitor.emulation_reason or None,
             "certificate": certificate_report(self._key_files),
             "export": server.exports.report(),
             "import": server.importing(),

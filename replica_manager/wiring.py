@@ -7,6 +7,7 @@ import random
 import signal
 import socket
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from agreement.progress import Progress
 from agreement.records import PREFIX, PREFIX_END, read_storage
 from exec_wrapper.wire import FromWrapper, WrapperHello
 from images.errors import ImageError
+from replica_manager.address_lookup import AddressLookup
 from replica_manager.agreed_settings import keep_agreed_settings
 from replica_manager.audit.audit_file import AuditFile
 from replica_manager.audit.audit_log import SYNC_INTERVAL_S, AuditLog
@@ -50,6 +52,7 @@ from replica_manager.faults.fencing import Fencing
 from replica_manager.fence_runner import FenceRunner, fence_of
 from replica_manager.file_limit import admit_connections
 from replica_manager.host_load import slowdown
+from replica_manager.hypervisor.acceleration import AccelerationChoice
 from replica_manager.hypervisor.hypervisor import DomainSpec, HypervisorError
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.identifiers import DomainId
@@ -410,7 +413,7 @@ class ServerAssembly:
         self._spawn(watch_certificates(member_files(self._paths.keys, own), self._record))
         # A cell never goes back behind the version that it has agreed on.
         hello = partial(self._hello, release())
-        addresses = private_addresses(self._config)
+        addresses, look_up = private_addresses(self._config), AddressLookup(self._config).address_of
         directory, is_born = self._paths.state("server", self._id), self._standing is Standing.SERVING
         self._exchange: ProgressExchange = ProgressExchange(
             directory, self._log_report, self._on_older_copy, is_born=is_born
@@ -424,7 +427,9 @@ class ServerAssembly:
         self._channel: PeerChannel[PeerMessage] = PeerChannel(
             PeerMessage | LogReport,
             self._exchange.guard(handler),
-            lambda handler: TlsPeerTransport(addresses, own, tls, handler, generator=random.Random(), hello=hello),
+            lambda handler: TlsPeerTransport(
+                addresses, own, tls, handler, generator=random.Random(), hello=hello, look_up=look_up
+            ),
         )
         self._exchange.channel = self._channel
         self._begin_log()
@@ -543,9 +548,13 @@ class ServerAssembly:
         weight, boot_s = self._config.hypervisor.cpu_weight_background, self._config.timeouts.boot_ms / 1000
         self._specs, self._storage = DomainSpecs(self._config, self._id), DomainStorage(self._config, self._id)
         self._storage.claim()
-        hypervisor = open_hypervisor(self._config, self._id)
+        hypervisor = open_hypervisor(self._config, self._id, on_acceleration=self._on_acceleration)
         connect = self._connect if self._import is None else self._import.connect
         self.domains: LocalDomains = LocalDomains(hypervisor, connect, self.server, weight, boot_s)
+
+    def _on_acceleration(self, choice: AccelerationChoice) -> None:
+        self.events.record("acceleration_chosen", **asdict(choice), is_fallback=choice.is_fallback)
+        self.server.monitor.emulation_reason = choice.reason if choice.is_fallback else ""
 
     async def _connect(
         self,

@@ -20,6 +20,7 @@ from agreement.progress import Progress
 from agreement.records import PREFIX, PREFIX_END, read_storage
 from agreement.storage import StableStorage
 from agreement.witness import Witness
+from replica_manager.address_lookup import AddressLookup
 from replica_manager.cell_checkpoints import require_readable
 from replica_manager.cell_paths import CellPaths
 from replica_manager.clean_stop import LOG, LogMarks, label_for
@@ -136,7 +137,7 @@ class WitnessServer:
         self._exchange = ProgressExchange(directory, self._log_report, self._on_older_copy, is_born=is_born)
         require_readable(self.storage, newest)
         self.core = make_witness(config, own, self.storage, is_born=is_born, is_complete=is_complete)
-        addresses = private_addresses(config)
+        addresses, look_up = private_addresses(config), AddressLookup(config).address_of
         self._others = sorted(set(addresses) - {own})
         self.channel: PeerChannel[Message | Links] = PeerChannel(
             Message | Links | LogReport,
@@ -149,7 +150,7 @@ class WitnessServer:
                 )
             ),
             lambda handler: TlsPeerTransport(
-                addresses, own, tls, handler, generator=random.Random(), hello=lambda: hello
+                addresses, own, tls, handler, generator=random.Random(), hello=lambda: hello, look_up=look_up
             ),
         )
         self._exchange.channel = self.channel

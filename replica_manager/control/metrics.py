@@ -106,6 +106,7 @@ class StatusCollector(Collector):
             yield _family(measure, (), [((), status)])
         yield _one_of("spare_server_state", "State of the server.", ("state",), SERVER_STATES, [((), status)], "state")
         yield _conditions(status.get("conditions", ()))
+        yield _emulation(status.get("emulation_reason"))
         domains = [
             ((str(domain.get("domain", "")), str(domain.get("server", ""))), domain)
             for domain in status.get("domains", ())
@@ -169,6 +170,12 @@ def _conditions(conditions: Sequence[Mapping[str, Any]]) -> Metric:
     family = GaugeMetricFamily("spare_conditions", "What is wrong now: conditions of each kind.", labels=("kind",))
     for kind in Kind:
         family.add_metric((kind.value,), sum(one["kind"] == kind for one in conditions))
+    return family
+
+
+def _emulation(reason: str | None) -> Metric:
+    family = GaugeMetricFamily("spare_emulation_fallback", "Whether KVM was given up, and why.", labels=("reason",))
+    family.add_metric((reason or "",), bool(reason))
     return family
 
 

@@ -9,9 +9,11 @@ import json
 import os
 import subprocess
 import tempfile
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from replica_manager.hypervisor.probe_guest import PROBE_MARK, stopping_guest
 
@@ -20,6 +22,11 @@ Acceleration = Literal["kvm", "qemu"]
 
 PROBE_TIMEOUT_S: Final = 20.0
 """The guest takes about a second in hardware and 3 s translated; the rest is for a busy host."""
+RETRY_S: Final = (0, 60, 600, 3600)
+"""How long a failed probe is believed, by failures in a row: the host may have been busy, but each probe delays a boot.
+"""
+_CONFIGURED: Final = "the configuration says so"
+_CPU_INFO: Final = Path("/proc/cpuinfo")
 _KVM_FLAGS: Final = frozenset({"svm", "vmx"})
 _KVM_DEVICE: Final = Path("/dev/kvm")
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -33,9 +40,17 @@ class AccelerationChoice:
     acceleration: Acceleration
     reason: str
 
+    @property
+    def is_fallback(self) -> bool:
+        """Whether guests are emulated although the configuration prefers KVM."""
+        return self.acceleration == "qemu" and self.reason != _CONFIGURED
+
+
+OnChoice = Callable[[AccelerationChoice], None]
+
 
 class AccelerationChooser:
-    """Chooses once per boot of the host and remembers it in a file."""
+    """Probes until KVM has worked once in this boot of the host; the outcome is shared in a file."""
 
     def __init__(
         self, wanted: Literal["auto", "kvm", "tcg"], cache_file: Path, emulator: str = DEFAULT_EMULATOR
@@ -44,7 +59,7 @@ class AccelerationChooser:
 
         Args:
             wanted: The configuration's word; only `auto` probes.
-            cache_file: Remembers the outcome until the host boots again.
+            cache_file: Remembers a success until the host boots again, and a failure for `RETRY_S`.
             emulator: QEMU's program.
         """
         self._wanted = wanted
@@ -52,22 +67,27 @@ class AccelerationChooser:
         self._emulator = emulator
         self._choice: AccelerationChoice | None = None
         self._choosing = asyncio.Lock()
+        self.on_choice: OnChoice | None = None
+        """Told the first choice, and each one that differs from the one before."""
 
     async def choose(self, kernel: Path) -> Acceleration:
-        """Return how a guest with `kernel` is to be run; the first call of a boot may take `PROBE_TIMEOUT_S`."""
+        """Return how a guest with `kernel` is to be run; a call that probes may take `PROBE_TIMEOUT_S`."""
         return (await self.explain(kernel)).acceleration
 
     async def explain(self, kernel: Path) -> AccelerationChoice:
         """Return the choice with its reason; see `choose`."""
         async with self._choosing:
-            if self._choice is None:
-                self._choice = await asyncio.to_thread(self._decide, kernel)
-        return self._choice
+            choice = former = self._choice
+            if choice is None or choice.is_fallback:
+                choice = self._choice = await asyncio.to_thread(self._decide, kernel)
+            if choice != former and self.on_choice is not None:
+                self.on_choice(choice)
+        return choice
 
     def _decide(self, kernel: Path) -> AccelerationChoice:
         if self._wanted != "auto":
-            return AccelerationChoice("kvm" if self._wanted == "kvm" else "qemu", "the configuration says so")
-        if not has_virtualisation(Path("/proc/cpuinfo").read_text()):
+            return AccelerationChoice("kvm" if self._wanted == "kvm" else "qemu", _CONFIGURED)
+        if not has_virtualisation(_CPU_INFO.read_text()):
             return AccelerationChoice("qemu", "the processor offers neither svm nor vmx")
         if not os.access(_KVM_DEVICE, os.R_OK | os.W_OK):
             return AccelerationChoice("qemu", f"{_KVM_DEVICE} is missing or not permitted")
@@ -120,25 +140,36 @@ def boot_probe(
 
 
 def read_choice(cache_file: Path, boot: str) -> AccelerationChoice | None:
-    """Return what was remembered in this boot, or `None`."""
-    try:
-        document = json.loads(cache_file.read_text())
-    except (FileNotFoundError, ValueError):
-        return None
-    if not isinstance(document, dict) or document.get("boot") != boot:
-        return None
+    """Return what was remembered in this boot and still holds, or `None`."""
+    document = _read(cache_file, boot)
     acceleration, reason = document.get("acceleration"), document.get("reason")
     if acceleration not in ("kvm", "qemu") or not isinstance(reason, str):
+        return None
+    until_s = document.get("until_s")
+    if acceleration == "qemu" and not (isinstance(until_s, int | float) and time.monotonic() < until_s):
         return None
     return AccelerationChoice(acceleration, reason)
 
 
 def write_choice(cache_file: Path, boot: str, choice: AccelerationChoice) -> None:
-    """Remember a choice for the rest of this boot."""
+    """Remember KVM for the rest of this boot, and emulation for `RETRY_S`."""
+    document: dict[str, Any] = {"boot": boot, "acceleration": choice.acceleration, "reason": choice.reason}
+    if choice.acceleration == "qemu":
+        former = _read(cache_file, boot).get("failures")
+        count = former if isinstance(former, int) and former > 0 else 0
+        document |= {"failures": count + 1, "until_s": time.monotonic() + RETRY_S[min(count, len(RETRY_S) - 1)]}
     cache_file.parent.mkdir(parents=True, exist_ok=True)
     unfinished = cache_file.with_name(f".{cache_file.name}.{os.getpid()}")
-    unfinished.write_text(json.dumps({"boot": boot, "acceleration": choice.acceleration, "reason": choice.reason}))
+    unfinished.write_text(json.dumps(document))
     unfinished.rename(cache_file)
+
+
+def _read(cache_file: Path, boot: str) -> dict[str, Any]:
+    try:
+        document = json.loads(cache_file.read_text())
+    except (FileNotFoundError, ValueError):
+        return {}
+    return document if isinstance(document, dict) and document.get("boot") == boot else {}
 
 
 def _choice_after(failure: str) -> AccelerationChoice:

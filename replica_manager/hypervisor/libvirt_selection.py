@@ -5,7 +5,7 @@ from typing import Literal
 
 from replica_manager.cell_paths import CellPaths
 from replica_manager.config import Config
-from replica_manager.hypervisor.acceleration import AccelerationChooser
+from replica_manager.hypervisor.acceleration import AccelerationChooser, OnChoice
 from replica_manager.hypervisor.container_daemon import ContainerDaemon
 from replica_manager.hypervisor.containers import Containers
 from replica_manager.hypervisor.domain_xml import DomainType, disk_cache_of
@@ -18,7 +18,9 @@ HOST_DIRECTORY = ".host"
 """Below the image directory: what was found out about this host, shared by its servers and cells."""
 
 
-def open_libvirt(config: Config, server_id: int, paths: CellPaths) -> LibvirtHypervisor:
+def open_libvirt(
+    config: Config, server_id: int, paths: CellPaths, on_acceleration: OnChoice | None = None
+) -> LibvirtHypervisor:
     """Return the server's libvirt; its `open` is still to be called."""
     if config.hypervisor.driver == "lxc":
         return open_containers(config, server_id, paths)
@@ -26,6 +28,7 @@ def open_libvirt(config: Config, server_id: int, paths: CellPaths) -> LibvirtHyp
     if options.full_uri.startswith("test:"):
         return LibvirtHypervisor(options, VirtualMachines(_test_type, disk_cache))
     chooser = acceleration_chooser(config.hypervisor.acceleration, Path(config.hypervisor.image_dir))
+    chooser.on_choice = on_acceleration
     return LibvirtHypervisor(options, VirtualMachines(chooser.choose, disk_cache))
 
 

@@ -4,6 +4,7 @@ import importlib
 
 from replica_manager.cell_paths import CellPaths
 from replica_manager.config import Config
+from replica_manager.hypervisor.acceleration import OnChoice
 from replica_manager.hypervisor.hypervisor import Hypervisor
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
 
@@ -23,13 +24,16 @@ def preload_libvirt() -> None:
     importlib.import_module("replica_manager.hypervisor.libvirt_selection")
 
 
-def open_hypervisor(config: Config, server_id: int, paths: CellPaths | None = None) -> Hypervisor:
+def open_hypervisor(
+    config: Config, server_id: int, paths: CellPaths | None = None, on_acceleration: OnChoice | None = None
+) -> Hypervisor:
     """Return the hypervisor that `[hypervisor]` asks for; its `open` is still to be called.
 
     Args:
         config: A loaded (complete) configuration.
         server_id: Whose hypervisor; `[[server]] uri` goes before `[hypervisor] uri`.
         paths: Where the cell's files are, if not where the configuration says.
+        on_acceleration: Told how virtual machines are run, before the first boot and whenever that changes.
 
     Raises:
         DomainRefused: `driver = "subprocess"` without `isolation = "none"`.
@@ -41,4 +45,4 @@ def open_hypervisor(config: Config, server_id: int, paths: CellPaths | None = No
     # Only where it is needed: libvirt and the libraries that it needs are 12 MiB.
     from replica_manager.hypervisor.libvirt_selection import open_libvirt
 
-    return open_libvirt(config, server_id, paths or CellPaths.of(config))
+    return open_libvirt(config, server_id, paths or CellPaths.of(config), on_acceleration)

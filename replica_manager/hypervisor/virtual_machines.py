@@ -50,7 +50,7 @@ class VirtualMachines:
             create_overlay(spec.disk_base, spec.disk_path, reuse=spec.reuse_disk)
 
     async def describe(self, spec: DomainSpec, name: str, life_uuid: str) -> str:
-        """See `DomainForm.describe`; the first call of a host's boot may take long, to try its acceleration."""
+        """See `DomainForm.describe`; may take long, to try the host's acceleration."""
         assert spec.kernel is not None, "`check_spec` has looked"
         domain_type = await self._choose_type(spec.kernel)
         return domain_xml(spec, MachineSettings(name, life_uuid, domain_type, self._disk_cache))

@@ -11,7 +11,7 @@ one system call for dozens of messages, and costs a lone request nothing.
 import asyncio
 import random
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from agreement.identifiers import MemberId
@@ -70,6 +70,7 @@ class TlsPeerTransport:
         queue_bytes_max: int = QUEUE_BYTES_MAX,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         hello: Callable[[], Hello] = lambda: DEFAULT_HELLO,
+        look_up: Callable[[MemberId], Awaitable[Address]] | None = None,
     ) -> None:
         """Prepare; `open` begins.
 
@@ -83,12 +84,14 @@ class TlsPeerTransport:
             queue_bytes_max: limit of what waits for one member.
             handshake_timeout_s: limit from the connection to the greeting.
             hello: what this member says of itself; asked for each new link.
+            look_up: where a member may listen by now; asked when it cannot be reached.
         """
         self.counters = PeerCounters()
         self._own, self._address = own, members[own]
         self._tls, self._handler, self._generator = tls, handler, generator
         self._frame_bytes_max, self._queue_bytes_max = frame_bytes_max, queue_bytes_max
         self._handshake_timeout_s, self._hello = handshake_timeout_s, hello
+        self._look_up = look_up
         self._peers = {
             member: _Peer(member, address, queue_bytes_max) for member, address in members.items() if member != own
         }
@@ -277,9 +280,11 @@ class TlsPeerTransport:
         """Keep a connection to one member, for ever."""
         backoff = Backoff(self._generator)
         is_reported = False
+        address = peer.address
         while True:
+            connection = None
             try:
-                connection = await self._dial_once(peer)
+                connection = await self._dial_once(peer, address)
             except (OSError, TransportError) as error:
                 if not is_reported:
                     is_reported = True
@@ -289,9 +294,15 @@ class TlsPeerTransport:
                 if connection.was_open:
                     is_reported = False
                     backoff.reset()
+                    peer.address = address
             await asyncio.sleep(backoff.pause_s())
+            # In turns: the member may have moved, or its new address may have been written down ahead of its move.
+            if address != peer.address:
+                address = peer.address
+            elif self._look_up is not None and not (connection is not None and connection.was_open):
+                address = await self._look_up(peer.member)
 
-    async def _dial_once(self, peer: _Peer) -> PeerConnection:
+    async def _dial_once(self, peer: _Peer, address: Address | None = None) -> PeerConnection:
         """Connect; the handshake goes on by itself.
 
         Raises:
@@ -302,7 +313,7 @@ class TlsPeerTransport:
         accept = partial(self._accept_dialed, peer.member)
         factory = partial(self._connection, context, is_dialer=True, accept=accept)
         async with asyncio.timeout(DIAL_TIMEOUT_S):
-            _, connection = await asyncio.get_running_loop().create_connection(factory, *peer.address)
+            _, connection = await asyncio.get_running_loop().create_connection(factory, *(address or peer.address))
         return connection
 
 

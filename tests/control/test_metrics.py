@@ -16,6 +16,7 @@ STATUS: dict[str, Any] = {
     "faults_tolerated_now": 0,
     "conditions": [{"effect": "degraded", "kind": "witness_missing", "text": "witness 0 does not answer"}],
     "version": {"cell": 3},
+    "emulation_reason": "/dev/kvm is missing",
     "threshold": 2,
     "delivered": 120,
     "stable": 118,
@@ -67,6 +68,7 @@ def test_health_is_in_the_metrics() -> None:
     assert (samples["spare_faults_tolerated", ()], samples["spare_faults_tolerated_now", ()]) == (1, 0)
     assert samples["spare_conditions", (("kind", "witness_missing"),)] == 1
     assert samples["spare_conditions", (("kind", "server_missing"),)] == 0
+    assert samples["spare_emulation_fallback", (("reason", "/dev/kvm is missing"),)] == 1
 
 
 def test_the_median_is_a_gauge_under_both_names() -> None:

@@ -4,10 +4,12 @@ import asyncio
 import json
 import os
 import stat
+import time
 from pathlib import Path
 
 import pytest
 
+from replica_manager.hypervisor import acceleration
 from replica_manager.hypervisor.acceleration import (
     AccelerationChoice,
     AccelerationChooser,
@@ -37,6 +39,7 @@ def test_a_configured_acceleration_is_not_probed(tmp_path: Path, wanted: str, ch
     chooser = AccelerationChooser(wanted, tmp_path / "choice.json", emulator="/absent")  # type: ignore[arg-type]
     assert asyncio.run(chooser.choose(Path("/absent/kernel"))) == chosen
     assert list(tmp_path.iterdir()) == []
+    assert not asyncio.run(chooser.explain(tmp_path)).is_fallback
 
 
 def test_a_choice_is_remembered_for_one_boot(tmp_path: Path) -> None:
@@ -102,6 +105,44 @@ def test_a_guest_that_ended_without_its_mark_has_not_run(tmp_path: Path) -> None
     assert boot_probe(tmp_path, "kvm", emulator(tmp_path, "exit 0")) != ""
 
 
+@pytest.fixture
+def kvm_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A host whose processor and device promise KVM."""
+    (tmp_path / "cpuinfo").write_text(INTEL)
+    monkeypatch.setattr(acceleration, "_CPU_INFO", tmp_path / "cpuinfo")
+    monkeypatch.setattr(acceleration, "_KVM_DEVICE", tmp_path / "cpuinfo")
+
+
+@pytest.mark.usefixtures("kvm_host")
+def test_a_probe_that_failed_once_is_repeated_at_the_next_boot_of_a_domain(tmp_path: Path) -> None:
+    """Both choices are told; KVM is then remembered."""
+    chooser = AccelerationChooser("auto", tmp_path / "choice.json", emulator(tmp_path, "echo busy >&2; exit 1"))
+    told: list[AccelerationChoice] = []
+    chooser.on_choice = told.append
+    for script, chosen in (("", "qemu"), (f"echo {PROBE_MARK.decode()}", "kvm"), ("exit 1", "kvm")):
+        if script:
+            emulator(tmp_path, script)
+        assert asyncio.run(chooser.choose(tmp_path)) == chosen
+    assert [(one.is_fallback, one.reason.endswith("busy")) for one in told] == [(True, True), (False, False)]
+
+
+def test_failures_in_a_row_are_remembered_longer_but_never_for_good(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Release 0.1.0 wrote a failure without an end."""
+    file, failed = tmp_path / "choice.json", AccelerationChoice("qemu", "it hangs")
+    file.write_text(json.dumps({"boot": "b", "acceleration": "qemu", "reason": "it hangs"}))
+    assert read_choice(file, "b") is None
+    now_s = 1000.0
+    monkeypatch.setattr(time, "monotonic", lambda: now_s)
+    for remembered_s in (0, 60, 600, 3600, 3600):
+        write_choice(file, "b", failed)
+        now_s += remembered_s - 1
+        assert read_choice(file, "b") == failed
+        now_s += 1
+        assert read_choice(file, "b") is None
+
+
 @pytest.mark.vm
 def test_a_real_guest_runs_to_its_end_translated() -> None:
     """The probe's guest boots, runs its program, and restarts, which ends QEMU."""
@@ -110,14 +151,13 @@ def test_a_real_guest_runs_to_its_end_translated() -> None:
 
 @pytest.mark.vm
 def test_the_choice_for_this_host_is_one_that_runs(tmp_path: Path) -> None:
-    """What `auto` chooses here boots a guest; the second answer costs nothing."""
+    """What `auto` chooses here boots a guest; KVM is not probed again."""
     file = tmp_path / "acceleration.json"
     choice = asyncio.run(AccelerationChooser("auto", file).explain(kernel()))
     assert boot_probe(kernel(), "kvm" if choice.acceleration == "kvm" else "tcg", timeout_s=120) == ""
     assert choice.reason
-    if file.exists():
-        assert json.loads(file.read_text())["acceleration"] == choice.acceleration
-    assert asyncio.run(AccelerationChooser("auto", file, emulator="/absent").explain(kernel())) == choice
+    if choice.acceleration == "kvm":
+        assert asyncio.run(AccelerationChooser("auto", file, emulator="/absent").explain(kernel())) == choice
 
 
 @pytest.mark.parametrize("guest", [stopping_guest(), busy_guest()])

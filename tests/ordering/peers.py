@@ -4,7 +4,7 @@ import asyncio
 import datetime
 import random
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -76,6 +76,7 @@ def make_transport(
     queue_bytes_max: int = 8 * 1024 * 1024,
     handshake_timeout_s: float = 30.0,
     hello: Hello = DEFAULT_HELLO,
+    look_up: Callable[[MemberId], Awaitable[tuple[str, int]]] | None = None,
 ) -> TlsPeerTransport:
     """A real transport with the keys of `directory`."""
     return TlsPeerTransport(
@@ -88,6 +89,7 @@ def make_transport(
         queue_bytes_max=queue_bytes_max,
         handshake_timeout_s=handshake_timeout_s,
         hello=lambda: hello,
+        look_up=look_up,
     )
 
 

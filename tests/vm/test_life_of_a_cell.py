@@ -87,6 +87,17 @@ def _boots(cell: VmCell) -> bool:
     return bool(cell.machines()) if cell.config.hypervisor.driver == "libvirt" else len(cell.members()) == 3
 
 
+def test_a_fall_back_to_emulation_is_shown_with_its_reason(cell: VmCell) -> None:
+    """Event and status agree on every host; containers are not accelerated."""
+    chosen = [event["data"] for event in cell.events("acceleration_chosen") if event["server"] == 0]
+    assert bool(chosen) == (cell.config.hypervisor.driver == "libvirt")
+    reason = chosen[-1]["reason"] if chosen and chosen[-1]["acceleration"] == "qemu" else None
+    status = cell.status(0)
+    assert status["emulation_reason"] == reason
+    warnings = [one["text"] for one in status["conditions"] if one["kind"] == "emulation"]
+    assert [text.split(": ", 1)[1] for text in warnings] == ([reason] if reason else [])
+
+
 def test_a_passive_domain_sleeps_while_others_are_read(cell: VmCell) -> None:
     """SPARE §4.3.2: refreshed, a passive domain is suspended, and its CPU time does not move under load."""
     with framed_users(cell) as users:

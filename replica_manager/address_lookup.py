@@ -1,0 +1,38 @@
+"""Finds a member that has moved, in the configuration file as it is now."""
+
+import asyncio
+
+from agreement.identifiers import MemberId
+from replica_manager.config import Config
+from replica_manager.config_addresses import Address
+from replica_manager.config_check import load
+from replica_manager.config_findings import ConfigError
+from replica_manager.member_addresses import private_addresses
+
+
+class AddressLookup:
+    """Reads the file again only when it has changed, and takes nothing from it but `private_address`."""
+
+    def __init__(self, config: Config) -> None:
+        """`config` is what this member was started with."""
+        self._path, self._cell = config.path, config.cell.name
+        self._addresses = private_addresses(config)
+        self._stamp: tuple[int, int, int] | None = None
+
+    async def address_of(self, member: MemberId) -> Address:
+        """Return where `member` listens.  A file that is missing, wrong or of another cell changes nothing."""
+        await asyncio.to_thread(self._maybe_read)
+        return self._addresses[member]
+
+    def _maybe_read(self) -> None:
+        try:
+            found = self._path.stat()
+            stamp = (found.st_ino, found.st_mtime_ns, found.st_size)
+            if stamp == self._stamp or not self._path.is_file():
+                return
+            self._stamp = stamp
+            config = load(self._path)
+        except (OSError, ConfigError):
+            return
+        if config.cell.name == self._cell:
+            self._addresses |= private_addresses(config)
