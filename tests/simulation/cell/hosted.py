@@ -121,6 +121,8 @@ class HostedDomains:
         require(domain not in server.core.cell.domains, "names of domains are never used again", domain)
         if domain in server.history.names_known:
             server.history.names_taken.add(domain)
+        if server.history.ended.pop(domain, None) and domain not in self.misbehaviours:
+            server.history.faulty.pop(domain, None)  # it was another domain, which ended before it was announced
         server.history.fresh.add(domain)
         self.on_boot(domain)
         if is_bad(image):
