@@ -169,8 +169,9 @@ class LocalDomains:
         hurry = asyncio.get_running_loop().call_later(self._boot_limit_s / 2, lambda: self._spawn(self._hurry(record)))
         try:
             await self._hypervisor.define(spec)
-            # A domain that does not serve yet must not take the CPU from those that do.
-            await self._hypervisor.set_cpu_weight(domain, 1.0 if record.is_hurried else self._background_weight)
+            # A fresh domain must not take the CPU from those that serve.  A filled one boots while none does.
+            is_urgent = is_filled or record.is_hurried
+            await self._hypervisor.set_cpu_weight(domain, 1.0 if is_urgent else self._background_weight)
             await self._hypervisor.start(domain)
             answer = await self._first_answer(record)
         except HypervisorError:
@@ -187,9 +188,9 @@ class LocalDomains:
             return False
         record.link, hello = answer
         record.service = hello.service
-        if is_filled or record.is_hurried:
+        if record.is_hurried and not is_filled:
             with contextlib.suppress(UnknownDomain):
-                await self._hypervisor.set_cpu_weight(domain, 1.0 if is_filled else self._background_weight)
+                await self._hypervisor.set_cpu_weight(domain, self._background_weight)
         if record.is_gone:
             return False
         self._handler.on_domain_event("domain_booted", domain, boot_ms=round(1000 * (time.monotonic() - started_s)))

@@ -407,4 +407,4 @@ def test_a_boot_that_has_used_half_its_time_gets_a_full_share(
         await domains.close()
         return seen[0], weight
 
-    assert asyncio.run(scenario()) == (0.1, afterwards)
+    assert asyncio.run(scenario()) == (1.0 if is_filled else 0.1, afterwards)
