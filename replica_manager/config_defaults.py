@@ -150,7 +150,7 @@ def _default_runtime_dir(name: str) -> str:
 
 def _with_home(path: str) -> str:
     try:
-        return os.path.expanduser(path)
+        return os.path.expanduser(Path(path))
     except ValueError:
         return path  # no name of a user, which is reported as such
 

@@ -108,7 +108,7 @@ def claim(config: Config) -> None:
         (paths.runtime_dir / "cell.json").write_bytes(msgspec.json.encode(config, enc_hook=str))
     except OSError as error:
         raise ProcessError(
-            f"{error.filename} cannot be made: {error.strerror}", "see state_dir, runtime_dir"
+            f"{error.filename or directory} cannot be made: {error.strerror}", "see state_dir, runtime_dir"
         ) from error
 
 

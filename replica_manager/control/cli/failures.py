@@ -7,6 +7,7 @@ import click
 
 from replica_manager.config_findings import ConfigError
 from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.control.cli.system_failures import system_failure
 from replica_manager.control.errors import (
     AlreadyRuns,
     ControlTimeout,
@@ -30,6 +31,8 @@ def failure_of(error: Exception) -> Failure:
 
     Errors of the project are sentences already; anything else is our own mistake and is called so.
     """
+    if isinstance(error, ExceptionGroup):
+        return failure_of(error.exceptions[0])
     if isinstance(error, ConfigError):
         return Failure([finding.render(error.file_name) for finding in error.findings], ExitCode.USAGE)
     if isinstance(error, click.UsageError):
@@ -42,9 +45,8 @@ def failure_of(error: Exception) -> Failure:
     hint = str(getattr(error, "hint", ""))
     if _is_ours(error):
         return Failure(_with_hint(f"error: {error}", hint), _code_of(error))
-    if isinstance(error, OSError):
-        place = f"{error.filename}: " if error.filename else ""
-        return Failure([f"error: {place}{error.strerror or error}"], ExitCode.ERROR)
+    if (found := system_failure(error)) is not None:
+        return Failure(_with_hint(f"error: {found[0]}", found[1]), ExitCode.ERROR)
     words = f"internal error: {type(error).__name__}: {error}"
     return Failure(_with_hint(words, "a mistake of this program; --debug shows where"), ExitCode.ERROR)
 

@@ -9,6 +9,7 @@ import click
 from replica_manager.control.cli.exit_codes import ExitCode
 from replica_manager.control.cli.options import Settings, config_option, output_option
 from replica_manager.control.cli.output import console, print_json, state_text, table, time_text
+from replica_manager.control.cli.streams import end_with_reader
 
 if TYPE_CHECKING:
     from replica_manager.audit.chain import Chain
@@ -38,6 +39,7 @@ def events(
     if not follow:
         _show_events(read_events(config, wanted, query), output)
         return ExitCode.OK
+    end_with_reader()
     try:
         for event in follow_events(config, wanted, query):
             click.echo(json.dumps(event) if output == "json" else _event_line(event))

@@ -10,6 +10,7 @@ import click
 from replica_manager.control.cli.exit_codes import ExitCode
 from replica_manager.control.cli.options import Settings, config_option, output_option
 from replica_manager.control.cli.output import console, print_json
+from replica_manager.control.cli.streams import end_with_reader
 
 if TYPE_CHECKING:
     from replica_manager.control.cell_view import CellView
@@ -88,6 +89,7 @@ def _show_status(view: "CellView", output: str, *, indent: int | None) -> None:
 def _redraw(take: Any, output: str, interval_s: float) -> None:
     """Show the status again and again: in place on a terminal, one after the other elsewhere."""
     if output == "json" or not sys.stdout.isatty():
+        end_with_reader()
         while True:
             _show_status(take(), output, indent=None)
             sys.stdout.flush()

@@ -1,5 +1,6 @@
 """The root of the command line: lazy groups, common options, and the supervisor that turns errors into sentences."""
 
+import contextlib
 import difflib
 import importlib
 import os
@@ -13,6 +14,7 @@ import click
 
 from replica_manager.control.cli.exit_codes import ExitCode
 from replica_manager.control.cli.options import Settings, config_option
+from replica_manager.control.cli.streams import OutputFailed
 from replica_manager.end_signals import end_signals
 
 _PACKAGE = "replica_manager.control.cli"
@@ -85,17 +87,6 @@ class SpareGroup(click.Group):
         with formatter.section("Commands"):
             formatter.write_dl([(name, lazy.short_help) for name, lazy in COMMANDS.items()])
 
-    def invoke(self, ctx: click.Context) -> Any:
-        """Run the command; a reader of its output that has seen enough is no error, as click would have it."""
-        try:
-            result = super().invoke(ctx)
-            sys.stdout.flush()
-        except BrokenPipeError:
-            # Without this, Python complains once more when it flushes at its end.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-            return ExitCode.OK
-        return result
-
     def main(  # type: ignore[override]
         self, args: Sequence[str] | None = None, prog_name: str | None = "spare", **extra: Any
     ) -> NoReturn:
@@ -111,6 +102,7 @@ class SpareGroup(click.Group):
             signal.signal(number, _interrupt)
         try:
             result = super().main(words, prog_name, standalone_mode=False, **extra)
+            sys.stdout.flush()
             code = result if isinstance(result, int) else ExitCode.OK
         except click.exceptions.NoArgsIsHelpError as error:
             error.show()
@@ -123,7 +115,10 @@ class SpareGroup(click.Group):
         except Exception as error:  # noqa: BLE001  (named supervisor)
             if is_debug:
                 traceback.print_exc()
-            code = _tell(error)
+            # A reader of the output that has seen enough is no error.
+            code = ExitCode.OK if isinstance(error, OutputFailed) and error.is_reader_gone else _tell(error)
+        with contextlib.suppress(OutputFailed):  # or Python would report it at its end, after the command's own error
+            sys.stdout.flush()
         sys.exit(int(code))
 
 
@@ -137,8 +132,11 @@ def _interrupt(number: int, _frame: object) -> None:
 
 def _tell(error: Exception) -> ExitCode:
     """Say what went wrong in one sentence with a hint; return the exit code."""
-    from replica_manager.control.cli.failures import failure_of
-
+    try:
+        from replica_manager.control.cli.failures import failure_of
+    except (OSError, ImportError, MemoryError):  # the process is out of descriptors or memory
+        click.echo(f"error: {error}", err=True)
+        return ExitCode.ERROR
     failure = failure_of(error)
     for line in failure.lines:
         click.echo(line, err=True)
