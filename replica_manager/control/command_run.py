@@ -7,6 +7,8 @@ import signal
 from collections.abc import Mapping, Sequence
 from typing import BinaryIO
 
+from replica_manager.system_calls import memfd_create
+
 DYING_S = 10.0
 """For what was killed to be gone; what has left the command's session keeps the pipe open longer."""
 OUTPUT_BYTES_SHOWN = 300
@@ -61,7 +63,7 @@ def _file_of(content: bytes) -> BinaryIO:
     Not a pipe: a command need not read its input, and uvloop raises "unable to perform operation on
     <WriteUnixTransport closed=True …>; the handler is closed" when the other end has gone.
     """
-    file = os.fdopen(os.memfd_create("input"), "r+b")
+    file = os.fdopen(memfd_create("input"), "r+b")
     file.write(content)
     file.seek(0)
     return file

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +14,7 @@ from replica_manager.control.cell_network import CELL_MARK, CellNetwork
 from replica_manager.control.errors import ProcessError
 from replica_manager.control.process_records import ProcessRecord, ProcessRecords
 from replica_manager.control.processes import ProcessIdentity, identify, reap
+from replica_manager.system_calls import spawn_in_session
 
 LOG_TAIL_LINES = 15
 LOG_TAIL_BYTES = 16 * 1024
@@ -100,11 +100,7 @@ def start_detached(
 
 def _spawn(command: Sequence[str], environment: dict[str, str], files: list[Any]) -> int:
     try:
-        return os.posix_spawnp(
-            command[0], list(command), environment, file_actions=files, setsid=True, setsigmask=(),
-            # Python ignores these two, and a child would inherit that.
-            setsigdef=[signal.SIGPIPE, signal.SIGXFSZ],
-        )  # fmt: skip
+        return spawn_in_session(command, environment, files)
     except OSError as error:
         raise ProcessError(f"{command[0]} cannot be started: {error.strerror}") from error
 

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import msgspec
 
+from replica_manager.system_calls import pidfd_open, pidfd_send_signal
+
 POLL_S = 0.05
 
 
@@ -56,14 +58,14 @@ def is_alive(identity: ProcessIdentity) -> bool:
 def send(identity: ProcessIdentity, number: signal.Signals) -> bool:
     """Send a signal to exactly this process; tell whether it was there to take it."""
     try:
-        descriptor = os.pidfd_open(identity.pid)
+        descriptor = pidfd_open(identity.pid)
     except ProcessLookupError:
         return False
     try:
         # The descriptor pins the process: if it is the right one now, the signal reaches no other.
         if not is_alive(identity):
             return False
-        signal.pidfd_send_signal(descriptor, number)
+        pidfd_send_signal(descriptor, number)
     except ProcessLookupError:
         return False
     finally:

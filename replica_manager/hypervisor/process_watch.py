@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from replica_manager.hypervisor.domain_process import ProcessUsage, process_usage
+from replica_manager.system_calls import P_PIDFD, pidfd_open
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +43,7 @@ class ProcessWatch:
             leads_group: It leads a process group, which is to end with it.
         """
         try:
-            descriptor = os.pidfd_open(pid)
+            descriptor = pidfd_open(pid)
         except ProcessLookupError:
             return False
         self._descriptors[pid] = descriptor
@@ -77,7 +78,7 @@ class ProcessWatch:
 def _reap(descriptor: int) -> str:
     """Take the ended child's status, so that whoever waits for its end sees it gone; return its words."""
     try:
-        status = os.waitid(os.P_PIDFD, descriptor, os.WEXITED | os.WNOHANG)
+        status = os.waitid(P_PIDFD, descriptor, os.WEXITED | os.WNOHANG)
     except ChildProcessError:
         return "process ended"
     if status is None:

@@ -1,0 +1,81 @@
+"""System calls that some builds of Python lack.
+
+Python has `os.pidfd_open`, `os.memfd_create` and `posix_spawn(setsid=)` only if the C library that it was compiled
+against had them; portable builds, such as conda-forge's, are compiled against an old one.
+Source: pidfd_open(2), pidfd_send_signal(2), memfd_create(2), setsid(1).
+"""
+
+import ctypes
+import errno
+import os
+import shutil
+import signal
+import time
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+P_PIDFD: Final = 3
+"""For `os.waitid`."""
+_SYS_PIDFD_SEND_SIGNAL: Final = 424
+_SYS_PIDFD_OPEN: Final = 434
+_MFD_CLOEXEC: Final = 1
+
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor of process `pid`; it is closed on exec.
+
+    Raises:
+        ProcessLookupError: there is no such process.
+    """
+    return _system_call(_SYS_PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(descriptor: int, number: signal.Signals) -> None:
+    """Send a signal to the process of a descriptor.
+
+    Raises:
+        ProcessLookupError: it has ended.
+    """
+    _system_call(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+
+
+def memfd_create(name: str) -> int:
+    """Return the descriptor of a new file in memory; it is closed on exec."""
+    return _checked(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
+
+
+def spawn_in_session(command: Sequence[str], environment: Mapping[str, str], file_actions: Sequence[Any]) -> int:
+    """Start `command` as the leader of a new session, with no signal blocked; return its process id.
+
+    Raises:
+        OSError: it cannot be started.
+    """
+    # Python ignores these two signals, and a child would inherit that.
+    spawn = partial(
+        os.posix_spawnp, file_actions=file_actions, setsigmask=(), setsigdef=[signal.SIGPIPE, signal.SIGXFSZ]
+    )
+    try:
+        return spawn(command[0], list(command), environment, setsid=True)
+    except NotImplementedError:
+        if shutil.which(command[0]) is None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), command[0]) from None
+    pid = spawn("setsid", ["setsid", "--", *command], environment)
+    # Until then the child is in our process group, and what the caller does to its group would miss it.
+    while os.getsid(pid) != pid and os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+        time.sleep(0.001)
+    return pid
+
+
+def _system_call(*words: int) -> int:
+    return _checked(_libc.syscall(*map(ctypes.c_long, words)))
+
+
+def _checked(result: int) -> int:
+    if result >= 0:
+        return result
+    number = ctypes.get_errno()
+    hint = "; SPARE needs Linux 5.4 or later" if number == errno.ENOSYS else ""
+    raise OSError(number, os.strerror(number) + hint)
