@@ -134,6 +134,8 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     cpu_weight_background: Share = 0.1
     """Share of a busy CPU for domains that nobody waits for: they boot, are filled, or give their state."""
     image_dir: str = "var/images"
+    qemu_user: str = "auto"
+    """Who QEMU runs as with the embedded driver; `auto`: an unprivileged user id of its own for every machine."""
 
 
 class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

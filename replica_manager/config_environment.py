@@ -11,6 +11,7 @@ from pathlib import Path
 from replica_manager.config import Config, ServerSection
 from replica_manager.config_findings import Report
 from replica_manager.config_hints import command_hint
+from replica_manager.config_host_rules import check_host
 from replica_manager.config_positions import KeyPath
 from replica_manager.hypervisor.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
 
@@ -32,6 +33,7 @@ def check_environment(config: Config, report: Report, image_problem: ImageProble
     _check_commands(config, report)
     _check_disks(config, report)
     _check_privileges(config, report)
+    check_host(config, [server for server in config.server if _is_here(config, server.host)], report)
 
 
 def _check_images(config: Config, report: Report, image_problem: ImageProblem) -> None:

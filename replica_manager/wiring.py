@@ -711,6 +711,8 @@ class ServerAssembly:
             await self.domains.observe()
         except (HypervisorError, OSError) as error:
             self.events.record("hypervisor_failed", reason=str(error))
+        warnings = {one for seen in self.domains.observed.values() for one in seen.warnings}
+        self.server.monitor.host_warnings = tuple(sorted(warnings))
         cpu_s = {domain: seen.cpu_seconds for domain, seen in self.domains.observed.items()}
         self.server.core.on_host_load(slowdown(), cpu_s, monotonic_ms())
 

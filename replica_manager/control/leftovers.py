@@ -19,6 +19,7 @@ from replica_manager.control.state_disks import detach_state_disks, find_state_d
 from replica_manager.durable_files import make_mark
 from replica_manager.hypervisor.cgroup_hierarchies import MOUNT_TABLE, read_hierarchies
 from replica_manager.hypervisor.control_groups import Partition, thaw_container_of
+from replica_manager.hypervisor.domain_process import QEMU_NAMES
 from replica_manager.hypervisor.hypervisor import HypervisorError
 
 OWNER_MARK = ".spare-cell"
@@ -172,7 +173,7 @@ def find_mounts(directory: Path) -> Sequence[Path]:
 def _is_machine(proc: Path, place: Path) -> bool:
     arguments = (proc / "cmdline").read_bytes()
     program = os.path.basename(arguments.split(b"\0", 1)[0])
-    return program.startswith(b"qemu-system") and f"{place}/".encode() in arguments
+    return os.fsdecode(program).startswith(QEMU_NAMES) and f"{place}/".encode() in arguments
 
 
 def _recorded_machine(path: Path) -> ProcessIdentity | None:

@@ -134,6 +134,7 @@ class LocalDomains:
         self._tasks: set[asyncio.Task[None]] = set()
         self.observed: Mapping[DomainId, DomainObservation] = {}
         """The newest answer of the hypervisor."""
+        self._warned: set[str] = set()
         self._is_closing = False
 
     # -- life --------------------------------------------------------------------------------------------------
@@ -381,8 +382,12 @@ class LocalDomains:
     # -- looking -----------------------------------------------------------------------------------------------
 
     async def observe(self) -> Mapping[DomainId, DomainObservation]:
-        """Ask the hypervisor and remember the answer."""
+        """Ask the hypervisor and remember the answer; each of its warnings becomes one event."""
         self.observed = await self._hypervisor.observe()
+        for domain, seen in self.observed.items():
+            for warning in set(seen.warnings) - self._warned:
+                self._warned.add(warning)
+                self._handler.on_domain_event("host_warning", domain, reason=warning)
         return self.observed
 
     def disks(self) -> dict[DomainId, Path]:

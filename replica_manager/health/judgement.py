@@ -60,6 +60,8 @@ class Facts:
     """`speak_at_most` of this server."""
     emulation_reason: str = ""
     """Why guests are emulated although KVM was preferred; empty: they are not."""
+    host_warnings: tuple[str, ...] = ()
+    """What the hypervisor says that this host does not do for its domains."""
 
 
 def judge(facts: Facts) -> Health:
@@ -159,6 +161,8 @@ def _warnings(facts: Facts) -> Iterator[tuple[Kind, str]]:
         yield Kind.VERSION_DEFECTS, VERSION_1_DEFECTS
     if facts.emulation_reason:
         yield Kind.EMULATION, f"{_name(facts.own)} emulates its guests, which is much slower: {facts.emulation_reason}"
+    for warning in facts.host_warnings:
+        yield Kind.HOST_WARNING, f"on {_name(facts.own)}, {warning}"
 
 
 def _tolerated_by_agreement(facts: Facts, network: _Network) -> int:

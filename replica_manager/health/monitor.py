@@ -42,6 +42,7 @@ class HealthMonitor:
         self.is_listening = True
         """Whether the ports for clients are open."""
         self.emulation_reason = ""
+        self.host_warnings: tuple[str, ...] = ()
         self._peers: dict[MemberId, _Peer] = {}
         self._clock_ms = 0
         self._looked_ms: int | None = None
@@ -149,4 +150,5 @@ class HealthMonitor:
             version=cell.version,
             version_max=core.settings.newest_version,
             emulation_reason=self.emulation_reason,
+            host_warnings=self.host_warnings,
         )

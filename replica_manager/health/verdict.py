@@ -37,6 +37,7 @@ class Kind(enum.StrEnum):
     VERSION_HELD_BACK = "version_held_back"
     VERSION_DEFECTS = "version_defects"
     EMULATION = "emulation"
+    HOST_WARNING = "host_warning"
 
 
 _CLIENTS_ONLY = frozenset((Kind.REQUEST_HELD, Kind.REQUESTS_STALLED, Kind.INTAKE_FULL, Kind.INTAKE_PAUSED))

@@ -7,6 +7,7 @@ So a host must have the processor flag and must have run a small guest to its en
 import asyncio
 import json
 import os
+import shutil
 import subprocess
 import tempfile
 import time
@@ -30,7 +31,10 @@ _CPU_INFO: Final = Path("/proc/cpuinfo")
 _KVM_FLAGS: Final = frozenset({"svm", "vmx"})
 _KVM_DEVICE: Final = Path("/dev/kvm")
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-DEFAULT_EMULATOR: Final = "/usr/bin/qemu-system-x86_64"
+DEFAULT_EMULATOR: Final = next(
+    filter(None, map(shutil.which, ("qemu-system-x86_64", "/usr/libexec/qemu-kvm"))), "qemu-system-x86_64"
+)
+"""For the probe, which runs without libvirt: where libvirt looks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -92,6 +92,10 @@ class Containers:
         except OSError as error:
             raise HypervisorError(f"Domain {spec.domain_id} cannot be started: {error}.") from error
 
+    def warnings(self, connection: LibvirtConnection, pid: int) -> list[str]:
+        """See `DomainForm.warnings`."""
+        return []
+
     def machines(self, connection: LibvirtConnection) -> list[Machine]:
         """See `DomainForm.machines`; who is frozen is libvirt's word only if it froze them."""
         frozen = self._daemon.partition.frozen()

@@ -16,6 +16,9 @@ from replica_manager.hypervisor.hypervisor import DomainRefused, HypervisorError
 _HEADER: Final = struct.Struct(">4sIQI")
 """Magic, version, offset and length of the backing file's name."""
 _MAGIC: Final = b"QFI\xfb"
+_FEATURES: Final = struct.Struct(">4xI64xQ")
+"""Version, and from version 3 on the incompatible features."""
+_EXTERNAL_DATA_FILE: Final = 1 << 2
 _BACKING_NAME_BYTES_MAX: Final = 1023
 _QEMU_IMG_TIMEOUT_S: Final = 60.0
 """An overlay takes 10 ms; a minute means that the storage hangs."""
@@ -72,6 +75,25 @@ def backing_file(overlay: Path) -> Path | None:
             return None
         file.seek(offset)
         return Path(file.read(length).decode(errors="replace"))
+
+
+def require_self_contained(overlay: Path) -> None:
+    """Refuse an overlay that keeps its data in another file.
+
+    A QEMU that a guest has taken over can write any header.  The next QEMU would open the file that is named there for
+    writing, before it gives up its privileges.
+
+    Raises:
+        DomainRefused: it does.
+        HypervisorError: it cannot be read.
+    """
+    try:
+        with overlay.open("rb") as file:
+            version, features = _FEATURES.unpack(file.read(_FEATURES.size).ljust(_FEATURES.size, b"\0"))
+    except OSError as error:
+        raise HypervisorError(f"The disk {overlay} cannot be read: {error.strerror}.") from error
+    if version >= 3 and features & _EXTERNAL_DATA_FILE:
+        raise DomainRefused(f"The disk {overlay} names an external data file; it was changed and is not booted.")
 
 
 def _qemu_img(*arguments: str) -> None:

@@ -70,6 +70,10 @@ class DomainForm(Protocol):
         """
         ...
 
+    def warnings(self, connection: LibvirtConnection, pid: int) -> list[str]:
+        """Return what an operator has to know about how the domain's process runs on this host."""
+        ...
+
     def machines(self, connection: LibvirtConnection) -> list[Machine]:
         """Return all active domains of the connection.
 

@@ -5,9 +5,13 @@ Source: proc(5), sched(7), getpriority(2).
 
 import math
 import os
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+QEMU_NAMES: Final = ("qemu-system", "qemu-kvm")
+"""How the name of QEMU's program begins; Red Hat's distributions have the second."""
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
@@ -18,6 +22,7 @@ NICE_MAX: Final = 10
 """A tenth of a normal share.  Below that a booting domain starves: at nice 19 it never gets ready on busy cores."""
 _NICE_LOWEST: Final = 19
 """The least share that there is.  Source: setpriority(2)."""
+_AUTOGROUP_TRIES: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +130,19 @@ def set_niceness(pid: int, steps: int) -> None:
     if autogroup.exists() and os.getsid(pid) != os.getsid(0):
         # With autogroups (sched(7)) a thread's level counts only within its session, and a domain is a session;
         # our own session must keep its level.
-        autogroup.write_text(str(steps))
+        _set_autogroup(autogroup, steps)
+
+
+def _set_autogroup(file: Path, steps: int) -> None:
+    """Without CAP_SYS_ADMIN the kernel takes one change in 0.1 s, of the whole host."""
+    for _ in range(_AUTOGROUP_TRIES - 1):
+        try:
+            file.write_text(str(steps))
+        except BlockingIOError:
+            time.sleep(0.1)
+        else:
+            return
+    file.write_text(str(steps))
 
 
 def _set_thread_niceness(thread: int, nice: int) -> None:

@@ -5,6 +5,7 @@ card, memory balloon, USB or video: what is not there cannot be attacked from in
 Source: libvirt, "Domain XML format"; design "Servers, domains, networks".
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
@@ -27,6 +28,12 @@ MEMORY_MIB_MIN: Final = 64
 _BASE_CMDLINE: Final = "console=ttyS0 quiet panic=1 random.trust_cpu=on net.ifnames=0"
 """`panic=1`: a broken guest restarts after 1 s, which ends the machine, so that its manager notices."""
 
+OVERLAY_GROUP: Final = "overlay"
+BASE_GROUP: Final = "base"
+"""Names under which libvirt is given the descriptors of a machine's disk and of its image's disk."""
+
+_QEMU_NAMESPACE: Final = "{http://libvirt.org/schemas/domain/qemu/1.0}"
+
 DomainType = Literal["kvm", "qemu", "test"]
 """libvirt's word for the acceleration: hardware, TCG, or libvirt's own test driver."""
 
@@ -43,7 +50,8 @@ class MachineSettings:
     """New for every start, so that events of an earlier life can be told apart."""
     domain_type: DomainType
     disk_cache: DiskCache = "writeback"
-    emulator: str = "/usr/bin/qemu-system-x86_64"
+    emulator: str = ""
+    """QEMU's program; empty: libvirt knows where its distribution has it."""
 
 
 def disk_cache_of(durability: Literal["sync", "async", "none"]) -> DiskCache:
@@ -114,6 +122,33 @@ def domain_xml(spec: DomainSpec, settings: MachineSettings) -> str:
     return ElementTree.tostring(domain, encoding="unicode")
 
 
+def with_arguments(xml: str, arguments: Iterable[str]) -> str:
+    """Return a result of `domain_xml` with more arguments for QEMU."""
+    domain = ElementTree.fromstring(xml)  # noqa: S314 - our own
+    line = ElementTree.SubElement(domain, f"{_QEMU_NAMESPACE}commandline")
+    for argument in arguments:
+        ElementTree.SubElement(line, f"{_QEMU_NAMESPACE}arg", value=argument)
+    return ElementTree.tostring(domain, encoding="unicode")
+
+
+def with_boot_files(xml: str, kernel: Path | None, initrd: Path | None) -> str:
+    """Return a result of `domain_xml` with other paths for the kernel and the initrd that it has."""
+    domain = ElementTree.fromstring(xml)  # noqa: S314 - our own
+    for tag, path in (("kernel", kernel), ("initrd", initrd)):
+        for element in domain.iterfind(f"./os/{tag}"):
+            element.text = str(path)
+    return ElementTree.tostring(domain, encoding="unicode")
+
+
+def with_descriptor_groups(xml: str) -> str:
+    """Return a result of `domain_xml` whose disks are opened through `OVERLAY_GROUP` and `BASE_GROUP`."""
+    domain = ElementTree.fromstring(xml)  # noqa: S314 - our own
+    for place, group in (("source", OVERLAY_GROUP), ("backingStore/source", BASE_GROUP)):
+        for source in domain.iterfind(f"./devices/disk/{place}"):
+            source.set("fdgroup", group)
+    return ElementTree.tostring(domain, encoding="unicode")
+
+
 def disk_paths(xml: str) -> list[Path]:
     """Return the files behind the disks of a domain that libvirt describes, to delete them with it."""
     sources = ElementTree.fromstring(xml).iterfind("./devices/disk[@type='file']/source")  # noqa: S314 - libvirt's own
@@ -147,10 +182,10 @@ def _add_processor(domain: ElementTree.Element, settings: MachineSettings) -> No
 
 
 def _add_devices(devices: ElementTree.Element, spec: DomainSpec, settings: MachineSettings) -> None:
-    if settings.domain_type != "test":
+    if settings.emulator:
         _leaf(devices, "emulator", settings.emulator)
     if spec.disk_base is not None:
-        _add_disk(devices, spec.disk_path, settings.disk_cache)
+        _add_disk(devices, spec.disk_path, spec.disk_base, settings.disk_cache)
     ElementTree.SubElement(devices, "controller", type="usb", model="none")
     # Appending lets the host cut the file when a guest floods it; without, QEMU would go on at its old offset.
     console = ElementTree.SubElement(devices, "serial", type="file")
@@ -164,10 +199,16 @@ def _add_devices(devices: ElementTree.Element, spec: DomainSpec, settings: Machi
     ElementTree.SubElement(devices, "memballoon", model="none")
 
 
-def _add_disk(devices: ElementTree.Element, overlay: Path, cache: DiskCache) -> None:
+def _add_disk(devices: ElementTree.Element, overlay: Path, base: Path, cache: DiskCache) -> None:
     disk = ElementTree.SubElement(devices, "disk", type="file", device="disk")
     ElementTree.SubElement(disk, "driver", name="qemu", type="qcow2", cache=cache)
     ElementTree.SubElement(disk, "source", file=str(overlay))
+    # Stated here, since the overlay's header says what the last QEMU wrote there.
+    backing = ElementTree.SubElement(disk, "backingStore", type="file")
+    ElementTree.SubElement(backing, "format", type="qcow2")
+    shared = ElementTree.SubElement(backing, "source", file=str(base))
+    ElementTree.SubElement(shared, "seclabel", model="dac", relabel="no")  # or QEMU's user becomes its owner
+    ElementTree.SubElement(backing, "backingStore")
     ElementTree.SubElement(disk, "target", dev="vda", bus="virtio")
 
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from replica_manager.hypervisor.domain_process import process_usage
+from replica_manager.hypervisor.domain_process import QEMU_NAMES, process_usage
 from replica_manager.hypervisor.hypervisor import DomainRefused
 
 ROOT_PATH_BYTES_MAX: Final = 60
@@ -20,8 +20,8 @@ ROOT_PATH_BYTES_MAX: Final = 60
 QEMU_CONFIGURATION: Final = """\
 # Without a daemon there is no virtlogd to write consoles.
 stdio_handler = "file"
-user = "root"
-group = "root"
+# QEMU starts as the manager's user; `confinement` has it change its user and root, and set its system call filter.
+seccomp_sandbox = 0
 dynamic_ownership = 0
 remember_owner = 0
 security_driver = "none"
@@ -31,6 +31,11 @@ cgroup_controllers = [ ]
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _CAPABILITIES: Final = Path("cache/qemu/capabilities")
+
+
+def empty_directory(root: Path) -> Path:
+    """Return the directory that is the root directory of the confined machines of `root`."""
+    return root / "empty"
 
 
 def prepare_root(root: Path, capabilities_cache: Path | None) -> None:
@@ -47,7 +52,8 @@ def prepare_root(root: Path, capabilities_cache: Path | None) -> None:
         )
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     (root / "etc").mkdir(exist_ok=True)
-    (root / "etc/qemu.conf").write_text(QEMU_CONFIGURATION)
+    empty_directory(root).mkdir(mode=0o500, exist_ok=True)
+    (root / "etc/qemu.conf").write_text(f'{QEMU_CONFIGURATION}user = "+{os.geteuid()}"\ngroup = "+{os.getegid()}"\n')
     if capabilities_cache is not None:
         _copy_new(capabilities_cache, root / _CAPABILITIES)
 
@@ -99,7 +105,7 @@ def reap_machines(watched: Container[int] = ()) -> int:
     reaped = 0
     for pid in _children():
         usage = process_usage(pid)
-        if pid in watched or usage is None or usage.state != "Z" or not _name_of(pid).startswith("qemu-system"):
+        if pid in watched or usage is None or usage.state != "Z" or not _name_of(pid).startswith(QEMU_NAMES):
             continue
         try:
             reaped += os.waitpid(pid, os.WNOHANG)[0] == pid

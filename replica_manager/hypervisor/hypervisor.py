@@ -60,6 +60,8 @@ class DomainObservation:
     """Resident memory of the domain's process."""
     written_bytes: int | None = None
     """What the domain has had written to disks since its start; `None`: this hypervisor does not say."""
+    warnings: tuple[str, ...] = ()
+    """What this host does not do for the domain although the configuration asks for it, each with its cause."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +171,10 @@ class Hypervisor(Protocol):
         ...
 
     async def set_cpu_weight(self, domain_id: DomainId, weight: float) -> None:
-        """Give the domain `weight` (0 < weight ≤ 1) of a normal domain's share of a busy CPU; kept over a start."""
+        """Give the domain `weight` (0 < weight ≤ 1) of a normal domain's share of a busy CPU; kept over a start.
+
+        Where the host does not allow that, the domain keeps a normal share and its observation has a warning.
+        """
         ...
 
     async def observe(self) -> Mapping[DomainId, DomainObservation]:

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 # libvirt reads this when it is imported.  Without it the embedded driver writes a line to the standard error for every
@@ -30,6 +31,8 @@ EMBEDDED_URI: Final = "qemu:///embed"
 KEEPALIVE_INTERVAL_S: Final = 2
 KEEPALIVE_COUNT: Final = 3
 """A daemon that has been silent for 8 s counts as lost."""
+
+_DESCRIPTORS_SINCE: Final = 9_000_000
 
 _STATE_OF: Final = {
     libvirt.VIR_DOMAIN_RUNNING: DomainState.RUNNING,
@@ -74,6 +77,7 @@ _HINTS: Final = (
     ("Failed to acquire pid file", "another process uses this hypervisor directory; is the server running already?"),
     ("already open with path", "a process can open one hypervisor directory only"),
     ("Failed to connect socket", "is libvirtd running, and may this user connect?"),
+    ("Cannot access storage file", "use libvirt 9.0 or later, or let QEMU's user search the directories above it"),
     ("no connection driver available", "install libvirt-daemon-driver-qemu"),
 )
 """Words of libvirt 9.0 and what an operator can do about them."""
@@ -96,11 +100,22 @@ class MachineUsage:
     memory_bytes: int
 
 
+@dataclass(frozen=True, slots=True)
+class DescriptorGroup:
+    """Open descriptors of one file, which a domain's XML names with `fdgroup`."""
+
+    name: str
+    descriptors: Sequence[int]
+    is_writable: bool
+
+
 class LibvirtConnection:
     """A connection to one libvirt; every method blocks and may be called from any thread."""
 
-    def __init__(self, uri: str) -> None:
+    def __init__(self, uri: str, embedded_root: Path | None = None) -> None:
         self.uri = uri
+        self.embedded_root = embedded_root
+        """Of an embedded driver that `prepare_root` has configured."""
         self._connection: libvirt.virConnect | None = None
         self._callback_id: int | None = None
 
@@ -154,6 +169,35 @@ class LibvirtConnection:
                 self._require().createXMLWithFiles(xml, list(files), 0)
             else:
                 self._require().createXML(xml, 0)
+
+    def takes_descriptors(self) -> bool:
+        """Return whether `create_with_descriptors` works: since libvirt 9.0, in the daemon and in the library."""
+        with _as_hypervisor_error(f"The version of {self.uri} cannot be read"):
+            is_new = bool(self._require().getLibVersion() >= _DESCRIPTORS_SINCE)
+        return is_new and hasattr(libvirt.virDomain, "FDAssociate")
+
+    def create_with_descriptors(self, name: str, xml: str, groups: Sequence[DescriptorGroup]) -> None:
+        """As `create`, for a domain whose disks are given as descriptors.
+
+        libvirt takes them only for a domain that it knows, so the domain is persistent while it starts.
+        """
+        with _as_hypervisor_error(f"Domain {name} cannot be started"):
+            with suppress(libvirt.libvirtError):
+                self._lookup(name).undefine()  # of a process that was killed during this call
+            domain = self._require().defineXML(xml)
+            try:
+                for group in groups:
+                    flags = libvirt.VIR_DOMAIN_FD_ASSOCIATE_SECLABEL_WRITABLE if group.is_writable else 0
+                    domain.FDAssociate(group.name, list(group.descriptors), flags)
+                domain.create()
+            finally:
+                with suppress(libvirt.libvirtError):  # what is left goes with the next start
+                    domain.undefine()
+
+    def qemu_version(self) -> int:
+        """Return the version of the QEMU that libvirt runs: 7_002_001 for 7.2.1."""
+        with _as_hypervisor_error(f"The version of QEMU at {self.uri} cannot be read"):
+            return int(self._require().getVersion())
 
     def suspend(self, name: str) -> None:
         """Suspend an active domain, unless it is."""

@@ -12,8 +12,9 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, ParamSpec
 
 from replica_manager.hypervisor.console import cut_console
+from replica_manager.hypervisor.cpu_share import set_cpu_share
 from replica_manager.hypervisor.domain_form import Belongings, DomainForm
-from replica_manager.hypervisor.domain_process import find_process, niceness_of, set_niceness
+from replica_manager.hypervisor.domain_process import find_process, niceness_of
 from replica_manager.hypervisor.hypervisor import (
     DiskLeft,
     DomainEvent,
@@ -223,6 +224,7 @@ class LibvirtHypervisor:
         pid = await self._session.in_thread(find_process, life.uuid)
         if pid is not None and self._watch.watch(pid, lambda end: self._on_process_end(record, life, end)):
             life.pid = pid
+            life.warnings.update(await self._session.in_thread(self._form.warnings, self._connection, pid))
 
     async def _change(
         self, record: MachineRecord, call: Callable[[LibvirtConnection, str], bool], wanted: DomainState
@@ -261,16 +263,18 @@ class LibvirtHypervisor:
         return ""
 
     async def _apply_weight(self, record: MachineRecord) -> None:
-        if record.life is None:
+        life = record.life
+        if life is None:
             return
-        pid = record.life.pid
         shares = await self._session.in_thread(
             self._connection.set_cpu_shares, record.name, record.weight, record.normal_shares
         )
         if shares is not None:
             record.normal_shares = shares
-        elif pid is not None:
-            await self._session.in_thread(_set_priority, record.domain_id, pid, niceness_of(record.weight))
+        elif life.pid is not None:
+            objection = await self._session.in_thread(_set_priority, record.domain_id, life.pid, record.weight)
+            if objection and record.weight != 1.0:
+                life.warnings.add(objection)
         else:
             raise HypervisorError(f"Domain {record.domain_id} has neither CPU shares nor a process on this host.")
 
@@ -351,11 +355,14 @@ def _observation(record: MachineRecord, states: Mapping[str, DomainState]) -> Do
     seen = states.get(record.life.uuid) if record.life is not None else None
     usage = record.usage
     state = record.state(seen)
-    return DomainObservation(record.domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes)
+    warnings = tuple(sorted(record.life.warnings)) if record.life is not None else ()
+    return DomainObservation(
+        record.domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes, warnings
+    )
 
 
-def _set_priority(domain_id: DomainId, pid: int, steps: int) -> None:
+def _set_priority(domain_id: DomainId, pid: int, weight: float) -> str:
     try:
-        set_niceness(pid, steps)
+        return set_cpu_share(pid, weight)
     except OSError as error:
         raise HypervisorError(f"The priority of domain {domain_id} cannot be set: {error}.") from error

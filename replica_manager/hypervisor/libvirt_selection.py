@@ -29,7 +29,7 @@ def open_libvirt(
         return LibvirtHypervisor(options, VirtualMachines(_test_type, disk_cache))
     chooser = acceleration_chooser(config.hypervisor.acceleration, Path(config.hypervisor.image_dir))
     chooser.on_choice = on_acceleration
-    return LibvirtHypervisor(options, VirtualMachines(chooser.choose, disk_cache))
+    return LibvirtHypervisor(options, VirtualMachines(chooser.choose, disk_cache, config.hypervisor.qemu_user))
 
 
 def acceleration_chooser(wanted: Literal["auto", "kvm", "tcg"], image_dir: Path) -> AccelerationChooser:

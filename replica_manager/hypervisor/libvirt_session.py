@@ -57,7 +57,7 @@ class LibvirtSession:
             form: Makes sure that it runs, at every attempt to connect.
             watched: Processes of machines that somebody else reaps.
         """
-        self.connection = LibvirtConnection(options.full_uri)
+        self.connection = LibvirtConnection(options.full_uri, options.embedded_root)
         self._options = options
         self._form = form
         self._watched = watched

@@ -23,6 +23,8 @@ class MachineLife:
     is_ending: bool = False
     """`destroy` was asked for."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+    warnings: set[str] = field(default_factory=set)
+    """See `DomainObservation.warnings`."""
 
 
 @dataclass(slots=True)

@@ -17,6 +17,7 @@ from typing import Final, Literal
 
 from replica_manager.hypervisor.console import cut_console, last_words
 from replica_manager.hypervisor.container_disk import create_container_disk
+from replica_manager.hypervisor.cpu_share import PRIORITY_IS_FINAL, can_raise_priority
 from replica_manager.hypervisor.domain_process import (
     NOTHING_USED,
     ProcessUsage,
@@ -46,6 +47,7 @@ from replica_manager.hypervisor.process_tree import (
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
 from replica_manager.hypervisor.sandbox import INIT, listen_on, sandbox_command
 from replica_manager.identifiers import DomainId
+from replica_manager.system_calls import spawn_in_session
 
 START_TIMEOUT_S: Final = 60.0
 """Until the process listens on its channel, where no cell says how long a boot may take."""
@@ -80,6 +82,7 @@ class _Child:
     stopped: list[int] = field(default_factory=list)
     """The processes of a suspended sandbox.  Servers start sessions of their own, which a group's signal misses."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    warnings: tuple[str, ...] = ()
 
     @property
     def is_sandbox(self) -> bool:
@@ -179,7 +182,7 @@ class SubprocessHypervisor:
             self._children.pop(domain_id, None)
 
     async def set_cpu_weight(self, domain_id: DomainId, weight: float) -> None:
-        """See `Hypervisor.set_cpu_weight`; needs the right to raise a priority again."""
+        """See `Hypervisor.set_cpu_weight`; without the right to raise a priority again, nothing changes."""
         child = self._known(domain_id)
         niceness_of(weight)  # refuses a weight out of range before it is remembered
         child.weight = weight
@@ -215,8 +218,7 @@ class SubprocessHypervisor:
         append = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         try:
             with listen_on(spec.channel_path) if child.is_sandbox else contextlib.nullcontext() as listener:
-                child.pid = os.posix_spawnp(
-                    command[0],
+                child.pid = spawn_in_session(
                     command,
                     {**os.environ, **spec.environment},
                     file_actions=[
@@ -225,9 +227,6 @@ class SubprocessHypervisor:
                         (os.POSIX_SPAWN_DUP2, 1, 2),
                         *([(os.POSIX_SPAWN_DUP2, listener.fileno(), _CHANNEL_DESCRIPTOR)] if listener else []),
                     ],
-                    setsid=True,
-                    # Python ignores these two, and a child would inherit that.
-                    setsigdef=[signal.SIGPIPE, signal.SIGXFSZ],
                 )
         except OSError as error:
             raise HypervisorError(f"Domain {spec.domain_id} cannot be started: {error}.") from error
@@ -345,11 +344,17 @@ def _observation(domain_id: DomainId, child: _Child, trees: Mapping[int, Process
         return DomainObservation(domain_id, state, child.usage.cpu_seconds, 0, child.usage.written_bytes)
     state = DomainState.SUSPENDED if usage.state == "T" else DomainState.RUNNING
     usage = child.usage = _never_less(trees.get(child.pid or 0) or usage, child.usage)
-    return DomainObservation(domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes)
+    return DomainObservation(
+        domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes, child.warnings
+    )
 
 
 def _apply_weight(child: _Child) -> None:
     if child.pid is None:
+        return
+    if not can_raise_priority():
+        if child.weight != 1.0:
+            child.warnings = (PRIORITY_IS_FINAL,)
         return
     try:
         set_niceness(child.pid, niceness_of(child.weight))

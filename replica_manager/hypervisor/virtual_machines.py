@@ -1,9 +1,20 @@
 """Domains as virtual machines of QEMU.  Implements `DomainForm`."""
 
+import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from replica_manager.hypervisor.disk_overlay import create_overlay
+from replica_manager.hypervisor.confinement import (
+    AUTO,
+    Privileges,
+    choose_account,
+    confining_arguments,
+    exposure,
+    is_system_daemon,
+    user_of,
+)
+from replica_manager.hypervisor.daemon_files import start_in_daemon
+from replica_manager.hypervisor.disk_overlay import create_overlay, require_self_contained
 from replica_manager.hypervisor.domain_form import Belongings
 from replica_manager.hypervisor.domain_process import ProcessUsage
 from replica_manager.hypervisor.domain_xml import (
@@ -14,8 +25,10 @@ from replica_manager.hypervisor.domain_xml import (
     check_spec,
     disk_paths,
     domain_xml,
+    with_arguments,
 )
-from replica_manager.hypervisor.hypervisor import DomainSpec
+from replica_manager.hypervisor.embedded_root import empty_directory
+from replica_manager.hypervisor.hypervisor import DomainRefused, DomainSpec
 from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
 
 
@@ -23,16 +36,21 @@ class VirtualMachines:
     """One disk, one console, one virtio-serial port; nothing else.  Implements `DomainForm`."""
 
     def __init__(
-        self, choose_type: Callable[[Path], Awaitable[DomainType]], disk_cache: DiskCache = "writeback"
+        self,
+        choose_type: Callable[[Path], Awaitable[DomainType]],
+        disk_cache: DiskCache = "writeback",
+        qemu_user: str = AUTO,
     ) -> None:
         """Make machines.
 
         Args:
             choose_type: Tells how a guest with this kernel is to be accelerated.
             disk_cache: What a guest's flush means.
+            qemu_user: Who QEMU runs as with the embedded driver; a daemon has its own setting.
         """
         self._choose_type = choose_type
         self._disk_cache: DiskCache = disk_cache
+        self._qemu_user = qemu_user
 
     async def reach(self) -> None:
         """See `DomainForm.reach`: the embedded driver begins with the connection, daemons are somebody else's."""
@@ -57,7 +75,29 @@ class VirtualMachines:
 
     def boot(self, connection: LibvirtConnection, spec: DomainSpec, name: str, xml: str) -> None:
         """See `DomainForm.boot`."""
-        connection.create(name, xml)
+        if spec.disk_base is not None:
+            require_self_contained(spec.disk_path)
+        if connection.embedded_root is not None:
+            account, _ = choose_account(self._qemu_user, Privileges.own())
+            root = empty_directory(connection.embedded_root)
+            connection.create(name, with_arguments(xml, confining_arguments(account, root, connection.qemu_version())))
+        elif is_system_daemon(connection.uri):
+            start_in_daemon(connection, spec, name, xml)
+        else:
+            connection.create(name, xml)
+
+    def warnings(self, connection: LibvirtConnection, pid: int) -> list[str]:
+        """See `DomainForm.warnings`: of what the kernel says, whatever was asked for."""
+        uid = user_of(pid)
+        if uid is None or uid not in (0, os.geteuid()):
+            return []
+        if connection.embedded_root is None:
+            return [exposure(uid, f"see `user` in the qemu.conf of {connection.uri}")]
+        try:
+            _, cause = choose_account(self._qemu_user, Privileges.own())
+        except DomainRefused:
+            cause = ""
+        return [exposure(uid, cause or "an earlier process of the server started it so")]
 
     def machines(self, connection: LibvirtConnection) -> list[Machine]:
         """See `DomainForm.machines`."""

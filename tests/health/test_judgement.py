@@ -90,6 +90,7 @@ TABLE = {
     "version 2": (cell(version=2, version_max=2), "serving", 1, "version_held_back"),
     "version 1": (cell(version=1), "serving", 1, "version_held_back version_defects"),
     "emulation": (cell(emulation_reason="no /dev/kvm"), "serving", 1, "emulation"),
+    "unconfined": (cell(host_warnings=("QEMU runs as root",)), "serving", 1, "host_warning"),
 }  # fmt: skip
 
 

@@ -1,6 +1,7 @@
-"""A libvirtd of the tests' own: private mounts, so that it shares no file with the machine's, and its own process ids,
+"""A libvirtd of the tests' own, configured as the distribution ships it: its qemu.conf is empty.
 
-so that it ends with everything it started.
+It has private mounts, so that it shares no file with the machine's, and its own process ids, so that it ends with
+everything it started.
 """
 
 import subprocess
@@ -9,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from replica_manager.hypervisor.embedded_root import QEMU_CONFIGURATION
 from replica_manager.hypervisor.subprocess_driver import is_listening
 
 START_TIMEOUT_S = 60.0
@@ -20,6 +20,19 @@ for pair in run:/run/libvirt etc:/etc/libvirt lib:/var/lib/libvirt log:/var/log/
   mkdir -p "${pair#*:}"
   mount --bind "$1/${pair%%:*}" "${pair#*:}"
 done
+# It is killed at the end, and would leave its control groups on the machine.
+umount --lazy /sys/fs/cgroup || true
+# No KVM: where only root may open it, libvirt finds it in its probe but not for QEMU's user, and probes at every call.
+mount -t tmpfs -o mode=755 none "$1/dev"
+cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom "$1/dev"
+for shared in shm pts; do
+  mkdir "$1/dev/$shared"
+  mount --bind "/dev/$shared" "$1/dev/$shared"
+done
+umount --lazy /dev
+mount --move "$1/dev" /dev
+virtlogd &
+until [ -S /run/libvirt/virtlogd-sock ]; do kill -0 $!; sleep 0.02; done
 # The shell is process 1 here and, while it waits, reaps every QEMU whose parent has ended; libvirtd would not.
 libvirtd -f "$1/libvirtd.conf" -p "$1/libvirtd.pid" &
 wait
@@ -50,9 +63,9 @@ def private_libvirtd(directory: Path, capabilities: Path | None = None) -> Itera
 
 
 def _prepare(directory: Path, capabilities: Path | None) -> None:
-    for name in ("run", "etc", "lib", "log", "cache/qemu/capabilities", "sock"):
+    for name in ("run", "etc", "lib", "log", "cache/qemu/capabilities", "sock", "dev"):
         (directory / name).mkdir(parents=True)
-    (directory / "etc/qemu.conf").write_text(QEMU_CONFIGURATION)
+    (directory / "etc/qemu.conf").touch()
     (directory / "libvirtd.conf").write_text(
         f'unix_sock_dir = "{directory}/sock"\nauth_unix_rw = "none"\nauth_unix_ro = "none"\n'
     )

@@ -71,7 +71,7 @@ def test_a_machine_reaches_its_manager_and_nothing_else(spec: DomainSpec) -> Non
     devices = parsed(spec).find("devices")
     assert devices is not None
     found = sorted(device.tag for device in devices)
-    assert found == ["channel", "controller", "disk", "emulator", "memballoon", "rng", "serial"]
+    assert found == ["channel", "controller", "disk", "memballoon", "rng", "serial"]
     channel, balloon, controller = devices.find("channel"), devices.find("memballoon"), devices.find("controller")
     assert channel is not None
     assert balloon is not None

@@ -23,7 +23,7 @@ def test_a_root_is_private_and_configured(tmp_path: Path, monkeypatch: pytest.Mo
     prepare_root(root, None)
     prepare_root(root, None)
     assert stat.S_IMODE(root.stat().st_mode) == 0o700
-    assert (root / "etc/qemu.conf").read_text() == QEMU_CONFIGURATION
+    assert (root / "etc/qemu.conf").read_text().startswith(QEMU_CONFIGURATION)
 
 
 def test_a_root_whose_sockets_cannot_be_bound_is_refused() -> None:

@@ -83,6 +83,8 @@ class LiveCell:
         """The image that it ran at first, if a test has put one there."""
         self.program = REPOSITORY
         """Where the program is that `spare` runs, and with it the members that it starts."""
+        self.launcher: tuple[str, ...] = ()
+        """The command that starts `spare`, for example as another user."""
         self.file = directory / "spare.toml"
         text = CELL.format(
             name=f"ops-{os.getpid()}",
@@ -106,7 +108,7 @@ class LiveCell:
     def spare(self, *words: str) -> tuple[int, str, str]:
         """Run `spare` with `words`; return exit code and outputs."""
         done = subprocess.run(
-            [sys.executable, "-m", "replica_manager", *words],
+            [*self.launcher, sys.executable, "-m", "replica_manager", *words],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

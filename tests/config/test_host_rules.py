@@ -1,0 +1,37 @@
+"""`spare cell check` says before the start where QEMU will not be confined."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from replica_manager.hypervisor.confinement import Privileges
+from tests.config.test_config_check import SMALLEST, findings_of
+from tests.hypervisor.test_confinement import ROOT
+
+USER = Privileges(1000, 0, ROOT.user_ids, ROOT.group_ids)
+
+
+@pytest.mark.parametrize(
+    ("privileges", "lines", "wanted"),
+    [
+        (ROOT, "", ""),
+        (ROOT, 'qemu_user = "nobody"', ""),
+        (ROOT, 'uri = "qemu:///system"', ""),
+        (ROOT, 'qemu_user = "root"', "warning: QEMU runs as root"),
+        (ROOT, 'qemu_user = "no-such-user"', "error: QEMU cannot run as `no-such-user`: this machine has no such user"),
+        (ROOT, 'qemu_user = "nobody"\nuri = "qemu:///system"', "warning: has no effect"),
+        (USER, "", "warning: QEMU runs as the server's user"),
+        (USER, 'qemu_user = "nobody"', "error: QEMU cannot run as `nobody`: the server does not run as root"),
+        (USER, 'uri = "qemu:///system"', "error: only root can connect"),
+    ],
+)
+def test_what_qemu_will_run_as(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, privileges: Privileges, lines: str, wanted: str
+) -> None:
+    """One finding at most, and none for a confined QEMU."""
+    monkeypatch.setattr(Privileges, "own", lambda: privileges)
+    monkeypatch.setattr(os, "geteuid", lambda: privileges.uid)
+    findings = findings_of(tmp_path, f"{SMALLEST}[hypervisor]\ncpu_weight_background = 1.0\n{lines}\n")
+    found = [f"{one.severity}: {one.message}" for one in findings if one.path.startswith("hypervisor.")]
+    assert [line[: len(wanted)] for line in found] == ([wanted] if wanted else [])
