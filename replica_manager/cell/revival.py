@@ -102,11 +102,12 @@ def revivable(cell: "CellState") -> list[DomainRecord]:
 def stays_without_domains(cell: "CellState", server: int) -> bool:
     """Whether a live server has no domain, and replaces its domains in the cell instead of leaving it.
 
-    A departure gives up the server's revivable domains and its acceptor.  It helps only where it lowers `T + f'`.
+    A departure gives up the server's revivable domains and its acceptor.  It helps only if the others cannot reach `T`.
     """
     if not is_reviving(cell) or not cell.is_live(server) or any(record.server == server for record in copies(cell)):
         return False
-    return has_enough_copies(cell) or any(record.server == server for record in revivable(cell))
+    ended = revivable(cell)
+    return len(copies(cell)) + len(ended) >= cell.threshold or any(record.server == server for record in ended)
 
 
 def _newest(cell: "CellState", ended: list[DomainRecord]) -> list[DomainRecord]:

@@ -89,6 +89,18 @@ def test_a_server_whose_domains_have_all_ended_stays_and_replaces_them() -> None
     assert (events["server_leaves"], events["cell_reboots"], run.history.repairs[0]) == (0, 0, 2)
 
 
+def test_a_server_without_domains_or_disks_keeps_its_place_in_the_quorum() -> None:
+    run = Run(0, newest())
+    wait(run, 1)
+    run.witnesses[0].crash()
+    for domain in sorted(run.servers[0].domains):
+        run.history.faulty[domain] = "it says Hello twice"
+        run.servers[0].core.on_domain_frames(domain, [run.servers[0].domains[domain].hello()], run.world.now_ms)
+    run.history.is_bound_exceeded = True
+    run.go()
+    assert (run.history.events["server_leaves"], run.history.repairs[0]) == (0, 2)
+
+
 def test_ended_domains_are_booted_again_when_the_others_do_not_agree_on_a_state() -> None:
     run = Run(0, replace(newest(), requests_per_client=0))
     wait(run, 1)
