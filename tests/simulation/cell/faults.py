@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT
+from replica_manager.cell.revival import is_reviving
+from replica_manager.recovery.rebooting import LEAVE_MS
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.client import SimulatedClient
 from tests.simulation.cell.common_causes import CommonCauses
@@ -25,6 +27,7 @@ FAULTS_FROM_US, FAULTS_TO_US = 200_000, 5_000_000
 LAST_TRY_US = 6_000_000
 """What the bound did not allow until then does not happen."""
 RETRY_US = 60_000
+BROKEN_BEYOND_US = 3_000_000
 ISOLATION_US = 4_500_000
 STILL_US = (500_000, 8_000_000)
 LAG_US = 1_600_000
@@ -119,6 +122,8 @@ class Faults:
             is_isolation = options.isolation and index == 0
             lose = self._isolate if is_isolation else self.of_servers.crash
             self._try(self._when(), lose)
+        if options.is_host_broken:
+            self._try(self._when(), self._break_host)
         for _ in range(options.still_servers):
             self._try(self._when(), self._stand_still)
         for _ in range(options.relapses):
@@ -173,6 +178,29 @@ class Faults:
                 self._network.heal(other, server.own)
 
         self._after(ISOLATION_US, heal)
+        return True
+
+    def _break_host(self) -> bool:
+        """The domains of one server end, and fresh ones cannot write, until the server has left the cell."""
+        budget = self.budget
+        server = self._world.random.choice(budget.remaining)
+        if budget.free < self._options.f or not budget.free_acceptors or not budget.is_whole():
+            return False
+        if not is_reviving(server.core.cell):
+            return False
+        budget.away.add(server.number)
+        budget.unreachable.add(server.number)
+        server.hosted.is_full = True
+        for peer in budget.remaining:
+            peer.on_link_new(server.own)  # in production, peers have said that they serve when they connected
+        for domain in sorted(server.domains):
+            server.kill_domain(domain)
+
+        def repair() -> None:
+            server.hosted.is_full = False
+            budget.unreachable.discard(server.number)
+
+        self._after(1000 * LEAVE_MS + BROKEN_BEYOND_US, repair)
         return True
 
     def _stand_still(self) -> bool:

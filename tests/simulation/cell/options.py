@@ -19,6 +19,7 @@ from replica_manager.voting.disputes import DisputeSettings
 from tests.simulation.cell.misbehaviour import KINDS
 
 ALL_END, DISKS_FILL, SHUTDOWN, POISON = COMMON_CAUSES = ("all end", "disks fill", "shutdown", "repeated poison")
+BROKEN_HOST_SHARE = 0.12
 COMMON_CAUSE_SHARE = 0.25
 CLIENT_TABLE_ENTRIES_MAX = 50
 HISTORY_BYTES_AMPLE = 64 * 1024 * 1024
@@ -135,6 +136,8 @@ class Options:
     """Not drawn: whoever runs the seed says it."""
     log_bytes_max: int = 256 * 1024 * 1024
     """Bytes of the log between two checkpoints of the cell state; not drawn either."""
+    is_host_broken: bool = False
+    """One server can run no domain for longer than it stays in the cell without one."""
 
     @property
     def mode(self) -> Mode:
@@ -249,7 +252,9 @@ def _draw_common_cause(seed: int, drawn: Options) -> Options:
     if drawn.mode_name != "spare":
         return drawn
     if not drawn.is_faulty or draw.random() >= COMMON_CAUSE_SHARE:
-        return replace(drawn, resolves_held=draw.random() < 0.5)
+        drawn = replace(drawn, resolves_held=draw.random() < 0.5)
+        may_break = drawn.is_faulty and not drawn.power_losses and not drawn.is_poisoned
+        return replace(drawn, is_host_broken=may_break and draw.random() < BROKEN_HOST_SHARE)
     return with_common_cause(drawn, draw.choice(COMMON_CAUSES), commands=draw.choice((0, 0, 2, 4)))
 
 
