@@ -22,7 +22,7 @@ EXPECTED = {
     "unreadable files": ("status", 2, "Permission denied"),
     "unreadable directories": ("keys init", 1, "Permission denied"),
     "read-only directory": ("keys init", 1, "Permission denied"),
-    "directories for files": ("status", 2, "is a directory"),
+    "directories for files": ("status", 2, "Is a directory"),
     "files for directories": ("keys init", 1, "Not a directory"),
     "loops of links": ("keys init", 1, "symbolic links"),
     "long socket paths": ("status", 2, "bytes too long"),
