@@ -156,6 +156,8 @@ class Links(_PeerMessage, frozen=True, tag=71):
     incarnation: int
     """With which the sender votes; 0: it is a server that does not serve."""
     heard: list[MemberId]
+    is_booting: bool = False
+    """Whether the first domains of the sender still boot: in a new cell they have their roles before that."""
 
 
 LOG_REPORT_SINCE = 3

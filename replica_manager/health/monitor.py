@@ -74,12 +74,16 @@ class HealthMonitor:
             if awaited != self._awaited:
                 self._awaited, self._awaited_since_ms = awaited, self._clock_ms
         is_serving = self._core.standing is Standing.SERVING
-        report = Links(node.identity.incarnation if is_serving else 0, sorted(self._heard()))
+        report = Links(node.identity.incarnation if is_serving else 0, sorted(self._heard()), self._is_booting())
         if report != self._reported or now_ms >= self._report_at_ms:
             self._reported, self._report_at_ms = report, now_ms + REPORT_MS
             for member, peer in self._peers.items():
                 if peer.is_reporting:
                     post(member, report)
+
+    def _is_booting(self) -> bool:
+        feeds = self._core.feeds.values()
+        return any(feed.power is Power.STARTING and feed.role is not Role.STARTING for feed in feeds)
 
     def _heard(self) -> frozenset[MemberId]:
         limit_ms = self._clock_ms - self.silence_ms
@@ -117,10 +121,8 @@ class HealthMonitor:
         own, heard = MemberId.server(core.settings.server), self._heard()
         reports = {one: peer.report for one, peer in self._peers.items() if one in heard and peer.report is not None}
         named = node.configuration.latest_incarnation
-        is_booting = any(
-            feed.power is Power.STARTING and feed.role is not Role.STARTING for feed in core.feeds.values()
-        )
-        clean = [record for record in copies(cell) if not record.suspicion]
+        booting = {one.number for one, report in reports.items() if report.is_booting}
+        clean = [record for record in copies(cell) if not record.suspicion and record.server not in booting]
         relied_on = Role.PASSIVE if cell.mode.has_sleepers else Role.ACTIVE
         unanswered, oldest = self._unanswered(), core.requests.get(core.buffer.prefix + 1)
         held = core.resolving.held_by_restart() or next((one for one in unanswered if one.is_held), None)
@@ -129,7 +131,7 @@ class HealthMonitor:
             own=own,
             mode=cell.mode,
             standing=core.standing,
-            is_starting=is_booting or not self.is_listening or not (self._has_known_leader or node.leader),
+            is_starting=self._is_booting() or not self.is_listening or not (self._has_known_leader or node.leader),
             has_left=has_left,
             servers=cell.live_servers,
             witness_count=core.settings.witness_count,

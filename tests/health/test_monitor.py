@@ -99,3 +99,10 @@ def test_a_witness_that_the_configuration_does_not_name_cannot_vote() -> None:
     one.monitor.on_links(S1, Links(1, [S0, W0]))
     one.monitor.on_links(W0, Links(77, [S0, S1]))
     assert one.after(0).unable == {W0}
+
+
+def test_the_domains_of_a_server_that_still_boots_them_do_not_count() -> None:
+    one = Watched()
+    one.monitor.on_links(S1, Links(1, [S0, W0], is_booting=True))
+    facts = one.after(0)
+    assert (facts.clean_domains, facts.lacking) == ({0: 2}, (1,))
