@@ -193,5 +193,13 @@ def _probe_command(kernel: Path, initrd: Path, accelerator: str, emulator: str) 
         "-m",
         "128",
     ]
-    boot = ["-kernel", str(kernel), "-initrd", str(initrd), "-append", "console=ttyS0 quiet panic=-1", "-no-reboot"]
+    boot = [
+        "-kernel",
+        str(kernel),
+        "-initrd",
+        str(initrd),
+        "-append",
+        "console=ttyS0 quiet panic=-1 no_timer_check",
+        "-no-reboot",
+    ]
     return [emulator, *machine, *boot, "-nodefaults", "-no-user-config", "-display", "none", "-serial", "stdio"]
