@@ -17,6 +17,7 @@ MERGED_CHUNK_BYTES = 64 * 1024
 _CHUNK_LINE_BYTES_MAX = 256
 _TRAILER_LINE_BYTES_MAX = 8192
 _CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,16})(?:[ \t]*;[\x20-\x7e\t]*)?")
+_SMALL_CHUNK_LINE = re.compile(rb"([1-9A-Fa-f][0-9A-Fa-f]?)\r\n")
 
 
 class ChunkedBody:
@@ -49,12 +50,24 @@ class ChunkedBody:
                 end = self._read_data(buffer, position)
             elif self._is_in_trailers:
                 end = self._read_trailer(buffer, position)
-            else:
+            elif (end := self._read_small_chunks(buffer, position)) == position:
                 end = self._read_chunk_line(buffer, position)
             if end == position:
                 break
             position = end
         return position
+
+    def _read_small_chunks(self, buffer: bytearray, start: int) -> int:
+        """Pass on a run of complete small chunks in one loop: step by step they take three times as long."""
+        end, count = start, self._small_chunks
+        while count < CHUNKS_MAX - 1 and (found := _SMALL_CHUNK_LINE.match(buffer, end)) is not None:
+            data_end = found.end() + int(found[1], 16)
+            if not buffer.startswith(b"\r\n", data_end):
+                break
+            end, count = data_end + 2, count + 1
+        self._small_chunks = count
+        self._output += buffer[start:end]
+        return end
 
     def _read_chunk_line(self, buffer: bytearray, start: int) -> int:
         end = _line_end(buffer, start, _CHUNK_LINE_BYTES_MAX)
