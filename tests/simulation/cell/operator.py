@@ -73,7 +73,9 @@ class Operator:
         return sorted(self._history.held.keys() - decided)
 
     def _is_over(self) -> bool:
-        if self.has_lost or (self._history.held and not self._undecided() and self._budget.is_whole()):
+        if self.has_lost:
+            return True  # the cell is beyond its bound, so no further fault is injected
+        if self._history.held and not self._undecided() and self._budget.is_whole():
             self._budget.end_poison()
             return True
         return False
