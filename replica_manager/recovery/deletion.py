@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.copies import copies, copies_needed, has_enough_copies
+from replica_manager.cell.revival import FIRST_VERSION_OF_REVIVAL
 from replica_manager.execution.feed import Feed
 from replica_manager.identifiers import DomainId
 
@@ -52,6 +53,8 @@ class DeletionRule:
         count = len(copies(cell))
         if is_forced:
             return "" if count >= cell.threshold else f"only {count} domains hold the state, and the cell cannot answer"
+        if cell.version < FIRST_VERSION_OF_REVIVAL and all(one.domain not in self._feeds for one in copies(cell)):
+            return "all other copies may be on servers of an older release, which delete a disk when its domain ends"
         if not has_enough_copies(cell):
             return f"{count} other domains hold the state, and {copies_needed(cell)} are needed"
         return "its domain may be booted again" if domain in cell.revival.ended else ""
