@@ -31,7 +31,7 @@ for shared in shm pts; do
 done
 umount --lazy /dev
 mount --move "$1/dev" /dev
-virtlogd &
+virtlogd -p "$1/virtlogd.pid" &
 until [ -S /run/libvirt/virtlogd-sock ]; do kill -0 $!; sleep 0.02; done
 # The shell is process 1 here and, while it waits, reaps every QEMU whose parent has ended; libvirtd would not.
 libvirtd -f "$1/libvirtd.conf" -p "$1/libvirtd.pid" &

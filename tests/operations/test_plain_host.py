@@ -51,7 +51,7 @@ def test_an_ordinary_user_with_a_portable_python_runs_a_cell(make_cell: Callable
     assert (os.getsid(member), cell.paths.control_socket(0).stat().st_uid != 0) == (member, True)
     cell.wait_whole()
     cell.ok("retire", "s0.g2", "--yes")  # its replacement boots in the background
-    cell.wait("the warning in the status", lambda: no_effect in cell.ok("status"))
+    cell.wait("the warning in the status", lambda: no_effect in cell.spare("status")[1])
     cell.wait_whole()
     warned = sorted(event["server"] for event in cell.events("host_warning") if no_effect in str(event))
     assert warned in ([0], [0, 1]), "once for each server; the other one lowers a domain that gives its state"
