@@ -215,16 +215,16 @@ class FaultHandling:
         stall.attempts += 1
         stall.round_from = self._cell.sequence + 1
         stall.due_ms = now_ms + min(self._settings.stall_max_ms, self.clock.limit_ms << min(stall.attempts - 1, 8))
-        self._order_stalled(record, is_late, now_ms, output)
+        self._order_stalled(record, is_late, output)
 
-    def _order_stalled(self, record: RequestRecord, is_late: bool, now_ms: int, output: CoreOutput) -> None:
+    def _order_stalled(self, record: RequestRecord, is_late: bool, output: CoreOutput) -> None:
         """Ask for as many domains as are needed: if votes only diverge, those that are still to come may agree."""
         votes = self._voter.counted_votes(record)
         matching = max(Counter(votes.values()).values(), default=0)
         silent = sum(1 for active in self._cell.domains_in(Role.ACTIVE) if active.domain not in votes)
         count = max(1, self._cell.threshold - matching - (0 if is_late else silent))
         # A correct domain is late if a client makes it rewind, or its host is overloaded.  Its own server judges it.
-        is_excused = self._cell.mode.is_best_effort or self.overload.excuses(self._awaited(record), now_ms)
+        is_excused = self._cell.mode.is_best_effort or self.overload.excuses(self._awaited(record), self._voter.now_ms)
         suspects = is_late and not is_excused
         stalled = Stalled(record.sequence, self._cell.sequence, sorted(votes), count, suspects)
         output.proposals.append(encode_entry(stalled))

@@ -90,7 +90,7 @@ def read_head(head: bytes, edit: EditHeaders | None = None, limits: HeadLimits =
         raise HttpRejected(400, "the request line is malformed")
     method, target, major, minor = found.groups()
     if major != b"1" or minor not in b"01":
-        raise HttpRejected(505, "only HTTP/1.0 and HTTP/1.1 are served")
+        raise HttpRejected(505, "the HTTP version must be 1.0 or 1.1")
     target, host = _origin_form(method, target)
     if len(target) > limits.target_bytes_max:
         raise HttpRejected(414, f"the target exceeds {limits.target_bytes_max} bytes")

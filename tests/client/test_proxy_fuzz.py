@@ -84,7 +84,9 @@ def test_whatever_http_clients_send_the_proxy_answers_the_others(seed: int, anyt
     async def scenario(address: Address, listener: HttpListener) -> None:
         for data in [*anything, *(mutator.mutant() for _ in range(10))]:
             for reply in (await throw(address, data)).split(b"HTTP/1.1 ")[1:]:
-                assert reply[:3] in {b"200", b"100", b"400", b"413", b"417", b"431", b"501", b"503"}, reply
+                assert reply[:3] in {b"200", b"100", b"400", b"413", b"414", b"417", b"431", b"501", b"503", b"505"}, (
+                    reply
+                )
         await require_served(address)
         assert listener.held.byte_count == 0
 
