@@ -14,7 +14,7 @@ Source: `docs/decisions/0030-keeping-state.md`.
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from replica_manager.cell.copies import copies, copies_needed, has_enough_copies
+from replica_manager.cell.copies import copies, copies_needed, has_enough_copies, threshold_after_departure
 from replica_manager.cell.effects import Effect
 from replica_manager.cell.entries import Ended, Paused, RebootWanted, Stopped
 from replica_manager.cell.roles import DomainRecord, Role
@@ -106,8 +106,10 @@ def stays_without_domains(cell: "CellState", server: int) -> bool:
     """
     if not is_reviving(cell) or not cell.is_live(server) or any(record.server == server for record in copies(cell)):
         return False
-    ended = revivable(cell)
-    return len(copies(cell)) + len(ended) >= cell.threshold or any(record.server == server for record in ended)
+    count, ended = len(copies(cell)), revivable(cell)
+    if threshold_after_departure(cell) <= count < cell.threshold:
+        return False
+    return count + len(ended) >= cell.threshold or any(record.server == server for record in ended)
 
 
 def _newest(cell: "CellState", ended: list[DomainRecord]) -> list[DomainRecord]:

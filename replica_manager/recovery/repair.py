@@ -30,6 +30,7 @@ from replica_manager.cell.entries import (
     Suspected,
     encode_entry,
 )
+from replica_manager.cell.revival import is_reviving
 from replica_manager.cell.roles import Role
 from replica_manager.cell.state_points import RECOVERY, REPAIR, StatePoint
 from replica_manager.core_output import CoreOutput, NamedEvent
@@ -436,6 +437,10 @@ class Repair:
             self._advance(fresh, output)
 
     def _suspect_missing(self, fresh: FreshDomain, output: CoreOutput) -> None:
-        for domain in () if fresh.vote is None else filter(self._cell.is_present, fresh.vote.missing):
+        if fresh.vote is None:
+            return
+        for domain in filter(self._cell.is_present, fresh.vote.missing):
+            if is_reviving(self._cell) and self._cell.domains[domain].since > fresh.vote.point.point:
+                continue  # it has stepped in since, and its server may have cancelled the transfer for that
             entry = Suspected(domain, "it does not give its state in time", self._cell.sequence)
             output.proposals.append(encode_entry(entry))

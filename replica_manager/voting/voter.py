@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from replica_manager.cell.cell_state import CellState
+from replica_manager.cell.copies import copies
+from replica_manager.cell.revival import is_reviving
 from replica_manager.cell.roles import Role
 from replica_manager.execution.request_log import RequestLog, RequestRecord
 from replica_manager.identifiers import DomainId
@@ -207,11 +209,18 @@ class Voter:
             case Diverged():
                 # Equal votes that are too few, after a departure, contradict nobody; but more voters are needed.
                 self._on_finding(Verdict(record.sequence, "diverged" if record.is_contested else "short"))
+            case Exceeded() if not record.is_contested and self._has_server_without_domains():
+                # That server repairs, or leaves and so lowers `T`: the bound is not exceeded.
+                self._on_finding(Verdict(record.sequence, "short"))
             case Exceeded():
                 record.is_contested = True
                 self._on_finding(Verdict(record.sequence, "exceeded"))
             case _:
                 pass
+
+    def _has_server_without_domains(self) -> bool:
+        cell = self._cell
+        return is_reviving(cell) and not {record.server for record in copies(cell)} >= set(cell.live_servers)
 
     def _silent(self, role: Role, votes: dict[DomainId, bytes]) -> int:
         return sum(1 for domain in self._cell.domains_in(role) if domain.domain not in votes)

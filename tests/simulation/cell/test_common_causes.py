@@ -184,3 +184,14 @@ def test_a_skipped_request_is_not_reported_as_executed_after_the_log_is_cut() ->
         (sequence, *_) = (at for at, request in run.history.requests() if request.payload == skipped.payload)
         restarted.on_repeated(output, RequestRepeated(skipped.client, skipped.number, sequence), None, has_others=True)
         assert [reply.outcome for reply in output.replies] == [Outcome.SKIPPED]
+
+
+def test_a_server_without_domains_leaves_at_once_if_the_others_can_answer_only_then() -> None:
+    """With f = 2 a broken host and a crashed server are within the bound."""
+    run = Run(0, replace(newest(2), requests_per_client=0))
+    end_domains_of_server_0(run)
+    run.servers[0].hosted.is_full = True
+    run.servers[2].stop(with_domains=True)
+    cell = run.servers[1].core.cell
+    assert run.world.run_until(15_000_000, lambda: cell.live_servers == (1,))
+    assert (cell.threshold, run.history.events["cell_reboots"]) == (2, 0)
