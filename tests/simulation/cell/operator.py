@@ -99,7 +99,9 @@ class Operator:
 
     def _decide(self, sequence: int, action: str | None) -> None:
         draw = self._world.random
-        chosen = action or draw.choice(("skip", "skip", "retry"))
+        # Most cells of the newest version skip by themselves.
+        favoured = "retry" if is_reviving(self._budget.remaining[0].core.cell) else "skip"
+        chosen = action or draw.choice(("skip", favoured, "retry"))
         if chosen == "retry":
             self._history.lethal.clear()  # the cause was removed
         self._token += 1
