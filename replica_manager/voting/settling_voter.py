@@ -261,7 +261,7 @@ class SettlingVoter(Voter):
             record.is_contested = len(set(self.counted_votes(record).values())) > 1
             self._on_finding(Verdict(record.sequence, "diverged" if record.is_contested else "short"))
         elif isinstance(outcome, Exceeded):
-            self._on_finding(Verdict(record.sequence, "exceeded"))
+            self._on_finding(Verdict(record.sequence, "short" if self._has_server_without_domains() else "exceeded"))
 
     def _finish_read(self, record: RequestRecord, result: bytes | None, cause: str, output: CoreOutput) -> None:
         """Finish a request that has no update with the peer's result or the own one, whichever has its value here."""
