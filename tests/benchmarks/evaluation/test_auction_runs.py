@@ -54,7 +54,7 @@ def test_users_are_served_and_every_process_of_a_domain_is_counted(
     assert sample.requests > 10
     assert sample.failed_requests == other.failed_requests == 0
     assert 0 < sample.p50_ms <= sample.p99_ms
-    assert (sample.think_time_scale, other.think_time_scale, other.requests > 0) == (0.0, 0.1, True)
+    assert other.throughput_rps < sample.throughput_rps
     assert not sample.is_disturbed
     active = [part for part in sample.components if part.role == "active"]
     assert len(active) == (1 if mode == "alone" else 2)
