@@ -299,7 +299,7 @@ def _problems(document: dict[str, Any]) -> "list[str]":
         f"only {len(document['replica_state_digests'])} domains gave their state": len(
             document["replica_state_digests"]
         )
-        >= 4,
+        == 4,
         f"convicted: {', '.join(document['convictions'])}": not document["convictions"],
         f"replicas disagreed: {document['disputed_requests'][:3]}": not document["disputed_requests"],
         f"left behind: {document['left_behind']}": not document["left_behind"],
@@ -315,14 +315,11 @@ def _load_checks(document: dict[str, Any]) -> dict[str, bool]:
     """What only a session of full length is sure to show."""
     expected, visited = document["expected_interactions"], document["interactions"]
     missed = sorted(name for name, count in expected.items() if count >= 10 and not visited.get(name))
-    # Relative to the work done: a busy machine serves fewer requests in the same time.
-    modifying = document["modifying_requests"]
-    refreshes_min = min(3, modifying // (2 * document["refresh_updates_max"]))
     return {
         f"never visited: {', '.join(missed)}": not missed,
         f"{document['sorry_share']:.0%} of the pages found nothing": document["sorry_share"] <= 0.2,
-        f"only {modifying} modifying requests": modifying >= max(1, min(100, 0.03 * document["requests"])),
-        f"refreshes {document['refreshes']}": min(document["refreshes"].values()) >= refreshes_min,
+        f"only {document['modifying_requests']} modifying requests": document["modifying_requests"] >= 100,
+        f"refreshes {document['refreshes']}": min(document["refreshes"].values()) >= 3,
         f"passive domains used {document['passive_cpu_share']:.1%}": document["passive_cpu_share"] < 0.05,
     }
 
