@@ -96,6 +96,10 @@ class Containers:
         """See `DomainForm.warnings`."""
         return []
 
+    def init_process(self, name: str) -> int | None:
+        """See `DomainForm.init_process`."""
+        return self._daemon.partition.first_program(name)
+
     def machines(self, connection: LibvirtConnection) -> list[Machine]:
         """See `DomainForm.machines`; who is frozen is libvirt's word only if it froze them."""
         frozen = self._daemon.partition.frozen()

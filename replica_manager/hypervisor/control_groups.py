@@ -22,7 +22,7 @@ from replica_manager.hypervisor.cgroup_hierarchies import (
     read_hierarchies,
     used_hierarchies,
 )
-from replica_manager.hypervisor.domain_process import parent_of
+from replica_manager.hypervisor.domain_process import namespace_pids
 from replica_manager.hypervisor.freezer import freezer_of, text_of
 from replica_manager.hypervisor.hypervisor import HypervisorError, HypervisorUnavailable
 
@@ -147,11 +147,11 @@ class Partition:
     def first_program(self, container: str) -> int | None:
         """Return the process that is number 1 in a container; `None`: it has ended.
 
-        The others are it, its descendants, and libvirt's controller, whose child it is.
+        A process namespace that the container has made has a number 1 too, one level deeper.
         """
-        parents = {pid: parent_of(pid) for pid in self.processes(container)}
-        controllers = {pid for pid, parent in parents.items() if parent not in parents}
-        return next((pid for pid, parent in parents.items() if parent in controllers), None)
+        depth = len(namespace_pids(os.getpid())) + 1
+        numbered = ((pid, namespace_pids(pid)) for pid in self.processes(container))
+        return next((pid for pid, numbers in numbered if len(numbers) == depth and numbers[-1] == 1), None)
 
     def frozen(self) -> list[str]:
         """Return libvirt's names of the containers that are frozen, or about to be."""

@@ -74,6 +74,10 @@ class DomainForm(Protocol):
         """Return what an operator has to know about how the domain's process runs on this host."""
         ...
 
+    def init_process(self, name: str) -> int | None:
+        """Return the process whose end is the end of a domain that consists of many processes of this host."""
+        ...
+
     def machines(self, connection: LibvirtConnection) -> list[Machine]:
         """Return all active domains of the connection.
 

@@ -80,6 +80,15 @@ def parent_of(pid: int) -> int | None:
     return int(text.rpartition(")")[2].split()[1])
 
 
+def namespace_pids(pid: int) -> list[int]:
+    """Return a process's number in each of its process namespaces, the outermost first; empty if it does not exist."""
+    try:
+        lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+    return [int(number) for line in lines if line.startswith("NSpid:") for number in line.split()[1:]]
+
+
 def find_process(argument: str) -> int | None:
     """Return the process that was started with `argument` among its arguments, or `None`.
 

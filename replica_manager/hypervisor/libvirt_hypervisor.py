@@ -220,9 +220,13 @@ class LibvirtHypervisor:
             await self._apply_weight(record)
 
     async def _watch_process(self, record: MachineRecord, life: MachineLife) -> None:
-        """Watch the machine's process, if it is on this host: its end is noticed 0.2 s earlier than by libvirt."""
+        """Watch the domain's process, if it is on this host: libvirt reports its end 0.2 s later, or not at all."""
         pid = await self._session.in_thread(find_process, life.uuid)
-        if pid is not None and self._watch.watch(pid, lambda end: self._on_process_end(record, life, end)):
+        if pid is None:
+            init = await self._session.in_thread(self._form.init_process, record.name)
+            if init is not None:
+                self._watch.watch(init, lambda end: self._end_life(record, life, end.reason))
+        elif self._watch.watch(pid, lambda end: self._on_process_end(record, life, end)):
             life.pid = pid
             life.warnings.update(await self._session.in_thread(self._form.warnings, self._connection, pid))
 

@@ -99,6 +99,10 @@ class VirtualMachines:
             cause = ""
         return [exposure(uid, cause or "an earlier process of the server started it so")]
 
+    def init_process(self, name: str) -> int | None:
+        """See `DomainForm.init_process`: a virtual machine is one process."""
+        return None
+
     def machines(self, connection: LibvirtConnection) -> list[Machine]:
         """See `DomainForm.machines`."""
         return connection.machines()

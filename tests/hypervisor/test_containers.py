@@ -384,6 +384,23 @@ def test_a_daemon_that_dies_is_started_again_and_knows_who_sleeps(directory: Pat
     assert "ended unnoticed" not in {event.reason for event in events}
 
 
+def test_the_end_of_a_container_is_noticed_without_an_event_from_libvirt(directory: Path) -> None:
+    ended = asyncio.Event()
+
+    async def scenario(hypervisor: Hypervisor) -> None:
+        spec = await started(hypervisor, container_spec(directory, 1))
+        daemon = find_process(str(directory / "s0" / "hv" / "libvirtd.conf"))
+        assert daemon is not None
+        os.kill(daemon, signal.SIGSTOP)
+        try:
+            partition(directory).kill(spec.domain_id)
+            await asyncio.wait_for(ended.wait(), WAIT_TIMEOUT_S)
+        finally:
+            os.kill(daemon, signal.SIGCONT)
+
+    run(directory, scenario, lambda event: ended.set() if event.state is DomainState.STOPPED else None)
+
+
 async def _states_after_loss(hypervisor: Hypervisor) -> dict[DomainId, DomainState]:
     """Return the states once the hypervisor answers again."""
     deadline_s = time.monotonic() + WAIT_TIMEOUT_S
