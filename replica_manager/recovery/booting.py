@@ -5,6 +5,7 @@ Source: design "Repair", "Proactive recovery".
 
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.entries import NextBooted, RepairPoint, Stopped, encode_entry
+from replica_manager.cell.revival import is_reviving
 from replica_manager.cell.roles import Role
 from replica_manager.cell.state_points import REPAIR
 from replica_manager.core_output import CoreOutput, FreshBoot, NamedEvent
@@ -80,6 +81,11 @@ class Booting:
     def _new_generation(self) -> int:
         """Return a number that no domain of this server has had, as far as it is known here."""
         return max(self._cell.next_generation.get(self._server, 1), self._tried_generation + 1)
+
+    def cancel_if_unwanted(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
+        """Destroy a domain that still boots the image of a halted roll-out, so that only one unproven image runs."""
+        if is_reviving(self._cell) and fresh.is_spare and self._need.image not in (fresh.image, self.image_of(fresh)):
+            self._discard(fresh, now_ms, output)
 
     def put_to_use(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
         """A fresh domain is there and empty: have a recovery count on it, or order the point of a repair.

@@ -377,6 +377,8 @@ class Repair:
         fresh = self._need.fresh
         if fresh is None or self._feeds[fresh.name].power is Power.STARTING:
             self._touch(now_ms)  # the boot has its own time limit
+            if fresh is not None:
+                self._booting.cancel_if_unwanted(fresh, now_ms, output)
             return
         if fresh.vote is None and not fresh.is_ordered and not fresh.failure:
             self._booting.put_to_use(fresh, now_ms, output)

@@ -108,6 +108,14 @@ def test_a_roll_out_that_begins_after_the_clients_are_done_gets_the_requests_tha
     assert quiet_run(70016079).live[0].core.cell.roll_outs.ended[-1].outcome == "complete"
 
 
+def test_a_domain_that_still_boots_is_destroyed_when_its_roll_out_is_halted() -> None:
+    """In this seed s2.g3 never answers, and the next roll-out boots another unproven image 0.15 s after the halt."""
+    run = Run(99004185, draw_options(99004185))
+    run.go()
+    assert run.history.faulty[DomainId("s2.g3")] == "NeverHello"
+    assert run.history.events["roll_out_halted"] >= 2
+
+
 def quiet_run(seed: int = 0) -> Run:
     run = Run(seed, draw_pinned_options(seed))
     run.go()
