@@ -10,7 +10,7 @@ The site is RUBiS, or one of the example services, whose users are in `benchmark
 import json
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -45,6 +45,10 @@ POLL_S = 0.2
 USERS_PATIENCE_S = 5.0
 """For the users to go when the demo is interrupted; they look up once a second."""
 FULL_SESSION_S = 120
+WRITES_MIN, REFRESHES_MIN = 100, 3
+"""What a session of full length must show: modifying requests, and refreshes of each passive replica."""
+SESSION_S_MAX = 1800.0
+"""A session with too few writes is repeated at twice its length, up to this length."""
 DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "groups of child processes"}
 """What the drivers make, in words."""
 Report = Callable[[str], None]
@@ -158,6 +162,11 @@ def _serve(settings: DemoSettings, config: Config, report: Report) -> dict[str, 
     first = take_checkpoint(config, CHECKPOINT_TIMEOUT_S)
     report(f"checkpoint at {first.point}: {'all databases equal' if first.is_equal else 'DATABASES DIFFER'}")
     emulation, window = _run_load(settings, config, report)
+    while needs_longer_session(settings, emulation | window):
+        # New users are named after the seed, and a name can be registered only once.
+        settings = replace(settings, session_s=2 * settings.session_s, seed=settings.seed + 1)
+        report(f"this machine is busy and served too few writes; repeating with {settings.session_s:.0f} s")
+        emulation, window = _run_load(settings, config, report)
     last = take_checkpoint(config, CHECKPOINT_TIMEOUT_S)
     report(f"checkpoint at {last.point}: {'all databases equal' if last.is_equal else 'DATABASES DIFFER'}")
     return {
@@ -173,6 +182,14 @@ def _serve(settings: DemoSettings, config: Config, report: Report) -> dict[str, 
         "domains": DOMAINS[settings.driver],
         "load_average_after": environment()["load_average"],
     }
+
+
+def needs_longer_session(settings: DemoSettings, figures: dict[str, Any]) -> bool:
+    """Whether a RUBiS session made progress without a failure, but had too few writes to pass the checks."""
+    if settings.service != RUBIS or not FULL_SESSION_S <= settings.session_s <= SESSION_S_MAX / 2:
+        return False
+    is_short = figures["modifying_requests"] < WRITES_MIN or min(figures["refreshes"].values()) < REFRESHES_MIN
+    return is_short and figures["modifying_requests"] > 0 and figures["failed_requests"] == 0
 
 
 def _faults(config: Config) -> dict[str, list[str]]:
@@ -318,8 +335,8 @@ def _load_checks(document: dict[str, Any]) -> dict[str, bool]:
     return {
         f"never visited: {', '.join(missed)}": not missed,
         f"{document['sorry_share']:.0%} of the pages found nothing": document["sorry_share"] <= 0.2,
-        f"only {document['modifying_requests']} modifying requests": document["modifying_requests"] >= 100,
-        f"refreshes {document['refreshes']}": min(document["refreshes"].values()) >= 3,
+        f"only {document['modifying_requests']} modifying requests": document["modifying_requests"] >= WRITES_MIN,
+        f"refreshes {document['refreshes']}": min(document["refreshes"].values()) >= REFRESHES_MIN,
         f"passive domains used {document['passive_cpu_share']:.1%}": document["passive_cpu_share"] < 0.05,
     }
 

@@ -1,0 +1,25 @@
+"""When `spare demo` repeats its session on a busy machine."""
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks.rubis_demo import DemoSettings, needs_longer_session
+
+
+@pytest.mark.parametrize(
+    ("session_s", "writes", "refreshes", "failed", "is_repeated"),
+    [
+        (240, 100, 3, 0, False),
+        (240, 99, 3, 0, True),
+        (240, 100, 2, 0, True),
+        (240, 99, 3, 1, False),  # a repetition would hide the failure
+        (240, 0, 0, 0, False),  # no progress
+        (30, 5, 0, 0, False),  # a short session has no such checks
+        (960, 99, 3, 0, False),
+    ],
+)
+def test_only_a_full_session_with_too_few_writes_is_repeated(session_s, writes, refreshes, failed, is_repeated):
+    settings = DemoSettings(Path("demo"), Path("images"), session_s=session_s)
+    figures = {"modifying_requests": writes, "refreshes": {"s0": 9, "s1": refreshes}, "failed_requests": failed}
+    assert needs_longer_session(settings, figures) is is_repeated
