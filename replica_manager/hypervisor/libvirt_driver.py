@@ -90,6 +90,8 @@ class Machine:
     name: str
     uuid: str
     state: DomainState
+    is_disk_full: bool = False
+    """QEMU has paused the guest because the host refused a write.  It repeats the write when it is resumed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,12 +296,13 @@ def _open(uri: str) -> "libvirt.virConnect":
 def _looked_at(domains: "list[libvirt.virDomain]") -> Iterator[Machine]:
     for domain in domains:
         try:
-            state = _state(domain)
+            state, reason = domain.state()
         except libvirt.libvirtError as error:
             if error.get_error_code() != libvirt.VIR_ERR_NO_DOMAIN:
                 raise  # of a daemon that ends now nothing is known: its domains may run on
             continue  # it has ended since it was listed
-        yield Machine(domain.name(), domain.UUIDString(), state)
+        is_disk_full = (state, reason) == (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_IOERROR)
+        yield Machine(domain.name(), domain.UUIDString(), _STATE_OF.get(state, DomainState.STOPPED), is_disk_full)
 
 
 def _state(domain: "libvirt.virDomain") -> DomainState:

@@ -40,6 +40,7 @@ Arguments = ParamSpec("Arguments")
 
 END_EVENT_TIMEOUT_S: Final = 1.0
 """How long `destroy` waits until the end was noticed, so that events keep their order."""
+DISK_FULL: Final = "a domain is paused because its host's disk is full; it continues when there is space"
 
 
 class LibvirtHypervisor:
@@ -129,6 +130,7 @@ class LibvirtHypervisor:
         await self._take_in(machines)
         states = {machine.uuid: machine.state for machine in machines}
         self._end_missing(up_before, states)
+        await self._resume_after_full_disk({machine.uuid for machine in machines if machine.is_disk_full})
         await self._session.in_thread(self._look, list(self._records.values()))
         return {record.domain_id: _observation(record, states) for record in self._records.values()}
 
@@ -236,6 +238,7 @@ class LibvirtHypervisor:
         life = record.life
         if life is None:
             raise DomainNotRunning(f"Domain {record.domain_id} is {record.resting_state.value}, not running.")
+        life.should_run = wanted is DomainState.RUNNING
         is_reported = await self._session.in_thread(call, self._connection, record.name)
         if not is_reported and record.life is life:
             self._note_state(record, life, wanted, "requested", time.monotonic())
@@ -306,6 +309,24 @@ class LibvirtHypervisor:
             life = record.life
             if life is not None and life in lives and states.get(life.uuid) in (None, DomainState.STOPPED):
                 self._end_life(record, life, "ended unnoticed")
+
+    async def _resume_after_full_disk(self, paused: set[str]) -> None:
+        """Resume the machines that QEMU has paused; it pauses them again for as long as the disk is full."""
+        for record in list(self._records.values()):
+            life = record.life
+            if life is None:
+                continue
+            if life.uuid not in paused:
+                life.warnings.discard(DISK_FULL)
+                continue
+            life.warnings.add(DISK_FULL)
+            if life.should_run and not record.lock.locked():
+                with contextlib.suppress(HypervisorError):  # the next observation tries again
+                    await self._in_turn(record, self._resume_if_wanted, record, life)
+
+    async def _resume_if_wanted(self, record: MachineRecord, life: MachineLife) -> None:
+        if record.life is life and life.should_run:
+            await self._change(record, self._form.resume, DomainState.RUNNING)
 
     def _look(self, records: list[MachineRecord]) -> None:
         """Look at processes and files; runs in a thread."""

@@ -25,6 +25,8 @@ class MachineLife:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     warnings: set[str] = field(default_factory=set)
     """See `DomainObservation.warnings`."""
+    should_run: bool = True
+    """False between a `suspend` and the next `resume`."""
 
 
 @dataclass(slots=True)

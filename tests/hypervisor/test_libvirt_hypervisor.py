@@ -26,7 +26,7 @@ from replica_manager.hypervisor.hypervisor import (
     HypervisorUnavailable,
 )
 from replica_manager.hypervisor.libvirt_driver import LibvirtConnection
-from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
+from replica_manager.hypervisor.libvirt_hypervisor import DISK_FULL, LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
 from replica_manager.hypervisor.probe_guest import PROBE_MARK, stopping_guest
 from replica_manager.hypervisor.virtual_machines import VirtualMachines
@@ -94,6 +94,28 @@ def test_a_disk_that_cannot_be_deleted_is_said_and_its_machine_gone_for_good() -
     async def run() -> None:
         async with libvirt_test_driver() as bench:
             await scenario(bench)
+
+    asyncio.run(run())
+
+
+def test_a_machine_that_a_full_disk_has_paused_is_resumed_unless_it_is_to_sleep(monkeypatch) -> None:
+    machines = LibvirtConnection.machines
+
+    def paused_by_errors(connection):
+        return [
+            dataclasses.replace(one, is_disk_full=one.state is DomainState.SUSPENDED) for one in machines(connection)
+        ]
+
+    async def run() -> None:
+        async with libvirt_test_driver() as bench:
+            active, passive = await bench.running(1), await bench.running(2)
+            await bench.hypervisor.suspend(passive.domain_id)
+            bench.hypervisor._connection.suspend(NAME_PREFIX + active.domain_id)  # as QEMU would
+            monkeypatch.setattr(LibvirtConnection, "machines", paused_by_errors)
+            assert DISK_FULL in (await bench.observed(active.domain_id)).warnings
+            seen = await bench.hypervisor.observe()
+            assert (seen[active.domain_id].state, seen[active.domain_id].warnings) == (DomainState.RUNNING, ())
+            assert seen[passive.domain_id].state is DomainState.SUSPENDED
 
     asyncio.run(run())
 
