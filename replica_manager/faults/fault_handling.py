@@ -116,6 +116,8 @@ class FaultHandling:
             self._stalls.clear()
             self._set_alert(self._lacks_voters(), output)
             return
+        if record.stalled_ms == 0:
+            record.stalled_ms = now_ms  # it was read from the log before the first tick
         self.clock.watch(record.sequence, now_ms, has_vote=bool(record.votes))
         outcome = self._voter.outcome_of(record)
         if isinstance(outcome, Stable) and self._cell.mode.is_best_effort:
