@@ -690,6 +690,14 @@ def test_a_sleeper_that_is_not_there_is_not_offered(why: str) -> None:
     assert bench.ordered() == []
 
 
+def test_a_stall_that_was_read_from_the_log_is_timed_from_the_first_tick() -> None:
+    bench = Bench()
+    record = bench.request()
+    bench.open_round(Stalled(1, 1, [A1], 1, True), now_ms=0)
+    bench.look(NOW_MS)
+    assert record.stalled_ms == NOW_MS
+
+
 def test_a_suspected_sleeper_comes_forward_when_no_clean_one_of_the_cell_has() -> None:
     """And before the next round, which would have it wait again."""
     bench = Bench()
