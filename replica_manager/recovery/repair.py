@@ -424,6 +424,8 @@ class Repair:
             self._try_again(fresh, "states do not come in time", output)
         elif filling.is_set and self._awaits_donors(fresh):
             self._suspect_missing(fresh, output)
+            if self._awaits_only_cancelled(fresh):
+                self._try_again(fresh, "states do not come in time", output)
         elif filling.is_set:
             # Only the order is missing: of a server in no quorum the message to others may be lost.
             fresh.is_ready_ordered = fresh.is_ready_ordered and not self._need.is_joining
@@ -442,7 +444,18 @@ class Repair:
         if fresh.vote is None:
             return
         for domain in filter(self._cell.is_present, fresh.vote.missing):
-            if is_reviving(self._cell) and self._cell.domains[domain].since > fresh.vote.point.point:
-                continue  # it has stepped in since, and its server may have cancelled the transfer for that
-            entry = Suspected(domain, "it does not give its state in time", self._cell.sequence)
-            output.proposals.append(encode_entry(entry))
+            if not self._may_be_cancelled(domain, fresh.vote):
+                entry = Suspected(domain, "it does not give its state in time", self._cell.sequence)
+                output.proposals.append(encode_entry(entry))
+
+    def _may_be_cancelled(self, donor: DomainId, vote: StateVote) -> bool:
+        """Whether a donor has changed its role since the point: its server cancels the transfer when it steps in."""
+        return is_reviving(self._cell) and self._cell.domains[donor].since > vote.point.point
+
+    def _awaits_only_cancelled(self, fresh: FreshDomain) -> bool:
+        """Whether no suspicion will end the wait for the missing states."""
+        vote = fresh.vote
+        if vote is None or vote.is_exceeded:
+            return False
+        awaited = [donor for donor in vote.missing if may_still_give(donor, self._cell)]
+        return bool(awaited) and all(self._may_be_cancelled(donor, vote) for donor in awaited)
