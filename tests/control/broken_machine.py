@@ -37,7 +37,6 @@ name = "broken"
 network = "loopback"
 state_dir = "var/état→"
 runtime_dir = "run"
-fencing = "none"
 [service]
 command = ["python3", "-m", "exec_wrapper", "--link", "unix:{channel}", "exec_wrapper.examples.key_value"]
 [hypervisor]
