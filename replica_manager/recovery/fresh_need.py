@@ -47,11 +47,7 @@ class FreshNeed:
         own = self._cell.domains_of(self._server)
         if self.is_joining:
             # Names of domains are never used again, so it reads first which ones its former lives have used (`L9`).
-            former = self.former_lives_through
-            if former is None or self._cell.sequence < former:
-                return False
-            # While its former self is live, the order has not come here yet in which that one left.
-            return self._server not in self._cell.live_servers and len(self.filled()) < self._settings.domains_to_join
+            return self.has_read_departure and len(self.filled()) < self._settings.domains_to_join
         renewal = self.renewal
         if renewal is not None:
             current = self._cell.recoveries.current
@@ -67,6 +63,12 @@ class FreshNeed:
             return False  # one of them is about to be sent to sleep
         # With nothing left the server leaves the cell instead, and comes back with two fresh domains.
         return any(record.role in (Role.ACTIVE, Role.PASSIVE) for record in own) or self.is_urgent
+
+    @property
+    def has_read_departure(self) -> bool:
+        """Whether a joining server has read the entries of its earlier runs, up to its removal from the cell."""
+        former = self.former_lives_through
+        return former is not None and self._cell.sequence >= former and self._server not in self._cell.live_servers
 
     @property
     def is_urgent(self) -> bool:

@@ -7,6 +7,7 @@ Source: design "Server crash, leave, join".
 
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.entries import Stopped, encode_entry
+from replica_manager.cell.revival import is_reviving
 from replica_manager.cell.roles import Role
 from replica_manager.core_output import CoreOutput, NamedEvent
 from replica_manager.identifiers import DomainId
@@ -45,6 +46,8 @@ class LearnerWatch:
 
     def _give_up_former(self, now_ms: int, output: CoreOutput) -> None:
         """Fresh domains of a former life of this server, which was about to join then too, or on a former image."""
+        if is_reviving(self._cell) and not self._need.has_read_departure:
+            return  # a domain that is starting at this position of the log may have got a role since
         outdated = self._need.outdated()
         for record in self._cell.domains_of(self._server):
             is_wanted = self._need.has(record.domain) and record.domain not in outdated

@@ -116,6 +116,13 @@ def test_a_domain_that_still_boots_is_destroyed_when_its_roll_out_is_halted() ->
     assert run.history.events["roll_out_halted"] >= 2
 
 
+def test_a_joining_server_retires_no_domain_on_the_evidence_of_an_old_log_position() -> None:
+    """In this seed server 2 replays the entry that began s2.g4, which became passive in the next entry."""
+    run = Run(102000496, draw_options(102000496))
+    run.go()
+    assert run.live[0].core.cell.domains[DomainId("s2.g4")].reason == "server 2 left"
+
+
 def quiet_run(seed: int = 0) -> Run:
     run = Run(seed, draw_pinned_options(seed))
     run.go()
