@@ -365,7 +365,7 @@ class FaultHandling:
         active, passive = self._cell.lasting, self._cell.domains_in(Role.PASSIVE)
         rolling, threshold, extra = self._cell.roll_outs.current, self._cell.threshold, self._settings.extra_active
         proving = "" if rolling is None else rolling.proving
-        step = plan_roles(active, passive, threshold, extra, self._newest_voters(), proving)
+        step = plan_roles(active, passive, threshold, extra, self._newest_voters(), proving, self._newest_dissenters())
         if step is None or (not step.is_promotion and self._is_stalled()):
             return
         self._planned_at = self._cell.sequence
@@ -394,6 +394,14 @@ class FaultHandling:
                     return {domain for domain, vote in record.votes.items() if vote == record.stable_digest}
                 return set(record.votes)
         return None
+
+    def _newest_dissenters(self) -> set[DomainId]:
+        """Return the domains that were outvoted on the number that `_newest_voters` looks at."""
+        if not self._cell.mode.is_best_effort:
+            return set()
+        records = (self._requests.get(number) for number in range(self._requests.last, self._requests.first - 1, -1))
+        newest = next((record for record in records if record is not None and record.stable_digest is not None), None)
+        return set() if newest is None else set(newest.votes) - (self._newest_voters() or set())
 
 
 @dataclass(slots=True)

@@ -33,6 +33,7 @@ def plan_roles(
     extra: int,
     voted: Collection[DomainId] | None,
     kept: str = "",
+    dissenters: Collection[DomainId] = (),
 ) -> Step | None:
     """Return the next step; None: roles are as wanted, or nothing can be done now.
 
@@ -43,6 +44,7 @@ def plan_roles(
         extra: active domains wanted beyond `T`.
         voted: domains that have voted on the newest stable number; None: there is none to vote on.
         kept: a domain that proves a new image, and stays active for it as long as it is not suspected.
+        dissenters: domains that were outvoted on that number, under best-effort determinism.
     """
     clean = [record for record in passive if record.is_clean_passive]
     healthy = sum(1 for record in active if not record.suspicion)
@@ -51,7 +53,9 @@ def plan_roles(
         chosen = _to_promote(active, clean)
         return Step(chosen.domain, True, f"{healthy} of {wanted} wanted domains are active and not suspected")
     if len(active) > wanted:
-        return _maybe_demote(active, threshold, voted, kept)
+        return _maybe_demote(active, threshold, voted, kept) or _maybe_demote_dissenter(
+            active, threshold, voted, kept, dissenters
+        )
     return _maybe_move(active, clean)
 
 
@@ -78,6 +82,21 @@ def _maybe_demote(
         return None
     reason = chosen.suspicion or f"{len(active)} domains are active, {threshold} suffice"
     return Step(chosen.domain, False, reason)
+
+
+def _maybe_demote_dissenter(
+    active: Sequence[DomainRecord],
+    threshold: int,
+    voted: Collection[DomainId] | None,
+    kept: str,
+    dissenters: Collection[DomainId],
+) -> Step | None:
+    """Only one dissenter is suspected at a time; a second one would keep a correct domain active in its place."""
+    names = [record.domain for record in active]
+    chosen = next((name for name in names if name in dissenters and name != kept), None)
+    if chosen is None or voted is None or sum(name in voted for name in names) < threshold:
+        return None
+    return Step(chosen, False, f"it was outvoted, and {threshold} domains suffice")
 
 
 def _maybe_move(active: Sequence[DomainRecord], clean: Sequence[DomainRecord]) -> Step | None:

@@ -163,3 +163,16 @@ def test_a_domain_that_proves_a_new_image_is_not_sent_to_sleep_unless_it_is_susp
         assert step is not None
         assert (step.domain, step.is_promotion) == (chosen, False)
         assert step.reason == (suspicion or "4 domains are active, 2 suffice")
+
+
+def test_a_dissenter_is_demoted_if_the_cell_needs_every_other_active_domain() -> None:
+    names = ("s1.g1", "s1.g2", "s2.g1", "s2.g2")
+    active = [record_of(name, Role.ACTIVE, since=since) for since, name in enumerate(names)]
+    dissenter = DomainId("s1.g2")
+    voted = {record.domain for record in active} - {dissenter}
+    assert plan_roles(active, [], 3, 0, voted) is None, "it may merely be late"
+    step = plan_roles(active, [], 3, 0, voted, dissenters={dissenter})
+    assert step is not None
+    assert (step.domain, step.is_promotion) == (dissenter, False)
+    assert plan_roles(active, [], 3, 0, voted, dissenter, {dissenter}) is None, "it proves an image"
+    assert plan_roles(active, [], 3, 0, voted - {DomainId("s1.g1")}, dissenters={dissenter}) is None
