@@ -15,7 +15,8 @@ from typing import Any, Literal, Protocol
 from exec_wrapper.wire import FromWrapper, ToWrapper, WrapperHello
 from replica_manager.execution.errors import LinkError
 from replica_manager.execution.feed import PowerAction
-from replica_manager.host_load import load_timeout
+from replica_manager.faults.starvation import Starvation
+from replica_manager.host_load import load_timeout, slowdown
 from replica_manager.hypervisor.hypervisor import (
     DiskLeft,
     DomainEvent,
@@ -90,6 +91,7 @@ class _Domain:
     """As its wrapper calls it."""
     is_hurried: bool = False
     """Whether its boot took so long that it got a full CPU share."""
+    weight: float = 1.0
     is_gone: bool = False
     is_ending: bool = False
     """Whether its destruction was asked for."""
@@ -132,6 +134,7 @@ class LocalDomains:
         self._handler = handler
         self._domains: dict[DomainId, _Domain] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._starvation = Starvation()
         self.observed: Mapping[DomainId, DomainObservation] = {}
         """The newest answer of the hypervisor."""
         self._warned: set[str] = set()
@@ -172,7 +175,7 @@ class LocalDomains:
             await self._hypervisor.define(spec)
             # A fresh domain must not take the CPU from those that serve.  A filled one boots while none does.
             is_urgent = is_filled or record.is_hurried
-            await self._hypervisor.set_cpu_weight(domain, 1.0 if is_urgent else self._background_weight)
+            await self._set_weight(record, 1.0 if is_urgent else self._background_weight)
             await self._hypervisor.start(domain)
             answer = await self._first_answer(record)
         except HypervisorError:
@@ -191,7 +194,7 @@ class LocalDomains:
         record.service = hello.service
         if record.is_hurried and not is_filled:
             with contextlib.suppress(UnknownDomain):
-                await self._hypervisor.set_cpu_weight(domain, self._background_weight)
+                await self._set_weight(record, self._background_weight)
         if record.is_gone:
             return False
         self._handler.on_domain_event("domain_booted", domain, boot_ms=round(1000 * (time.monotonic() - started_s)))
@@ -203,8 +206,11 @@ class LocalDomains:
         if record.link is not None or record.is_gone or record.is_ending:
             return
         record.is_hurried = True
-        with contextlib.suppress(HypervisorError):  # it boots on with the share that it has
-            await self._hypervisor.set_cpu_weight(record.spec.domain_id, 1.0)
+        await self._raise_weight(record)
+
+    async def _set_weight(self, record: _Domain, weight: float) -> None:
+        record.weight = weight
+        await self._hypervisor.set_cpu_weight(record.spec.domain_id, weight)
 
     async def _end_former(self, former: _Domain) -> None:
         """What was booted before may still run, and not answer: a machine is paused when its host's disk is full."""
@@ -311,9 +317,9 @@ class LocalDomains:
             case PowerAction.RESUME:
                 await self._hypervisor.resume(domain)
             case PowerAction.SERVE:
-                await self._hypervisor.set_cpu_weight(domain, 1.0)
+                await self._set_weight(record, 1.0)
             case PowerAction.YIELD:
-                await self._hypervisor.set_cpu_weight(domain, self._background_weight)
+                await self._set_weight(record, self._background_weight)
             case PowerAction.DESTROY:
                 if record.link is not None:
                     record.link.close()
@@ -388,7 +394,21 @@ class LocalDomains:
             for warning in set(seen.warnings) - self._warned:
                 self._warned.add(warning)
                 self._handler.on_domain_event("host_warning", domain, reason=warning)
+        self._relieve_starved()
         return self.observed
+
+    def _relieve_starved(self) -> None:
+        cpu_s = {
+            domain: seen.cpu_seconds
+            for domain, seen in self.observed.items()
+            if seen.state is DomainState.RUNNING and domain in self._domains and self._domains[domain].weight < 1
+        }
+        for domain in self._starvation.starved(cpu_s, slowdown(), time.monotonic()):
+            self._spawn(self._raise_weight(self._domains[domain]))
+
+    async def _raise_weight(self, record: _Domain) -> None:
+        with contextlib.suppress(HypervisorError):  # it continues with the share that it has
+            await self._set_weight(record, 1.0)
 
     def disks(self) -> dict[DomainId, Path]:
         """Return the disks of the present domains."""
