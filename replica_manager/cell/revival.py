@@ -106,10 +106,17 @@ def stays_without_domains(cell: "CellState", server: int) -> bool:
     """
     if not is_reviving(cell) or not cell.is_live(server) or any(record.server == server for record in copies(cell)):
         return False
-    count, ended = len(copies(cell)), revivable(cell)
-    if threshold_after_departure(cell) <= count < cell.threshold:
+    if departure_helps(cell):
         return False
-    return count + len(ended) >= cell.threshold or any(record.server == server for record in ended)
+    ended = revivable(cell)
+    return len(copies(cell)) + len(ended) >= cell.threshold or any(record.server == server for record in ended)
+
+
+def departure_helps(cell: "CellState") -> bool:
+    """Whether the domains that are left can answer again once a server without domains has left, and only then."""
+    present = copies(cell)
+    has_empty = not set(cell.live_servers) <= {record.server for record in present}
+    return has_empty and threshold_after_departure(cell) <= len(present) < cell.threshold
 
 
 def _newest(cell: "CellState", ended: list[DomainRecord]) -> list[DomainRecord]:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from replica_manager.cell.cell_state import CellState
 from replica_manager.cell.copies import copies, threshold_after_departure
 from replica_manager.cell.entries import Paused, RebootWanted, encode_entry
-from replica_manager.cell.revival import revivable, stays_without_domains
+from replica_manager.cell.revival import departure_helps, is_reviving, revivable, stays_without_domains
 from replica_manager.cell.roles import Role
 from replica_manager.core_output import CoreOutput, NamedEvent
 from replica_manager.execution.request_log import RequestLog, RequestRecord
@@ -25,6 +25,8 @@ HEALTHY_MS = 60_000
 ORDER_AGAIN_MS = 1_000
 LEAVE_MS = 60_000
 """A server whose domains have all ended tries so long to replace them before it leaves and so gives up their disks."""
+COMMON_CAUSE_MS = 3_000
+"""If the cell can answer only without it, it waits this long: the same cause may end the domains of the others."""
 
 
 def backoff_ms(attempt: int) -> int:
@@ -95,6 +97,8 @@ class Rebooting:
 
     def _is_short(self, now_ms: int) -> bool:
         """Whether the domains that are left cannot answer or fill a fresh one: they are too few, or do not agree."""
+        if departure_helps(self._cell):
+            return False
         if self.lacks_donors():
             return True
         running = {self._server, *self._restart.missing}  # the other live servers wait for a restart
@@ -122,10 +126,11 @@ class Rebooting:
     def may_leave(self, now_ms: int) -> bool:
         """Whether a server without domains may leave.  Its revivable domains are lost to the cell when it does."""
         cell = self._cell
-        if not stays_without_domains(cell, self._server):
-            return True
         if self._empty_since_ms is None:
             self._empty_since_ms = now_ms
+        if not stays_without_domains(cell, self._server):
+            has_disks = is_reviving(cell) and any(record.server == self._server for record in revivable(cell))
+            return not has_disks or now_ms - self._empty_since_ms >= COMMON_CAUSE_MS
         if now_ms - self._empty_since_ms < LEAVE_MS or self.is_repairing():
             return False
         record, peers = self._lowest_open(), self._restart.serving()

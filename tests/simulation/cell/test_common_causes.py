@@ -16,7 +16,7 @@ from replica_manager.intake.admission import Admission
 from replica_manager.intake.port import Outcome, Submission
 from tests.replica_manager.lockstep_cell import RecordingSink
 from tests.simulation.cell.options import ALL_END, COMMON_CAUSES, POISON, Options, quiet, with_common_cause
-from tests.simulation.cell.run import Run
+from tests.simulation.cell.run import Run, draw_options
 
 
 def newest(f: int = 1) -> Options:
@@ -186,7 +186,7 @@ def test_a_skipped_request_is_not_reported_as_executed_after_the_log_is_cut() ->
         assert [reply.outcome for reply in output.replies] == [Outcome.SKIPPED]
 
 
-def test_a_server_without_domains_leaves_at_once_if_the_others_can_answer_only_then() -> None:
+def test_a_server_without_domains_leaves_soon_if_the_others_can_answer_only_then() -> None:
     """With f = 2 a broken host and a crashed server are within the bound."""
     run = Run(0, replace(newest(2), requests_per_client=0))
     end_domains_of_server_0(run)
@@ -195,3 +195,11 @@ def test_a_server_without_domains_leaves_at_once_if_the_others_can_answer_only_t
     cell = run.servers[1].core.cell
     assert run.world.run_until(15_000_000, lambda: cell.live_servers == (1,))
     assert (cell.threshold, run.history.events["cell_reboots"]) == (2, 0)
+
+
+def test_a_server_keeps_its_disks_in_the_cell_while_a_common_cause_spreads() -> None:
+    """In this seed one server has crashed, and a silent domain is among the two that end last."""
+    run = Run(105300139, draw_options(105300139))
+    run.go()
+    assert run.history.events["cell_reboots"] > 0
+    assert run.history.events["server_leaves"] == 0
