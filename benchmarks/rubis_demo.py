@@ -30,10 +30,11 @@ from replica_manager.control.cell_up import bring_up
 from replica_manager.control.checkpoint import take_checkpoint
 from replica_manager.control.event_reader import EventQuery, read_events
 from replica_manager.event_loop import run as run_event_loop
+from replica_manager.host_load import slowdown
 from replica_manager.network import namespaces
 from replica_manager.network.address_plan import namespace_name
 from rubis_adapter.client_emulator.emulation import run_emulation
-from rubis_adapter.client_emulator.settings import EmulatorSettings, Phase, Progress
+from rubis_adapter.client_emulator.settings import DEFAULT_TIMEOUT_S, EmulatorSettings, Phase, Progress
 
 RUBIS = "rubis"
 IMAGE = "rubis-mariadb"
@@ -48,7 +49,7 @@ FULL_SESSION_S = 120
 WRITES_MIN, REFRESHES_MIN = 100, 3
 """What a session of full length must show: modifying requests, and refreshes of each passive replica."""
 SESSION_S_MAX = 1800.0
-"""A session with too few writes is repeated at twice its length, up to this length."""
+"""A session with too few writes is repeated for longer, up to this length."""
 DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "groups of child processes"}
 """What the drivers make, in words."""
 Report = Callable[[str], None]
@@ -164,7 +165,8 @@ def _serve(settings: DemoSettings, config: Config, report: Report) -> dict[str, 
     emulation, window = _run_load(settings, config, report)
     while needs_longer_session(settings, emulation | window):
         # New users are named after the seed, and a name can be registered only once.
-        settings = replace(settings, session_s=2 * settings.session_s, seed=settings.seed + 1)
+        factor = max(2.0, 1.3 * WRITES_MIN / emulation["modifying_requests"])
+        settings = replace(settings, session_s=min(SESSION_S_MAX, factor * settings.session_s), seed=settings.seed + 1)
         report(f"this machine is busy and served too few writes; repeating with {settings.session_s:.0f} s")
         emulation, window = _run_load(settings, config, report)
     last = take_checkpoint(config, CHECKPOINT_TIMEOUT_S)
@@ -281,6 +283,7 @@ def _emulate(settings: DemoSettings, config: Config, hear: Callable[[Progress], 
         session_s=settings.session_s,
         down_ramp_s=5.0,
         seed=settings.seed,
+        timeout_s=DEFAULT_TIMEOUT_S * slowdown(),  # every user queues behind all others
     )
     return run_event_loop(run_emulation(emulator, hear)).to_json()
 
