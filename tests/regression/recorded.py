@@ -24,6 +24,11 @@ def read(file: Path = FILE) -> dict[str, float]:
     return figures
 
 
+def names() -> list[str]:
+    """Return what is recorded, which is the same with every Python."""
+    return list(json.loads(FILE.read_text())["figures"])
+
+
 def write(figures: Mapping[str, float], file: Path = FILE) -> None:
     """Replace the record."""
     ordered = {name: figures[name] for name in sorted(figures)}

@@ -60,7 +60,7 @@ def test_a_record_of_another_python_is_not_compared_with(tmp_path: Path) -> None
 
 
 def test_every_recorded_figure_is_measured_by_exactly_one_test() -> None:
-    for name in recorded.read():
+    for name in recorded.names():
         owners = [belongs_to_process_cell(name), *(belongs_to_simulated(name, f) for f in F_VALUES)]
         assert sum(owners) == 1, name
         assert name.partition(".")[0] in TOLERANCES
