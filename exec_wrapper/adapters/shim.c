@@ -20,6 +20,7 @@
 #include <pthread.h>
 #include <semaphore.h>
 #include <signal.h>
+#include <spawn.h>
 #include <stdarg.h>
 #include <stdbool.h>
 #include <stdint.h>
@@ -183,18 +184,39 @@ int clearenv(void) {
     return result;
 }
 
-int execve(const char *path, char *const arguments[], char *const environment[]) {
-    if (!in_application() || !environment) return REAL(execve)(path, arguments, environment);
+static size_t count_of(char *const environment[]) {
     size_t size = 0;
-    bool has_shim = false;
-    for (; environment[size]; size++) has_shim |= !strncmp(environment[size], "SPARE_SHIM_PAGE=", 16);
-    char *extended[size + 3];
-    memcpy(extended, environment, size * sizeof *extended);
-    for (int index = 0; index < 2 && !has_shim; index++)
+    while (environment && environment[size]) size++;
+    return size;
+}
+
+/* The environment of a new program, with the shim's settings; `extended` has room for three more entries. */
+static char *const *with_shim(char *const environment[], char *extended[]) {
+    if (!in_application() || !environment) return environment;
+    size_t size = 0;
+    for (; environment[size]; size++) {
+        if (!strncmp(environment[size], "SPARE_SHIM_PAGE=", 16)) return environment;
+        extended[size] = environment[size];
+    }
+    for (int index = 0; index < 2; index++)
         if (settings[index]) extended[size++] = settings[index];
     extended[size] = NULL;
-    return REAL(execve)(path, arguments, extended);
+    return extended;
 }
+
+int execve(const char *path, char *const arguments[], char *const environment[]) {
+    char *extended[count_of(environment) + 3];
+    return REAL(execve)(path, arguments, with_shim(environment, extended));
+}
+
+#define SPAWN(name)                                                                                           \
+    int name(pid_t *pid, const char *path, const posix_spawn_file_actions_t *actions,                         \
+             const posix_spawnattr_t *attributes, char *const arguments[], char *const environment[]) {       \
+        char *extended[count_of(environment) + 3];                                                            \
+        return REAL(name)(pid, path, actions, attributes, arguments, with_shim(environment, extended));       \
+    }
+SPAWN(posix_spawn)
+SPAWN(posix_spawnp)
 
 /* PHP loads its extensions with RTLD_DEEPBIND, which bypasses a preloaded library.  This must stay a tail call: the
  * loader finds the caller's search path by the return address. */

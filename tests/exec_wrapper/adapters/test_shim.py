@@ -102,6 +102,17 @@ c.mkstemp(name); os.unlink(name.value); result.append(name.value)
     assert len({*first, *other}) == 2 * len(first)
 
 
+@pytest.mark.parametrize(("call", "program"), [("posix_spawn", "/usr/bin/head"), ("posix_spawnp", "head")])
+def test_a_spawned_program_with_an_empty_environment_follows_the_seed(run: Run, call: str, program: str) -> None:
+    code = f"""
+reading, writing = os.pipe()
+actions = [(os.POSIX_SPAWN_DUP2, writing, 1)]
+os.waitpid(os.{call}("{program}", ["head", "-c", "16", "/dev/urandom"], {{}}, file_actions=actions), 0)
+result = os.read(reading, 16)
+"""
+    assert run(code) == run(code) != run(code, seed=bytes(32))
+
+
 def test_the_stream_is_chacha20(run: Run) -> None:
     program_hash = 0
     for letter in Path(sys.executable).name.encode():
