@@ -191,7 +191,7 @@ def needs_longer_session(settings: DemoSettings, figures: dict[str, Any]) -> boo
     if settings.service != RUBIS or not FULL_SESSION_S <= settings.session_s <= SESSION_S_MAX / 2:
         return False
     is_short = figures["modifying_requests"] < WRITES_MIN or min(figures["refreshes"].values()) < REFRESHES_MIN
-    return is_short and figures["modifying_requests"] > 0 and figures["failed_requests"] == 0
+    return bool(is_short and figures["modifying_requests"] > 0 and figures["failed_requests"] == 0)
 
 
 def _faults(config: Config) -> dict[str, list[str]]:

@@ -96,8 +96,9 @@ class DomainStorage:
         """Return every disk of this server that has the name of its domain, with that domain."""
         disks: list[Path] = []
         for directory in self.directories:
-            with contextlib.suppress(OSError):  # of a failed disk: nothing can be deleted there
-                disks += directory.glob(f"s{self._server_id}.g[0-9]*")
+            # A failed disk gives errors, and nothing can be deleted there.
+            with contextlib.suppress(OSError), os.scandir(directory) as entries:
+                disks += (Path(entry.path) for entry in entries if entry.name.startswith(f"s{self._server_id}.g"))
         return _of_domains(disks)
 
     def delete_old_consoles(self, present: Container[DomainId]) -> None:
