@@ -135,8 +135,12 @@ class WitnessServer:
         if self._loss:
             report("memory_lost", {"reason": self._loss})
         self._exchange = ProgressExchange(directory, self._log_report, self._on_older_copy, is_born=is_born)
-        require_readable(self.storage, newest)
-        self.core = make_witness(config, own, self.storage, is_born=is_born, is_complete=is_complete)
+        try:
+            require_readable(self.storage, newest)
+            self.core = make_witness(config, own, self.storage, is_born=is_born, is_complete=is_complete)
+        except BaseException:
+            self.storage.close()
+            raise
         addresses, look_up = private_addresses(config), AddressLookup(config).address_of
         self._others = sorted(set(addresses) - {own})
         self.channel: PeerChannel[Message | Links] = PeerChannel(
