@@ -83,6 +83,11 @@ class SimulatedMember:
         """Send with the other messages of this turn."""
         self._outgoing.setdefault(member, []).append(message)
 
+    @property
+    def has_unsent_output(self) -> bool:
+        """Whether a pass is due, which sends what the last input has caused."""
+        return self._pass_is_due
+
     def touch(self) -> None:
         """See to it that a pass follows."""
         self._has_input = True

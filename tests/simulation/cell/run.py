@@ -156,6 +156,8 @@ class Run:
     def _is_at_rest(self) -> bool:
         if self.faults.pending_count or not self._is_finished():
             return False  # a server that stands still goes on later, and a request may be on its way
+        if any(server.has_unsent_output for server in self.live):
+            return False
         lost = self.faults.budget.lost
         up = [server.number for server in self.live]
         if up != [server.number for server in self.servers if server.number not in lost]:
