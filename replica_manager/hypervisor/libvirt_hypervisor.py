@@ -224,13 +224,15 @@ class LibvirtHypervisor:
     async def _watch_process(self, record: MachineRecord, life: MachineLife) -> None:
         """Watch the domain's process, if it is on this host: libvirt reports its end 0.2 s later, or not at all."""
         pid = await self._session.in_thread(find_process, life.uuid)
+        # A form that was written for release 0.1.0 has neither `init_process` nor `warnings`.
         if pid is None:
-            init = await self._session.in_thread(self._form.init_process, record.name)
+            init = await self._session.in_thread(getattr(self._form, "init_process", lambda _: None), record.name)
             if init is not None:
                 self._watch.watch(init, lambda end: self._end_life(record, life, end.reason))
         elif self._watch.watch(pid, lambda end: self._on_process_end(record, life, end)):
             life.pid = pid
-            life.warnings.update(await self._session.in_thread(self._form.warnings, self._connection, pid))
+            if hasattr(self._form, "warnings"):
+                life.warnings.update(await self._session.in_thread(self._form.warnings, self._connection, pid))
 
     async def _change(
         self, record: MachineRecord, call: Callable[[LibvirtConnection, str], bool], wanted: DomainState
