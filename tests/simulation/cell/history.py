@@ -144,6 +144,9 @@ class History:
             is_used = data["role"] in ("active", "passive") and data["domain"] in self.names_taken
             require(not is_used, "names of domains are never used again", data)
             self._note_switch(data["domain"], data["role"], data["reason"])
+            if data["role"] in ("active", "passive") and self.faulty.get(data["domain"]) == "WrongFirstHello":
+                # Its only lie is over and it has received the agreed state, so every rule applies to it again.
+                del self.faulty[data["domain"]]
         if kind == "repaired":
             self.repairs[server] += 1
             self.events["second repair"] += self.repairs[server] > 1
