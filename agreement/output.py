@@ -13,9 +13,9 @@ from dataclasses import dataclass
 import msgspec
 
 from agreement.changes import Change, Entry
-from agreement.configuration import Configuration
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Message
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.messages import Message
 from agreement.storage import Write
 
 

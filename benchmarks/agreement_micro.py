@@ -12,9 +12,9 @@ import time
 from collections import deque
 
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import decode_message, encode_message
-from agreement.node import Node
-from agreement.settings import AgreementSettings
+from agreement.paxos.messages import decode_message, encode_message
+from agreement.paxos.node import Node
+from agreement.paxos.settings import AgreementSettings
 
 PAYLOAD = b"x" * 128
 COMPACTION_ENTRIES = 10_000

@@ -21,14 +21,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import PROJECT, checkout_of, environment, labelled_checkout
-from benchmarks.evaluation.intervals import median_interval
-from benchmarks.evaluation.ledger import Process
 from benchmarks.evaluation.meter import Component
-from benchmarks.evaluation.usage import look_at_processes
-from benchmarks.native_rubis import DATA_SET
-from benchmarks.process_kinds import Sums, added, cpu_by_kind, difference
-from replica_manager.network import namespaces
+from benchmarks.harness.environment import PROJECT, checkout_of, environment, labelled_checkout
+from benchmarks.harness.ledger import Process
+from benchmarks.harness.native_rubis import DATA_SET
+from benchmarks.harness.process_kinds import Sums, added, cpu_by_kind, difference
+from benchmarks.harness.statistics import median_interval
+from benchmarks.harness.usage import look_at_processes
+from replica_manager.lab.network import namespaces
 
 UP_RAMP_S = 0.5
 
@@ -55,7 +55,7 @@ class Round:
 
 
 class HeldCell:
-    """A cell in a process of its own; see `benchmarks.held_cell`."""
+    """A cell in a process of its own; see `benchmarks.harness.held_cell`."""
 
     def __init__(self, label: str, process: "subprocess.Popen[str]") -> None:
         """Wait until it serves."""
@@ -112,14 +112,22 @@ def _load_command(addresses: Sequence[str], plan: LoadPlan, seed: int) -> list[s
         module = [sys.executable, "-m", "benchmarks.evaluation.auction_load", *addresses, *clients]
         pace = ["--think-time-scale", str(plan.think_time_scale), "--up-ramp-s", str(UP_RAMP_S)]
         return [*module, *pace, "--data-set", DATA_SET, "--seed", str(seed)]
-    return [sys.executable, "-m", "benchmarks.null_load", *addresses, *clients, "--warm-up-s", str(UP_RAMP_S)]
+    return [
+        sys.executable,
+        "-m",
+        "benchmarks.harness.load.closed_loop",
+        *addresses,
+        *clients,
+        "--warm-up-s",
+        str(UP_RAMP_S),
+    ]
 
 
 @contextmanager
 def held_cell(label: str, service: str, directory: Path) -> Iterator[HeldCell]:
     """Run a cell as `label` says, `MODE` or `MODE@CHECKOUT`."""
     mode, root = label.partition("@")[0], checkout_of(label)
-    command = [sys.executable, "-m", "benchmarks.held_cell", mode, service, str(directory)]
+    command = [sys.executable, "-m", "benchmarks.harness.held_cell", mode, service, str(directory)]
     process = subprocess.Popen(
         command,
         cwd=root,

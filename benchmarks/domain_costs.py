@@ -23,17 +23,17 @@ from typing import Any
 
 import pymysql
 
-from benchmarks.environment import checkout_of, environment, labelled_checkout
-from benchmarks.evaluation.intervals import median_interval
-from benchmarks.evaluation.usage import look_at_processes
-from benchmarks.fault_cell import wait_until
-from benchmarks.mix_users import MixUsers
-from benchmarks.native_rubis import DATA_SET, START_TIME_US, NativeRubis, native_rubis
-from benchmarks.process_kinds import Sums, added, cpu_by_kind, difference
-from exec_wrapper.encoding import encode_execute, encode_frame
-from exec_wrapper.framing import decode_from_wrapper
+from benchmarks.harness.environment import checkout_of, environment, labelled_checkout
+from benchmarks.harness.fault_cell import wait_until
+from benchmarks.harness.load.mix_users import MixUsers
+from benchmarks.harness.native_rubis import DATA_SET, START_TIME_US, NativeRubis, native_rubis
+from benchmarks.harness.process_kinds import Sums, added, cpu_by_kind, difference
+from benchmarks.harness.statistics import median_interval
+from benchmarks.harness.usage import look_at_processes
 from exec_wrapper.links import Channel, open_link
-from exec_wrapper.wire import FRAME_BYTES_MAX, Executed, FromWrapper, Hello, OmitUpdates, WrapperHello
+from exec_wrapper.protocol.encoding import encode_execute, encode_frame
+from exec_wrapper.protocol.framing import decode_from_wrapper
+from exec_wrapper.protocol.wire import FRAME_BYTES_MAX, Executed, FromWrapper, Hello, OmitUpdates, WrapperHello
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 BLOCK = 25

@@ -17,16 +17,16 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import environment
-from benchmarks.live_recording import LiveSession, LiveSettings, machine_cell, record_live
+from benchmarks.harness.environment import environment
+from benchmarks.harness.live_recording import LiveSession, LiveSettings, machine_cell, record_live
 from images.build import build
 from images.catalog import Catalog, Image
-from replica_manager.config import Config
-from replica_manager.control.cell_view import look
-from replica_manager.control.errors import ControlError
-from replica_manager.control.roll_wait import roll_and_wait
-from replica_manager.identifiers import DomainId, generation_of
-from replica_manager.recording.recording_file import Recording
+from replica_manager.admin.cell_view import look
+from replica_manager.admin.rollout import roll_and_wait
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.identifiers import DomainId, generation_of
+from replica_manager.records.recording.file import Recording
 
 IMAGES = ("rubis-mariadb", "rubis-postgres")
 """By server."""

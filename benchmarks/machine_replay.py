@@ -12,15 +12,15 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import environment
-from benchmarks.live_recording import LiveSession, LiveSettings, machine_cell, record_live
+from benchmarks.harness.environment import environment
+from benchmarks.harness.live_recording import LiveSession, LiveSettings, machine_cell, record_live
+from benchmarks.harness.single_domain import MachineSource
 from benchmarks.replay import ReplayReport, replay, summary_line
-from benchmarks.replay_domain import MachineSource
 from images.build import build
 from images.catalog import Catalog, Image
-from replica_manager.event_loop import run as run_event_loop
 from replica_manager.hypervisor.selection import preload_libvirt
-from replica_manager.recording.recording_file import Recording
+from replica_manager.records.recording.file import Recording
+from replica_manager.system.event_loop import run as run_event_loop
 
 IMAGE = "rubis-mariadb"
 

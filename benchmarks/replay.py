@@ -20,9 +20,9 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import environment
-from benchmarks.native_rubis import native_rubis
-from benchmarks.replay_domain import (
+from benchmarks.harness.environment import environment
+from benchmarks.harness.native_rubis import native_rubis
+from benchmarks.harness.single_domain import (
     DomainFailed,
     DomainSource,
     FreshDomain,
@@ -30,13 +30,13 @@ from benchmarks.replay_domain import (
     ProcessSource,
     fresh_domain,
 )
-from exec_wrapper.wire import Execute, Executed, NextPart, StatePart, TakeState
-from replica_manager.cell.roll_outs import FIRST_STATE_FORMAT
-from replica_manager.event_loop import run as run_event_loop
+from exec_wrapper.protocol.wire import Execute, Executed, NextPart, StatePart, TakeState
+from replica_manager.core.cell.rollouts import FIRST_STATE_FORMAT
+from replica_manager.core.transfer.checkpoint_board import StateReader
 from replica_manager.hypervisor.selection import preload_libvirt
-from replica_manager.recording.recording_file import Recording
-from replica_manager.recording.recording_format import RecordedCheckpoint, RecordedRequest
-from replica_manager.recovery.state_digests import StateReader
+from replica_manager.records.recording.file import Recording
+from replica_manager.records.recording.format import RecordedCheckpoint, RecordedRequest
+from replica_manager.system.event_loop import run as run_event_loop
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 REQUESTS_IN_FLIGHT_MAX = 64

@@ -8,13 +8,13 @@ import threading
 import time
 from typing import Callable, Optional
 
-from exec_wrapper.encoding import bounded_text, encode_frame
 from exec_wrapper.errors import LinkClosed, ProtocolError, StateInterrupted
 from exec_wrapper.links import Channel, Link
+from exec_wrapper.protocol.encoding import bounded_text, encode_frame
+from exec_wrapper.protocol.wire import Failed
 from exec_wrapper.service_adapter import ServiceAdapter
 from exec_wrapper.session import Session
 from exec_wrapper.state_stream import PartReader, StateStream, ThreadStream
-from exec_wrapper.wire import Failed
 
 COLLECT_S = 0.0002
 """How long the answers to one read are collected before they leave in one write."""

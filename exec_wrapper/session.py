@@ -8,13 +8,11 @@ so a reply can leave before the next request is executed.
 from collections import deque
 from typing import Callable, Deque, Dict, Iterator, List, Optional
 
-from exec_wrapper.encoding import encode_executed, encode_frame
 from exec_wrapper.errors import AdapterError, ProtocolError, StateInterrupted
-from exec_wrapper.framing import FrameDecoder, decode_to_wrapper
-from exec_wrapper.layout import EXECUTED_OVERHEAD_BYTES, HELLO_BYTES, HELLO_PREFIX
-from exec_wrapper.service_adapter import RequestContext, Rewindable, SequencedUpdate, ServiceAdapter
-from exec_wrapper.state_stream import InlineStream, PartReader, StateStream
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.encoding import encode_executed, encode_frame
+from exec_wrapper.protocol.framing import FrameDecoder, decode_to_wrapper
+from exec_wrapper.protocol.layout import EXECUTED_OVERHEAD_BYTES, HELLO_BYTES, HELLO_PREFIX
+from exec_wrapper.protocol.wire import (
     PROTOCOL_VERSION,
     Applied,
     ApplyUpdates,
@@ -39,6 +37,8 @@ from exec_wrapper.wire import (
     WireError,
     WrapperHello,
 )
+from exec_wrapper.service_adapter import RequestContext, Rewindable, SequencedUpdate, ServiceAdapter
+from exec_wrapper.state_stream import InlineStream, PartReader, StateStream
 
 HELD_FRAMES_MAX = 65536
 """Feed frames held back while a blocking service streams its state; a manager's window is far smaller."""

@@ -3,9 +3,9 @@
 import threading
 from typing import Callable, Iterator, List, Protocol, Tuple
 
-from exec_wrapper.encoding import encode_frame
 from exec_wrapper.errors import AdapterError, LinkClosed
-from exec_wrapper.wire import StatePart
+from exec_wrapper.protocol.encoding import encode_frame
+from exec_wrapper.protocol.wire import StatePart
 
 Emit = Callable[[bytes], None]
 

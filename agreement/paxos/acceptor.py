@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from agreement.changes import Batch, decode_batch
 from agreement.identifiers import NO_BALLOT, Ballot
-from agreement.messages import VoteReport
-from agreement.quorum import Run
-from agreement.records import StoredConfiguration
+from agreement.paxos.messages import VoteReport
+from agreement.paxos.quorum import Run
+from agreement.paxos.records import StoredConfiguration
 
 SLOW_LINK_BYTES_PER_MS = 500
 """4 Mbit/s: over a slower link a long answer is said again before it has arrived."""

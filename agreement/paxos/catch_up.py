@@ -3,11 +3,11 @@
 Source: design "Agreement stage", Log and checkpoints.
 """
 
-from agreement.context import Context
 from agreement.identifiers import MemberId
-from agreement.messages import CatchUp, LogPart, SnapshotPull, Superseded
-from agreement.records import delete_gap, discard_configurations, discard_slots, put_base, put_gap, put_promise
-from agreement.transferring import Giving
+from agreement.paxos.context import Context
+from agreement.paxos.messages import CatchUp, LogPart, SnapshotPull, Superseded
+from agreement.paxos.records import delete_gap, discard_configurations, discard_slots, put_base, put_gap, put_promise
+from agreement.paxos.snapshot_transfer import Giving
 
 
 class Serving:

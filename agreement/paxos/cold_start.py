@@ -10,10 +10,10 @@ Source: design section 3 (`witnesses = 0`).
 
 from collections.abc import Callable
 
-from agreement.context import Context, Role
 from agreement.identifiers import MemberId
-from agreement.messages import Resume, Starting
 from agreement.output import RejoinNeeded, ServerRestarted
+from agreement.paxos.context import Context, Role
+from agreement.paxos.messages import Resume, Starting
 
 
 class Restarting:

@@ -10,7 +10,7 @@ import msgspec
 
 from agreement.changes import Change, ServerJoined, ServerLeft, WitnessReplaced
 from agreement.identifiers import Identity, MemberId, MemberKind
-from agreement.quorum import QuorumRule
+from agreement.paxos.quorum import QuorumRule
 
 Seat = tuple[int, int]
 """`(number, incarnation)` of a server or a witness."""

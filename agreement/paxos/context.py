@@ -7,16 +7,16 @@ its own state and what is here, and `node` passes every input to the one that is
 import random
 from enum import Enum
 
-from agreement.acceptor import Acceptor
-from agreement.configuration import Configuration
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.log import Log
-from agreement.messages import Message
 from agreement.output import Outbox
-from agreement.proposer import Campaign, Proposer
-from agreement.records import StoredConfiguration
-from agreement.settings import AgreementSettings
-from agreement.tally import Tally
+from agreement.paxos.acceptor import Acceptor
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.log import Log
+from agreement.paxos.messages import Message
+from agreement.paxos.proposer import Campaign, Proposer
+from agreement.paxos.records import StoredConfiguration
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.tally import Tally
 
 
 class Role(Enum):

@@ -5,7 +5,7 @@ other history may take part again with its storage.
 """
 
 from agreement.changes import ServerJoined, ServerLeft, decode_stored_batch
-from agreement.records import StoredState, delete_from
+from agreement.paxos.records import StoredState, delete_from
 from agreement.storage import Write
 
 

@@ -9,13 +9,13 @@ Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 phase 1 and 2.4; desig
 
 from typing import Protocol
 
-from agreement.birth import Start
-from agreement.context import Context, Role
 from agreement.identifiers import Ballot, MemberId
-from agreement.messages import Nack, Prepare, Promise
 from agreement.output import LeaderChanged, ServerSuspected
-from agreement.proposer import Campaign
-from agreement.quorum import QuorumOutcome
+from agreement.paxos.context import Context, Role
+from agreement.paxos.messages import Nack, Prepare, Promise
+from agreement.paxos.proposer import Campaign
+from agreement.paxos.quorum import QuorumOutcome
+from agreement.paxos.startup import Start
 
 
 class Leadership(Protocol):

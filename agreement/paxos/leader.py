@@ -7,14 +7,14 @@ processors take part only when a main processor fails); design "Agreement stage"
 from collections.abc import Callable
 
 from agreement.changes import Change
-from agreement.context import Context, Role
 from agreement.identifiers import MemberId
-from agreement.messages import Accept, Decision, Heartbeat, HeartbeatAck
 from agreement.output import ServerSuspected, WitnessUsed
-from agreement.proposer import Campaign, Proposal, Proposer
-from agreement.quorum import QuorumOutcome
-from agreement.releasing import Releasing
-from agreement.voting import Voting
+from agreement.paxos.context import Context, Role
+from agreement.paxos.messages import Accept, Decision, Heartbeat, HeartbeatAck
+from agreement.paxos.proposer import Campaign, Proposal, Proposer
+from agreement.paxos.quorum import QuorumOutcome
+from agreement.paxos.voting import Voting
+from agreement.paxos.witness_release import Releasing
 
 
 class Leading:

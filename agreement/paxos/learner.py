@@ -7,12 +7,12 @@ from collections import Counter
 from typing import Protocol
 
 from agreement.changes import Batch, decode_batch, decode_stored_batch
-from agreement.configuration import Configuration
-from agreement.context import Context, Role
 from agreement.identifiers import MemberId
-from agreement.messages import CatchUp, LogPart, Superseded
 from agreement.output import ConfigurationChanged, Removed
-from agreement.records import StoredState, put_end, put_slot
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.context import Context, Role
+from agreement.paxos.messages import CatchUp, LogPart, Superseded
+from agreement.paxos.records import StoredState, put_end, put_slot
 
 ROUNDS_FOR_THE_LOG = 2
 """How often a member asks each of the others for the log before it is content with a snapshot: messages may be lost."""

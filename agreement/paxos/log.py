@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from agreement.changes import Batch, Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
-from agreement.configuration import Configuration
 from agreement.identifiers import number_follows
 from agreement.output import Delivery
-from agreement.records import BaseRecord
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.records import BaseRecord
 
 
 class LogState(NamedTuple):

@@ -10,9 +10,9 @@ Source: Lamport, "Paxos Made Simple" (2001), section 2; design "Agreement stage"
 import msgspec
 
 from agreement.changes import Batch, Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
-from agreement.configuration import Configuration
 from agreement.errors import MalformedMessage
 from agreement.identifiers import Ballot, MemberId
+from agreement.paxos.configuration import Configuration
 
 __all__ = [
     "Accept",

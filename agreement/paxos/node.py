@@ -8,16 +8,16 @@ batches.  The caller's order for an output is in `output`.
 import random
 from collections.abc import Callable, Iterable
 
-from agreement.birth import Start, begin_life, check_memory
 from agreement.changes import Change
-from agreement.configuration import Configuration
-from agreement.context import Context, Role
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.log import Log, LogState
-from agreement.messages import Message
 from agreement.output import Output
-from agreement.routing import Router
-from agreement.settings import AgreementSettings
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.context import Context, Role
+from agreement.paxos.log import Log, LogState
+from agreement.paxos.messages import Message
+from agreement.paxos.routing import Router
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.startup import Start, begin_life, check_memory
 
 
 class Node:

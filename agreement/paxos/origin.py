@@ -7,10 +7,10 @@ itself".
 from collections import deque
 
 from agreement.changes import Entry
-from agreement.context import Context, Role
 from agreement.errors import EntryTooLarge, NotAMember, ProposalQueueFull
 from agreement.identifiers import Ballot, MemberId, first_number
-from agreement.messages import Forward
+from agreement.paxos.context import Context, Role
+from agreement.paxos.messages import Forward
 
 ENTRY_OVERHEAD_BYTES = 32
 """Of one entry in a message, at most."""

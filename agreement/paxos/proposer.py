@@ -12,9 +12,9 @@ import msgspec
 
 from agreement.changes import EMPTY_BATCH, EMPTY_BATCH_RAW, Batch, Change, Entry, decode_batch, encode_batch
 from agreement.identifiers import Ballot, MemberId, number_follows
-from agreement.log import LogState, fold
-from agreement.messages import Promise, VoteReport
-from agreement.settings import AgreementSettings
+from agreement.paxos.log import LogState, fold
+from agreement.paxos.messages import Promise, VoteReport
+from agreement.paxos.settings import AgreementSettings
 
 
 class Proposal(NamedTuple):

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from agreement.changes import Change, ServerJoined, ServerLeft, WitnessReplaced
-from agreement.configuration import LAST_SERVER
-from agreement.context import Context, Role
 from agreement.identifiers import Identity, MemberId
-from agreement.leading import Leading
-from agreement.messages import ForwardChange
 from agreement.output import ChangeRefused, ServerRestarted
+from agreement.paxos.configuration import LAST_SERVER
+from agreement.paxos.context import Context, Role
+from agreement.paxos.leader import Leading
+from agreement.paxos.messages import ForwardChange
 
 
 class _Wanted(NamedTuple):

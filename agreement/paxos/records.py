@@ -15,9 +15,9 @@ from typing import cast
 
 import msgspec
 
-from agreement.configuration import Configuration
 from agreement.errors import AmnesiaError
 from agreement.identifiers import NO_BALLOT, Ballot, Identity, MemberId
+from agreement.paxos.configuration import Configuration
 from agreement.storage import DeleteRange, Discard, Put, StableStorage, Write
 
 PREFIX = b"a/"

@@ -6,15 +6,15 @@ Source: design "Agreement stage", Configurations ("every message names its confi
 from collections.abc import Callable
 from typing import assert_never
 
-from agreement.birth import Start
 from agreement.changes import ServerLeft
-from agreement.changing import Changing
-from agreement.context import Context, Role
-from agreement.electing import Electing
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.leading import Leading
-from agreement.learning import Learning
-from agreement.messages import (
+from agreement.paxos.catch_up import Serving
+from agreement.paxos.cold_start import Restarting
+from agreement.paxos.context import Context, Role
+from agreement.paxos.election import Electing
+from agreement.paxos.leader import Leading
+from agreement.paxos.learner import Learning
+from agreement.paxos.messages import (
     Accept,
     Accepted,
     Announce,
@@ -37,12 +37,12 @@ from agreement.messages import (
     Starting,
     Superseded,
 )
-from agreement.origin import Origin
-from agreement.records import StoredState
-from agreement.serving import Serving
-from agreement.starting import Restarting
-from agreement.transferring import Taking
-from agreement.voting import Voting
+from agreement.paxos.origin import Origin
+from agreement.paxos.reconfiguration import Changing
+from agreement.paxos.records import StoredState
+from agreement.paxos.snapshot_transfer import Taking
+from agreement.paxos.startup import Start
+from agreement.paxos.voting import Voting
 
 LogMessage = (
     Prepare | Promise | Accept | Accepted | Nack | Decision | Forward | ForwardChange | Heartbeat | HeartbeatAck

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from agreement.context import Context
 from agreement.errors import MalformedMessage
 from agreement.identifiers import MemberId
-from agreement.log import LogState
-from agreement.messages import SnapshotPart, SnapshotPull
 from agreement.output import LimitReached, SnapshotInstalled, SnapshotWanted
-from agreement.records import BaseRecord, put_gap
+from agreement.paxos.context import Context
+from agreement.paxos.log import LogState
+from agreement.paxos.messages import SnapshotPart, SnapshotPull
+from agreement.paxos.records import BaseRecord, put_gap
 
 PARTS_IN_FLIGHT = 4
 """Pieces asked for and not arrived: enough to fill a link, few enough for anybody's memory."""

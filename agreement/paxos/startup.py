@@ -10,11 +10,11 @@ Source: Lamport, "Paxos Made Simple" (2001), section 2.4; design "Agreement stag
 from collections.abc import Iterable
 from enum import Enum
 
-from agreement.configuration import Configuration
 from agreement.errors import AmnesiaError
 from agreement.identifiers import Identity
 from agreement.output import Outbox
-from agreement.records import StoredState, delete_everything, put_identity, read_storage
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.records import StoredState, delete_everything, put_identity, read_storage
 
 
 class Start(Enum):

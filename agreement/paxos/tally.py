@@ -5,7 +5,7 @@ to all learners".
 """
 
 from agreement.identifiers import NO_BALLOT, Ballot, MemberId
-from agreement.quorum import QuorumRule, Run
+from agreement.paxos.quorum import QuorumRule, Run
 
 
 class Tally:

@@ -6,13 +6,13 @@ Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 and 2.4.
 from collections.abc import Callable
 
 from agreement.changes import decode_batch
-from agreement.context import Context
 from agreement.identifiers import Ballot, MemberId
-from agreement.messages import Accept, Accepted, Heartbeat, HeartbeatAck, Nack, Prepare, Promise, VoteReport
 from agreement.output import LimitReached
-from agreement.proposer import Proposal
-from agreement.quorum import Run
-from agreement.records import put_promise, put_slot
+from agreement.paxos.context import Context
+from agreement.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck, Nack, Prepare, Promise, VoteReport
+from agreement.paxos.proposer import Proposal
+from agreement.paxos.quorum import Run
+from agreement.paxos.records import put_promise, put_slot
 
 
 def promise_parts(

@@ -11,14 +11,13 @@ Source: Lamport and Massa, "Cheap Paxos" (2004), section 3.
 
 from collections.abc import Iterable
 
-from agreement.acceptor import Acceptor
-from agreement.birth import Start, begin_life, check_memory
 from agreement.changes import decode_batch
-from agreement.configuration import Configuration
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Accept, Accepted, Announce, Message, Nack, Prepare, Release, Released, Superseded
 from agreement.output import LimitReached, Outbox, Output, Removed
-from agreement.records import (
+from agreement.paxos.acceptor import Acceptor
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.messages import Accept, Accepted, Announce, Message, Nack, Prepare, Release, Released, Superseded
+from agreement.paxos.records import (
     StoredConfiguration,
     StoredState,
     discard_configurations,
@@ -28,8 +27,9 @@ from agreement.records import (
     put_promise,
     put_slot,
 )
-from agreement.settings import AgreementSettings
-from agreement.voting import promise_parts
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.startup import Start, begin_life, check_memory
+from agreement.paxos.voting import promise_parts
 
 CONFIGURATIONS_MAX = 64
 """Configurations that are not released yet; each takes a server that left, so few are ever open."""

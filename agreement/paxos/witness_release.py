@@ -7,9 +7,9 @@ witness was asked for, once every server has them durably.  In a cell where noth
 Source: design "Agreement stage", What a witness may forget.
 """
 
-from agreement.context import Context
 from agreement.identifiers import MemberId
-from agreement.messages import HeartbeatAck, Release, Released
+from agreement.paxos.context import Context
+from agreement.paxos.messages import HeartbeatAck, Release, Released
 
 INTERVAL_MAX_MS = 60_000
 """A witness that does not answer is told again, ever more rarely."""

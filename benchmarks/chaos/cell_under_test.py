@@ -10,21 +10,22 @@ from pathlib import Path
 from benchmarks.chaos.fault_kinds import KINDS, Means
 from benchmarks.chaos.schedule import Schedule, Target
 from images.fault_orders import treacherous_command
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.cell_down import plan_down, take_down
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.cell_up import bring_up
-from replica_manager.control.cell_view import CellView, look
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlTimeout
-from replica_manager.control.keeper_process import end_keeper
-from replica_manager.control.leftovers import find_machines, find_marked
-from replica_manager.control.member_process import member_command, start_member
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
-from replica_manager.control.processes import ProcessIdentity, identify, send, wait_until_ended
-from replica_manager.network import local_cell, namespaces
-from replica_manager.network.address_plan import namespace_name
+from replica_manager.admin.cell_view import CellView, look
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.address_plan import namespace_name
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.cleanup import find_machines, find_marked
+from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.member_process import member_command, start_member
+from replica_manager.lab.network import namespaces
+from replica_manager.lab.network import topology as local_cell
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.supervisor.process import end_keeper
+from replica_manager.lab.up import bring_up
+from replica_manager.protocol.control_errors import ControlTimeout
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.system.processes import ProcessIdentity, identify, send, wait_until_ended
 
 Report = Callable[[str], None]
 

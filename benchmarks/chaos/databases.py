@@ -7,8 +7,8 @@ from pathlib import Path
 from benchmarks.chaos.key_value_load import tokens_in
 from exec_wrapper.examples.key_value_commands import decode_fields
 from exec_wrapper.examples.key_value_files import KeyValueFiles
-from replica_manager.config import Config
-from replica_manager.domain_storage import disk_name
+from replica_manager.config.schema import Config
+from replica_manager.server.domains.disks import disk_name
 
 DATA_DIRECTORY = "data"
 """Of the key-value store, below the disk of a domain of child processes."""

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from benchmarks.chaos.schedule import Schedule
-from benchmarks.environment import UNKNOWN
+from benchmarks.harness.environment import UNKNOWN
 
 
 def schedule_digest(schedule: Schedule) -> str:

@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 
 from benchmarks.chaos.evidence import RUNNER, Event, Straightener, event_id
-from replica_manager.cell_paths import CellPaths
-from replica_manager.clock import SystemClock
-from replica_manager.control.event_file import EventFile
-from replica_manager.control.event_log import EventLog
+from replica_manager.config.paths import CellPaths
+from replica_manager.records.events.file import EventFile
+from replica_manager.records.events.log import EventLog
+from replica_manager.system.clock import SystemClock
 
 
 class EventTail:

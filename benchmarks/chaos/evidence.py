@@ -9,7 +9,7 @@ from typing import Any
 
 from benchmarks.chaos.fault_kinds import FaultKind, Sign
 from benchmarks.chaos.schedule import Target
-from replica_manager.execution.domain_answers import GAVE_UP
+from replica_manager.core.domain_answers import GAVE_UP
 
 Event = Mapping[str, Any]
 

@@ -13,14 +13,14 @@ from benchmarks.chaos.cell_under_test import CellUnderTest
 from benchmarks.chaos.disk_faults import fill
 from benchmarks.chaos.event_tail import EventTail
 from benchmarks.chaos.fault_kinds import KINDS, Means
-from benchmarks.chaos.load_thread import Load
 from benchmarks.chaos.schedule import FaultPart, Target
+from benchmarks.harness.load.thread import Load
 from images.fault_orders import FaultKind as OrderedKind
 from images.fault_orders import FaultOrder
-from replica_manager.config_addresses import parse_address
-from replica_manager.control.cell_view import CellView
-from replica_manager.control.errors import ControlError
-from replica_manager.network import cuts
+from replica_manager.admin.cell_view import CellView
+from replica_manager.lab.network import partitions as cuts
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.protocol.control_errors import ControlError
 
 AMOUNTS = {"slow": 3000, "flood": 2000, "garbage": 1000}
 """What a fault does if the schedule does not say how much."""

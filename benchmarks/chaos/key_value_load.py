@@ -7,17 +7,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.chaos.load_thread import LoadFailed, LoadThread, Phases
-from benchmarks.chaos.tally import Tally
-from benchmarks.chaos.tokens import Ledger
+from benchmarks.harness.load.tally import Tally
+from benchmarks.harness.load.thread import LoadFailed, LoadThread, Phases
+from benchmarks.harness.load.tokens import Ledger
 from benchmarks.linearizability.recorded import HistoryWriter
 from exec_wrapper.examples.key_value_commands import encode_append, encode_echo, encode_get, encode_set
 from images.fault_orders import FaultOrder, key_value_read, key_value_write
 from replica_manager.client.errors import CellUnreachable
 from replica_manager.client.failover_client import ClientSession, FailoverClient
 from replica_manager.client.failover_values import FailoverSettings, Noted
-from replica_manager.config_addresses import Address
 from replica_manager.intake.port import Outcome
+from replica_manager.protocol.addresses import Address
 
 JOURNAL = b"journal."
 """Keys to which tokens are appended; see `tokens_in`."""

@@ -24,20 +24,20 @@ from benchmarks.chaos.evidence import observe, wrong_convictions
 from benchmarks.chaos.fault_kinds import KINDS, Means
 from benchmarks.chaos.injection import Injected, Injector
 from benchmarks.chaos.key_value_load import KeyValueLoad, KeyValueSettings
-from benchmarks.chaos.load_thread import Load, LoadFailed
 from benchmarks.chaos.plot import draw, is_plot_possible
 from benchmarks.chaos.schedule import Schedule, StepPart
-from benchmarks.chaos.tokens import Accounts
 from benchmarks.chaos.verdict import Outcome, report_of, summary_lines
-from benchmarks.environment import commit, environment
+from benchmarks.harness.environment import commit, environment
+from benchmarks.harness.load.thread import Load, LoadFailed
+from benchmarks.harness.load.tokens import Accounts
+from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.model import KeyValueModel
 from benchmarks.linearizability.recorded import read_history
-from benchmarks.run_directory import alone_in, replace_cell
+from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
 from replica_manager.client.failover_values import Noted
-from replica_manager.control.checkpoint import Checkpoint, take_checkpoint
-from replica_manager.control.errors import ControlError
-from replica_manager.member_addresses import framed_address
+from replica_manager.config.member_addresses import framed_address
+from replica_manager.protocol.control_errors import ControlError
 
 POLL_S = 0.1
 LOOK_S = 0.4
@@ -115,7 +115,7 @@ def _build_images(settings: ChaosSettings, report: Report) -> None:
         return
     from images.build import build
     from images.catalog import Catalog
-    from replica_manager.control.cli.image import ProgressLine
+    from replica_manager.cli.image import ProgressLine
 
     names = [TREACHEROUS[settings.schedule.cell.service]]
     names += [ROUNDING] if rounding_servers(settings.schedule) else []

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from benchmarks.chaos.fault_kinds import KINDS, Means, Place
 from benchmarks.chaos.schedule import FaultPart, Schedule
-from replica_manager.config import CELL_NAME_PATTERN
-from replica_manager.config_check import read_text
-from replica_manager.config_decode import decode_as
-from replica_manager.config_findings import ConfigError, Finding, Report
-from replica_manager.config_positions import KeyPath, find_positions
-from replica_manager.config_syntax import parse
+from replica_manager.config.decode import decode_as
+from replica_manager.config.findings import ConfigError, Finding, Report
+from replica_manager.config.loader import read_text
+from replica_manager.config.positions import KeyPath, find_positions
+from replica_manager.config.schema import CELL_NAME_PATTERN
+from replica_manager.config.syntax import parse
 
 SHIPPED = Path(__file__).parent / "schedules"
 _DOMAIN = re.compile(r"s(?P<server>\d+)\.(?P<role>active|passive)")

@@ -6,10 +6,10 @@ from typing import Any, Literal
 
 import click
 
-from replica_manager.control.cli.bench_services import services_command
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import output_option
-from replica_manager.control.cli.output import console, print_json, progress, table
+from benchmarks.commands.bench_services import services_command
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import output_option
+from replica_manager.cli.output import console, print_json, progress, table
 
 fresh_option = click.option("--fresh", is_flag=True, help="Measure anew; earlier samples are moved aside.")
 
@@ -137,7 +137,7 @@ def null_command(
     Subprocess domains with the key-value service, f = 1, witnesses, 128-byte requests, everything on this machine,
     the agreement log synced; beside it, interleaved, the same client against the bare service.
     """
-    from benchmarks.null_benchmark import NullSettings, run_null_benchmark
+    from benchmarks.null.run import NullSettings, run_null_benchmark
 
     settings = NullSettings(
         directory.absolute(),
@@ -212,8 +212,8 @@ def faults_command(
     of RUBiS; with virtual machines or containers it needs root, with virtual machines an hour or two.  The exit code
     is 1 if a bar is missed.
     """
-    from benchmarks.fault_benchmark import PARTS, FaultBenchmark, FaultSettings, summary_lines
-    from benchmarks.fault_throughput import ThroughputSettings
+    from benchmarks.faults.run import PARTS, FaultBenchmark, FaultSettings, summary_lines
+    from benchmarks.faults.throughput import ThroughputSettings
 
     settings = FaultSettings(
         directory.absolute(),
@@ -412,10 +412,10 @@ def recovery_command(
     beside them, in child processes whatever the driver.  The exit code is 1 if a bar is missed.  With virtual machines
     or containers it needs root, and an hour or two; the same command goes on with the part that was interrupted.
     """
-    from benchmarks.recovery_benchmark import PARTS, RecoveryBenchmark, RecoverySettings, summary_lines
-    from benchmarks.recovery_data_set import DataSetSettings
-    from benchmarks.recovery_session import SessionSettings
-    from benchmarks.recovery_state import StateSettings
+    from benchmarks.recovery.data_set import DataSetSettings
+    from benchmarks.recovery.large_state import StateSettings
+    from benchmarks.recovery.run import PARTS, RecoveryBenchmark, RecoverySettings, summary_lines
+    from benchmarks.recovery.session import SessionSettings
 
     settings = RecoverySettings(
         directory.absolute(),

@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import output_option
-from replica_manager.control.cli.output import console, print_json, progress, table
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import output_option
+from replica_manager.cli.output import console, print_json, progress, table
 
 SERVICES = ("wordpress", "mediawiki", "dokuwiki", "django")
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import click
 
-from replica_manager.control.cli.options import output_option
-from replica_manager.control.cli.output import print_json, progress
+from replica_manager.cli.options import output_option
+from replica_manager.cli.output import print_json, progress
 
 
 @click.command()

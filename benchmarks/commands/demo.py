@@ -5,8 +5,8 @@ from typing import Literal
 
 import click
 
-from replica_manager.control.cli.options import output_option
-from replica_manager.control.cli.output import print_json, progress
+from replica_manager.cli.options import output_option
+from replica_manager.cli.output import print_json, progress
 
 
 @click.command()
@@ -57,7 +57,7 @@ def demo(
     machines, or with `--driver lxc` containers), runs the users, compares all states, and stops everything.  RUBiS
     gets its bidding mix; on the other sites users log in, create, edit, upload 5 MB, search and read.  Needs root.
     """
-    from benchmarks.rubis_demo import RUBIS, DemoSettings, run_demo
+    from benchmarks.demo.run import RUBIS, DemoSettings, run_demo
     from benchmarks.sites import demo_site
 
     settings = DemoSettings(

@@ -14,25 +14,25 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.environment import environment
-from benchmarks.image_building import build_image
-from benchmarks.machine_traces import left_behind, machine_traces
-from benchmarks.run_directory import alone_in, replace_cell
-from benchmarks.session_window import Moment, look_now, window_figures
+from benchmarks.harness.environment import environment
+from benchmarks.harness.image_building import build_image
+from benchmarks.harness.machine_traces import left_behind, machine_traces
+from benchmarks.harness.run_directory import alone_in, replace_cell
+from benchmarks.harness.session_window import Moment, look_now, window_figures
 from benchmarks.sites import demo_site
 from benchmarks.sites.users import UserSettings, run_users
-from replica_manager.config import Config
-from replica_manager.config_addresses import parse_address
-from replica_manager.control.alarms import alarm_of
-from replica_manager.control.cell_down import take_down_whole
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.cell_up import bring_up
-from replica_manager.control.checkpoint import take_checkpoint
-from replica_manager.control.event_reader import EventQuery, read_events
-from replica_manager.event_loop import run as run_event_loop
-from replica_manager.host_load import slowdown
-from replica_manager.network import namespaces
-from replica_manager.network.address_plan import namespace_name
+from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.config.address_plan import namespace_name
+from replica_manager.config.schema import Config
+from replica_manager.lab.down import take_down_whole
+from replica_manager.lab.network import namespaces
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.up import bring_up
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.records.events.alarms import alarm_of
+from replica_manager.system.event_loop import run as run_event_loop
+from replica_manager.system.host_load import slowdown
 from rubis_adapter.client_emulator.emulation import run_emulation
 from rubis_adapter.client_emulator.settings import DEFAULT_TIMEOUT_S, EmulatorSettings, Phase, Progress
 

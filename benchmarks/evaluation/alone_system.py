@@ -9,18 +9,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from benchmarks.environment import PROJECT
 from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.meter import Component
 from benchmarks.evaluation.samples import Refresh
 from benchmarks.evaluation.services import Service
 from benchmarks.evaluation.system import Bytes
-from benchmarks.evaluation.usage import traffic_beside
-from benchmarks.fault_cell import NotInTime
-from benchmarks.null_cell import directory_mark
-from replica_manager.config_addresses import Address
+from benchmarks.harness.cell import directory_mark
+from benchmarks.harness.environment import PROJECT
+from benchmarks.harness.fault_cell import NotInTime
+from benchmarks.harness.usage import traffic_beside
 from replica_manager.hypervisor.console import last_words
-from replica_manager.network import namespaces
+from replica_manager.lab.network import namespaces
+from replica_manager.protocol.addresses import Address
 
 ResultT = TypeVar("ResultT")
 END_TIMEOUT_S = 30.0
@@ -128,7 +128,7 @@ def _end(process: "subprocess.Popen[str]") -> None:
 
 
 def _switch_on_loopback() -> None:
-    from replica_manager.network.bridges import links
+    from replica_manager.lab.network.bridges import links
 
     with links() as devices:
         devices.switch_on("lo")

@@ -8,8 +8,8 @@ import argparse
 import json
 import sys
 
-from replica_manager.config_addresses import parse_address
-from replica_manager.event_loop import run
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.system.event_loop import run
 from rubis_adapter.client_emulator.emulation import run_emulation
 from rubis_adapter.client_emulator.settings import EmulatorSettings
 from rubis_adapter.population.data_sets import data_set

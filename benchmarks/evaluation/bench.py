@@ -28,10 +28,10 @@ from benchmarks.evaluation.services import Service, prepared
 from benchmarks.evaluation.system import System
 from benchmarks.evaluation.systems import Place, remove_all_systems, remove_system, running
 from benchmarks.evaluation.update_cost import UpdateCost, update_cost
-from benchmarks.fault_cell import Report
-from benchmarks.load_process import LoadFailed
-from benchmarks.native_rubis import native_rubis
-from benchmarks.run_directory import databases_of
+from benchmarks.harness.fault_cell import Report
+from benchmarks.harness.load.process import LoadFailed
+from benchmarks.harness.native_rubis import native_rubis
+from benchmarks.harness.run_directory import databases_of
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 WARM_UP_LOAD = Load(16, 0.0)

@@ -9,13 +9,13 @@ from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.meter import Component
 from benchmarks.evaluation.samples import Refresh
 from benchmarks.evaluation.system import Bytes
-from benchmarks.evaluation.usage import Traffic, traffic_beside
-from benchmarks.fault_cell import FaultCell, wait_until
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config_addresses import Address
-from replica_manager.control.errors import ControlError
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
-from replica_manager.network.local_cell import PRIVATE, PUBLIC
+from benchmarks.harness.fault_cell import FaultCell, wait_until
+from benchmarks.harness.usage import Traffic, traffic_beside
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.network.topology import PRIVATE, PUBLIC
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
 
 ResultT = TypeVar("ResultT")
 READY_TIMEOUT_S = 600.0

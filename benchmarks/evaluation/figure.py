@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from benchmarks.evaluation.intervals import Interval, median_interval, ratio_interval
+from benchmarks.harness.statistics import Interval, median_interval, ratio_interval
 
 ROUNDS_MIN: Final = 7
 """With fewer a figure is told and not judged."""

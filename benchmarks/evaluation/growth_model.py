@@ -25,17 +25,17 @@ from typing import Final, NamedTuple
 
 from agreement.changes import Batch, Entry, encode_batch
 from agreement.identifiers import Ballot, MemberId
-from agreement.messages import Accept, Accepted, Heartbeat, HeartbeatAck
-from agreement.records import put_slot
+from agreement.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck
+from agreement.paxos.records import put_slot
 from agreement.storage import Put
-from replica_manager.cell.entries import Request, encode_entry
-from replica_manager.config import TimeoutsSection
-from replica_manager.execution.domain_answers import REPEATED_PARTS
-from replica_manager.identifiers import CLIENT_ID_BYTES
-from replica_manager.ordering.peer_codec import PeerCodec
-from replica_manager.ordering.peer_link import LENGTH
-from replica_manager.ordering.peer_transport import FRAME_BYTES_MAX
-from replica_manager.peer_messages import DIGEST_BYTES, PeerMessage, Position, StateDigests, Votes
+from replica_manager.config.schema import TimeoutsSection
+from replica_manager.core.cell.entries import Request, encode_entry
+from replica_manager.core.domain_answers import REPEATED_PARTS
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
+from replica_manager.protocol.peer_messages import DIGEST_BYTES, PeerMessage, Position, StateDigests, Votes
+from replica_manager.server.peers.codec import PeerCodec
+from replica_manager.server.peers.link import LENGTH
+from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 
 TLS_RECORD_BYTES: Final = 22
 """Head, type and tag of a record.  Source: RFC 8446, section 5.2; AES-GCM and ChaCha20-Poly1305 alike."""

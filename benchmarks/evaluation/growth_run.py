@@ -9,9 +9,9 @@ from benchmarks.evaluation.load_run import MARGIN_S, LoadProcess
 from benchmarks.evaluation.matrix import GROWTH_RAMP_S, GrowthWork
 from benchmarks.evaluation.meter import Component, Meter, load_average
 from benchmarks.evaluation.samples import GrowthSample, StateSample
-from benchmarks.fault_cell import Report
-from benchmarks.recovery_run import run_recovery, wait_until_at_rest
-from benchmarks.recovery_state import fill
+from benchmarks.harness.fault_cell import Report
+from benchmarks.recovery.large_state import fill
+from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 
 VALUE_BYTES = 65_536
 """Of a state: as few requests as possible."""
@@ -28,7 +28,7 @@ def measure_growth(system: CellSystem, work: GrowthWork) -> GrowthSample:
     """
     system.wait_until_ready()
     before_load = load_average()
-    command = [sys.executable, "-m", "benchmarks.null_load"]
+    command = [sys.executable, "-m", "benchmarks.harness.load.closed_loop"]
     # Not only to the leader: most clients of a cell are connected to another server.
     command += [f"{address.host}:{address.port}" for address in system.addresses]
     command += ["--clients", str(work.clients), "--warm-up-s", str(GROWTH_RAMP_S), "--session-s", str(work.session_s)]

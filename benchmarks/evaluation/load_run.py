@@ -8,13 +8,13 @@ import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from benchmarks.environment import PROJECT
 from benchmarks.evaluation.matrix import LoadWork
 from benchmarks.evaluation.meter import INTERVAL_S, TIMELINE_INTERVAL_S, Component, Meter, load_average
 from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import LoadSample, Refresh
 from benchmarks.evaluation.system import Bytes, System
-from benchmarks.load_process import LoadFailed, last_line, require_ready
+from benchmarks.harness.environment import PROJECT
+from benchmarks.harness.load.process import LoadFailed, last_line, require_ready
 
 MARGIN_S = 120.0
 """Beyond the phases: for the last replies, and for a machine that is busy."""
@@ -161,7 +161,14 @@ def _auction(addresses: list[str], work: LoadWork, profile: Profile, seed: int) 
 
 
 def _store(addresses: list[str], work: LoadWork) -> list[str]:
-    command = [sys.executable, "-m", "benchmarks.null_load", *addresses, "--clients", str(work.load.clients)]
+    command = [
+        sys.executable,
+        "-m",
+        "benchmarks.harness.load.closed_loop",
+        *addresses,
+        "--clients",
+        str(work.load.clients),
+    ]
     command += ["--warm-up-s", "0.5", "--session-s", str(work.session_s)]
     return [*command, "--update-bytes", str(work.update_bytes)]
 

@@ -10,16 +10,16 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
-from benchmarks.cell_clients import RequestFailed
-from benchmarks.chaos import load_thread
 from benchmarks.evaluation.matrix import Point, Stage
 from benchmarks.evaluation.samples import FAILURE, Failure
-from benchmarks.fault_cell import NotInTime, Report
-from benchmarks.journal import Journal
-from benchmarks.load_process import LoadFailed
-from benchmarks.replay_domain import DomainFailed
-from replica_manager.control.errors import ControlError
-from replica_manager.hypervisor.hypervisor import HypervisorError
+from benchmarks.harness.fault_cell import NotInTime, Report
+from benchmarks.harness.journal import Journal
+from benchmarks.harness.load import thread as load_thread
+from benchmarks.harness.load.clients import RequestFailed
+from benchmarks.harness.load.process import LoadFailed
+from benchmarks.harness.single_domain import DomainFailed
+from replica_manager.hypervisor.interface import HypervisorError
+from replica_manager.protocol.control_errors import ControlError
 from rubis_adapter.errors import ServiceFailed
 
 ATTEMPTS = 3

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Self
 
-from benchmarks.evaluation.ledger import FamilyLedger, Process, Use, family_of
 from benchmarks.evaluation.samples import ComponentUse
-from benchmarks.evaluation.usage import (
+from benchmarks.harness.ledger import FamilyLedger, Process, Use, family_of
+from benchmarks.harness.usage import (
     EnergyMeter,
     look_at_processes,
     memory_bytes,

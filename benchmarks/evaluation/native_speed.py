@@ -3,12 +3,12 @@
 import asyncio
 from pathlib import Path
 
-from benchmarks.fault_cell import Report
-from benchmarks.image_building import build_image
-from benchmarks.null_cell import KEY_VALUE, Driver
+from benchmarks.harness.cell import KEY_VALUE, Driver
+from benchmarks.harness.fault_cell import Report
+from benchmarks.harness.image_building import build_image
 from images.catalog import Catalog
-from replica_manager.hypervisor.acceleration import AccelerationChoice
 from replica_manager.hypervisor.libvirt_selection import acceleration_chooser
+from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice
 
 
 def native_driver(images: Path, report: Report) -> Driver:

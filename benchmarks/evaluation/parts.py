@@ -5,11 +5,11 @@ from typing import Any
 
 from benchmarks.evaluation.matrix import CrashWork, LatencyWork, RecoveryWork
 from benchmarks.evaluation.profile import Profile
-from benchmarks.fault_benchmark import FaultBenchmark, FaultSettings
-from benchmarks.fault_cell import Report
-from benchmarks.fault_throughput import ThroughputSettings
-from benchmarks.recovery_benchmark import RecoveryBenchmark, RecoverySettings
-from benchmarks.recovery_session import SessionSettings
+from benchmarks.faults.run import FaultBenchmark, FaultSettings
+from benchmarks.faults.throughput import ThroughputSettings
+from benchmarks.harness.fault_cell import Report
+from benchmarks.recovery.run import RecoveryBenchmark, RecoverySettings
+from benchmarks.recovery.session import SessionSettings
 
 CRASH = ThroughputSettings(saturation_s=2.0, before_s=2, after_s=3)
 

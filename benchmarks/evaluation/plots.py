@@ -5,18 +5,19 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from benchmarks import fault_plots, recovery_plots
 from benchmarks.evaluation.figures import load_samples
 from benchmarks.evaluation.footprint_plot import ROLE_COLORS, draw_cell, draw_servers, relative_footprints
 from benchmarks.evaluation.growth_figures import growth_points, state_points
 from benchmarks.evaluation.growth_plot import draw_growth
-from benchmarks.evaluation.intervals import median_interval
 from benchmarks.evaluation.load_figures import private_bytes, scaling_samples
 from benchmarks.evaluation.matrix import reference_key
 from benchmarks.evaluation.panels import COLORS, KIB, MARKERS, NAMES, Axes, modes_in, panels
 from benchmarks.evaluation.part_figures import fault_document, recovery_loads
 from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import LoadSample
+from benchmarks.faults import plots as fault_plots
+from benchmarks.harness.statistics import median_interval
+from benchmarks.recovery import plots as recovery_plots
 
 NAMES_OF_PICTURES = (
     "throughput-clients", "update-cost", "cpu-time", "footprint-servers", "footprint-cell", "scaling", "growth",

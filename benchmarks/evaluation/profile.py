@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-from benchmarks.null_cell import Driver
+from benchmarks.harness.cell import Driver
 
 Mode = Literal["alone", "crash", "appbft", "spare"]
 MODES: Final[tuple[Mode, ...]] = ("alone", "crash", "appbft", "spare")

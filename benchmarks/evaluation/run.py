@@ -5,7 +5,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import commit, environment, is_on_real_disk
 from benchmarks.evaluation.bench import open_bench
 from benchmarks.evaluation.figure import Figure
 from benchmarks.evaluation.figures import figures
@@ -16,11 +15,12 @@ from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import RUN
 from benchmarks.evaluation.systems import Place, may_make_networks, remove_all_systems
 from benchmarks.evaluation.tables import report_text
-from benchmarks.fault_cell import Report
-from benchmarks.fault_plots import can_plot
-from benchmarks.journal import Journal
-from benchmarks.null_benchmark import NotOnDisk
-from benchmarks.run_directory import DATABASES
+from benchmarks.faults.plots import can_plot
+from benchmarks.harness.environment import commit, environment, is_on_real_disk
+from benchmarks.harness.fault_cell import Report
+from benchmarks.harness.journal import Journal
+from benchmarks.harness.run_directory import DATABASES
+from benchmarks.null.run import NotOnDisk
 
 
 @dataclass(frozen=True)

@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from benchmarks.fault_cell import Report
-from benchmarks.image_building import build_image
-from benchmarks.native_rubis import START_TIME_US, NativeRubis, native_rubis
-from benchmarks.null_cell import KEY_VALUE, Driver, MeasuredService
+from benchmarks.harness.cell import KEY_VALUE, Driver, MeasuredService
+from benchmarks.harness.fault_cell import Report
+from benchmarks.harness.image_building import build_image
+from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis, native_rubis
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
-BARE = (sys.executable, "-m", "benchmarks.bare_service", "--until-stdin-closes")
+BARE = (sys.executable, "-m", "benchmarks.harness.bare_service", "--until-stdin-closes")
 RUBIS = MeasuredService("http", image="rubis-mariadb", settings=f"clock_start_us = {START_TIME_US}\n")
 
 

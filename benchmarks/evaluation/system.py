@@ -6,7 +6,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.meter import Component
 from benchmarks.evaluation.samples import Refresh
-from replica_manager.config_addresses import Address
+from replica_manager.protocol.addresses import Address
 
 ResultT = TypeVar("ResultT")
 

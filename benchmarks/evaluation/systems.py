@@ -12,9 +12,9 @@ from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.services import Service
 from benchmarks.evaluation.system import System
-from benchmarks.fault_cell import FaultCell, Report
-from benchmarks.null_cell import Driver, MeasuredPlan, measured_cell
-from benchmarks.run_directory import remove_run
+from benchmarks.harness.cell import Driver, MeasuredPlan, measured_cell
+from benchmarks.harness.fault_cell import FaultCell, Report
+from benchmarks.harness.run_directory import remove_run
 
 
 def may_make_networks() -> bool:

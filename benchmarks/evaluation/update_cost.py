@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from typing import Any
 from urllib.parse import urlencode
 
-from benchmarks.native_rubis import START_TIME_US, NativeRubis
+from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis
+from exec_wrapper.protocol.wire import Executed
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
-from exec_wrapper.wire import Executed
 from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.auction.addresses import SERVLETS
 from rubis_adapter.guest import ReplicaOfRubis

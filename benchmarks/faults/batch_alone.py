@@ -13,9 +13,9 @@ from statistics import median
 from typing import Any
 
 from benchmarks.chaos.cell_under_test import DATA_SET_START_US
-from benchmarks.fault_service import FaultService
-from benchmarks.replay_domain import DomainFailed, DomainSource, FreshDomain, fresh_domain
-from exec_wrapper.wire import Applied, ApplyUpdates, Execute, Executed
+from benchmarks.harness.services import FaultService
+from benchmarks.harness.single_domain import DomainFailed, DomainSource, FreshDomain, fresh_domain
+from exec_wrapper.protocol.wire import Applied, ApplyUpdates, Execute, Executed
 
 BATCHES = 3
 """Of each size; the first batch of all is not counted: caches, first connections."""

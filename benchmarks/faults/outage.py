@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable
 from typing import Any, Literal
 
-from benchmarks.fault_cell import FaultCell, NotInTime, Report, kill
-from benchmarks.load_process import LoadProcess, LoadResult, longest_gap_ms
-from replica_manager.control.processes import send
-from replica_manager.network.address_plan import namespace_name
+from benchmarks.harness.fault_cell import FaultCell, NotInTime, Report, kill
+from benchmarks.harness.load.process import LoadProcess, LoadResult, longest_gap_ms
+from replica_manager.config.address_plan import namespace_name
+from replica_manager.system.processes import send
 
 Outage = Literal["killed", "frozen", "cut"]
 CLIENTS = 16

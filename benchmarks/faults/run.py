@@ -16,18 +16,18 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Literal
 
-from benchmarks.batch_alone import measure_batches
-from benchmarks.cell_clients import CellClients
-from benchmarks.environment import environment
-from benchmarks.fault_cell import CellPlan, Driver, FaultCell, Report, fault_cell
-from benchmarks.fault_latency import Fault, LatencyRun, worst_medians
-from benchmarks.fault_outage import Outage, measure_outage
-from benchmarks.fault_plots import can_plot, plot_report
-from benchmarks.fault_service import SERVICES, ServiceName
-from benchmarks.fault_throughput import SHARE_WANTED, ThroughputSettings, measure_throughput
-from benchmarks.image_building import build_image
-from benchmarks.replay_domain import DomainSource, MachineSource, ProcessSource
-from benchmarks.wake_up import measure_wake_up
+from benchmarks.faults.batch_alone import measure_batches
+from benchmarks.faults.latency import Fault, LatencyRun, worst_medians
+from benchmarks.faults.outage import Outage, measure_outage
+from benchmarks.faults.plots import can_plot, plot_report
+from benchmarks.faults.throughput import SHARE_WANTED, ThroughputSettings, measure_throughput
+from benchmarks.faults.wake_up import measure_wake_up
+from benchmarks.harness.environment import environment
+from benchmarks.harness.fault_cell import CellPlan, Driver, FaultCell, Report, fault_cell
+from benchmarks.harness.image_building import build_image
+from benchmarks.harness.load.clients import CellClients
+from benchmarks.harness.services import SERVICES, ServiceName
+from benchmarks.harness.single_domain import DomainSource, MachineSource, ProcessSource
 
 PassiveMode = Literal["suspended", "running"]
 Part = Literal["wake-up", "latency", "throughput", "outage"]

@@ -9,8 +9,15 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.fault_cell import FaultCell, Report, kill
-from benchmarks.load_process import LoadProcess, LoadResult, count_between, longest_gap_ms, per_second, recovered_ms
+from benchmarks.harness.fault_cell import FaultCell, Report, kill
+from benchmarks.harness.load.process import (
+    LoadProcess,
+    LoadResult,
+    count_between,
+    longest_gap_ms,
+    per_second,
+    recovered_ms,
+)
 
 SHARE_WANTED = 0.8
 EDGE_S = 1

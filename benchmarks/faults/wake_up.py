@@ -8,10 +8,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from benchmarks.evaluation.intervals import median_interval
-from benchmarks.fault_timeline import percentile
-from benchmarks.replay_domain import DomainSource, FreshDomain, fresh_domain
-from replica_manager.execution.feed import PowerAction
+from benchmarks.faults.timeline import percentile
+from benchmarks.harness.single_domain import DomainSource, FreshDomain, fresh_domain
+from benchmarks.harness.statistics import median_interval
+from replica_manager.core.execution.feed import PowerAction
 
 ROUNDS = 50
 ACTIONS = (PowerAction.SUSPEND, PowerAction.RESUME)

@@ -1,6 +1,6 @@
 """A service without any replication, behind the same client protocols: what SPARE is compared with.
 
-One process, one event loop, one request at a time.  Run as `python -m benchmarks.bare_service` it is the key-value
+One process, one event loop, one request at a time.  Run as `python -m benchmarks.harness.bare_service` it is the key-value
 store behind the framed protocol, executed in the event loop itself; `… rubis DIRECTORY` is the auction site behind
 HTTP, with its tiers as child processes; both print the port that they listen on.
 """
@@ -17,11 +17,11 @@ from pathlib import Path
 
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.service_adapter import RequestContext, ServiceAdapter
-from replica_manager.event_loop import run
-from replica_manager.identifiers import ClientId
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.port import Outcome, ReplySink, Submission
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.system.event_loop import run
 
 REQUEST_BYTES_MAX = 1024 * 1024
 CONNECTIONS_MAX = 8192
@@ -106,7 +106,7 @@ def _serve_store(options: argparse.Namespace) -> None:
 
 
 def _serve_site(options: argparse.Namespace) -> None:
-    from benchmarks.native_rubis import START_TIME_US
+    from benchmarks.harness.native_rubis import START_TIME_US
     from rubis_adapter.guest import ReplicaOfRubis
     from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration
 

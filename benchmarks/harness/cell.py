@@ -13,17 +13,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.loopback_ports import free_port
-from replica_manager.cell.modes import ModeName, mode_of
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_down, take_down, take_down_whole
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.cell_up import bring_up
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.process_records import ProcessRecords
+from benchmarks.harness.loopback_ports import free_port
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
 from replica_manager.hypervisor.domain_process import find_process
+from replica_manager.lab.down import plan_down, take_down, take_down_whole
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.up import bring_up
+from replica_manager.protocol.modes import ModeName, mode_of
+from replica_manager.records.processes import ProcessRecords
 
 Driver = Literal["subprocess", "lxc", "libvirt"]
 Durability = Literal["sync", "async", "none"]
@@ -191,7 +191,7 @@ def measured_cell(plan: MeasuredPlan, report: Callable[[str], None]) -> Iterator
 
     It serves when this is entered; `addresses` of what it gives are where clients connect, `leader` says which of them
     saves a hop, `cpu_seconds` and `statuses` are what is counted.  The service alone, unreplicated, behind the same
-    client protocol is `benchmarks.bare_service`.
+    client protocol is `benchmarks.harness.bare_service`.
 
     Args:
         plan: which cell.

@@ -11,7 +11,7 @@ from typing import Any
 
 UNKNOWN = "unknown"
 """The commit outside of a checkout, or where git refuses to tell."""
-PROJECT = Path(__file__).resolve().parent.parent
+PROJECT = Path(__file__).resolve().parents[2]
 
 
 def environment() -> dict[str, Any]:

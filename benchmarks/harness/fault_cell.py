@@ -8,24 +8,24 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
-from benchmarks.fault_service import SERVICES
-from benchmarks.loopback_ports import free_port
-from benchmarks.null_cell import NullCell, directory_mark
+from benchmarks.harness.cell import NullCell, directory_mark
+from benchmarks.harness.loopback_ports import free_port
+from benchmarks.harness.services import SERVICES
 from images.fault_orders import treacherous_command
-from replica_manager.config import Config
-from replica_manager.config_addresses import Address, parse_address
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_down, take_down, take_down_whole
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.cell_up import bring_up
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlError
-from replica_manager.control.leftovers import find_domains, kill_at_once
-from replica_manager.control.member_process import member_command, start_member
-from replica_manager.control.process_records import ProcessRecords
-from replica_manager.control.processes import ProcessIdentity, identify
-from replica_manager.network import namespaces
-from replica_manager.network.address_plan import namespace_name
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.address_plan import namespace_name
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
+from replica_manager.lab.cleanup import find_domains, kill_at_once
+from replica_manager.lab.down import plan_down, take_down, take_down_whole
+from replica_manager.lab.member_process import member_command, start_member
+from replica_manager.lab.network import namespaces
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.up import bring_up
+from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.processes import ProcessRecords
+from replica_manager.system.processes import ProcessIdentity, identify
 
 KEY_VALUE = ("exec_wrapper", "--link", "unix:{channel}", "exec_wrapper.examples.key_value")
 POLL_S = 0.05

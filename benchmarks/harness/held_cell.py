@@ -1,6 +1,6 @@
 """A cell that is held for another process, which may be of another checkout: it sends the load and counts.
 
-`python -m benchmarks.held_cell MODE SERVICE DIRECTORY` prints a line of JSON when the cell serves: where clients
+`python -m benchmarks.harness.held_cell MODE SERVICE DIRECTORY` prints a line of JSON when the cell serves: where clients
 connect, and its parts; then, for every line that it reads, what its networks have carried so far.  When its input
 ends, so does the cell.
 """
@@ -15,9 +15,9 @@ from typing import Any
 from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.services import prepared
 from benchmarks.evaluation.systems import Place, may_make_networks, running
-from benchmarks.native_rubis import DATA_SET
-from replica_manager.config_check import load
-from replica_manager.network.address_plan import namespace_name
+from benchmarks.harness.native_rubis import DATA_SET
+from replica_manager.config.address_plan import namespace_name
+from replica_manager.config.loader import load
 
 UPDATES_MAX = 100
 """`U_max`."""
@@ -25,7 +25,7 @@ UPDATES_MAX = 100
 
 def main() -> None:
     """Run from the command line."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.held_cell", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.harness.held_cell", description=__doc__)
     parser.add_argument("mode", choices=("spare", "crash", "appbft"))
     parser.add_argument("service", choices=("rubis", "key-value"))
     parser.add_argument("directory", type=Path)

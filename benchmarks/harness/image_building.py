@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from benchmarks.fault_cell import Report
+from benchmarks.harness.fault_cell import Report
 
 
 def build_image(recipe: str, images: Path, report: Report) -> str:
@@ -13,7 +13,7 @@ def build_image(recipe: str, images: Path, report: Report) -> str:
     """
     from images.build import build
     from images.catalog import Catalog
-    from replica_manager.control.cli.image import ProgressLine
+    from replica_manager.cli.image import ProgressLine
 
     report(f"image {recipe}: building what is missing")
     image_id = build(recipe, Catalog(images), ProgressLine().show).image_id

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Self
 
-from benchmarks.environment import UNKNOWN
-from benchmarks.run_directory import alone_in
+from benchmarks.harness.environment import UNKNOWN
+from benchmarks.harness.run_directory import alone_in
 
 NAME = "samples.jsonl"
 

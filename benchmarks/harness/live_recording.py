@@ -8,19 +8,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.loopback_ports import free_port
-from benchmarks.native_rubis import START_TIME_US, NativeRubis
-from replica_manager.config import Config, HypervisorSection, TimeoutsSection
-from replica_manager.config_addresses import parse_address
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_down, take_down
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.cell_up import bring_up
-from replica_manager.control.checkpoint import Checkpoint, take_checkpoint
-from replica_manager.control.event_reader import EventQuery, read_events
-from replica_manager.event_loop import run as run_event_loop
-from replica_manager.network.address_plan import namespace_name
-from replica_manager.recording.recorder import recording_path
+from benchmarks.harness.loopback_ports import free_port
+from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis
+from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.config.address_plan import namespace_name
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config, HypervisorSection, TimeoutsSection
+from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.up import bring_up
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.server.storage.recorder import recording_path
+from replica_manager.system.event_loop import run as run_event_loop
 from rubis_adapter.client_emulator.emulation import run_emulation
 from rubis_adapter.client_emulator.settings import EmulatorSettings, Progress
 
@@ -243,7 +243,7 @@ class _Users:
     def _run(self) -> None:
         try:
             if self._config.cell.network == "namespaces":
-                from replica_manager.network import namespaces
+                from replica_manager.lab.network import namespaces
 
                 place = namespace_name(self._config.cell.name, "clients")
                 namespaces.call_in(place, lambda: run_event_loop(self._emulate()))

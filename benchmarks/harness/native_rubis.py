@@ -1,6 +1,6 @@
 """RUBiS in child processes: a data set that is made once, and the command of a domain that begins with a copy of it.
 
-`python -m benchmarks.native_rubis DATABASE DIRECTORY DOMAIN CHANNEL [SIZE]` copies the data set and becomes the domain.
+`python -m benchmarks.harness.native_rubis DATABASE DIRECTORY DOMAIN CHANNEL [SIZE]` copies the data set and becomes the domain.
 """
 
 import os
@@ -70,7 +70,7 @@ class NativeRubis:
 
     def command(self, cell: str = "") -> list[str]:
         """Return the wrapper command for `[service] command`; `cell` tells the domains of several cells apart."""
-        module = [sys.executable, "-P", "-m", "benchmarks.native_rubis"]
+        module = [sys.executable, "-P", "-m", "benchmarks.harness.native_rubis"]
         return [*module, str(self.kind), str(self.directory), f"{cell}{{domain}}", "{channel}", self.size]
 
     def place_of(self, domain: str) -> Path:

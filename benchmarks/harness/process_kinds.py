@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from benchmarks.evaluation.ledger import Process, family_of
+from benchmarks.harness.ledger import Process, family_of
 
 Sums = Mapping[str, float]
 """By name."""

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.null_cell import directory_mark
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_down, take_down
-from replica_manager.control.cell_network import network_of
+from benchmarks.harness.cell import directory_mark
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
+from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.network.cell_network import network_of
 
 CELL_FILE = "cell.toml"
 DATABASES = Path("/var/tmp")  # noqa: S108  (a name that somebody else has taken there is refused, not followed)

@@ -12,20 +12,20 @@ from typing import Any
 
 import msgspec
 
-from exec_wrapper.wire import FromWrapper, ToWrapper, WrapperHello
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.domain_specs import DomainSpecs
-from replica_manager.execution.feed import PowerAction
-from replica_manager.execution.local_domains import ConnectLink, DomainLink, LocalDomains
-from replica_manager.execution.wrapper_link import LinkSettings, UnixWrapperLink
-from replica_manager.execution.wrapper_session import WrapperLimits
+from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.core.execution.feed import PowerAction
 from replica_manager.hypervisor.console import last_words
-from replica_manager.hypervisor.hypervisor import DomainSpec
+from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.hypervisor.selection import open_hypervisor
-from replica_manager.identifiers import DomainId, domain_id
-from replica_manager.recording.recording_format import RecordingHead
+from replica_manager.protocol.identifiers import DomainId, domain_id
+from replica_manager.records.recording.format import RecordingHead
+from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains
+from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
+from replica_manager.server.domains.wrapper_session import WrapperLimits
 
 SERVER = 0
 DOMAIN = domain_id(SERVER, 1)

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.evaluation.ledger import Process, Use
+from benchmarks.harness.ledger import Process, Use
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _KIB = 1024

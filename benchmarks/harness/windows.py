@@ -4,8 +4,8 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from benchmarks.fault_timeline import percentile
-from benchmarks.load_process import SECOND_US, LoadResult, count_between
+from benchmarks.faults.timeline import percentile
+from benchmarks.harness.load.process import SECOND_US, LoadResult, count_between
 
 
 class Window(NamedTuple):

@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import environment, is_on_real_disk
-from benchmarks.null_cell import Durability, NullCell, null_cell, process_cpu_seconds
-from replica_manager.cell.modes import ModeName
+from benchmarks.harness.cell import Durability, NullCell, null_cell, process_cpu_seconds
+from benchmarks.harness.environment import environment, is_on_real_disk
+from replica_manager.protocol.modes import ModeName
 
 CLIENT_COUNTS = (1, 64)
 SYNC: Durability = "sync"
@@ -96,7 +96,7 @@ class _BareService:
 
     def __enter__(self) -> "_BareService":
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "benchmarks.bare_service"], stdout=subprocess.PIPE, text=True, cwd=_project()
+            [sys.executable, "-m", "benchmarks.harness.bare_service"], stdout=subprocess.PIPE, text=True, cwd=_project()
         )
         assert self._process.stdout is not None
         self.address = f"127.0.0.1:{int(self._process.stdout.readline())}"
@@ -167,7 +167,7 @@ def _counters(cell: NullCell) -> dict[str, float]:
 
 
 def _load(addresses: list[str], clients: int, warm_up_s: float, session_s: float, *more: str) -> dict[str, Any]:
-    command = [sys.executable, "-m", "benchmarks.null_load", *addresses, "--clients", str(clients)]
+    command = [sys.executable, "-m", "benchmarks.harness.load.closed_loop", *addresses, "--clients", str(clients)]
     command += ["--warm-up-s", str(warm_up_s), "--session-s", str(session_s), *more]
     done = subprocess.run(command, cwd=_project(), capture_output=True, text=True, check=True)
     result: dict[str, Any] = json.loads(done.stdout)
@@ -249,4 +249,4 @@ def _plain(settings: NullSettings) -> dict[str, Any]:
 
 
 def _project() -> Path:
-    return Path(__file__).resolve().parent.parent
+    return Path(__file__).resolve().parents[2]

@@ -9,16 +9,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from benchmarks.fault_cell import FaultCell, Report
-from benchmarks.load_process import LoadResult
-from benchmarks.mix_load import MixLoad
-from benchmarks.null_cell import peak_memory_bytes
-from benchmarks.recovery_bars import DATA_SET_KINDS
-from benchmarks.recovery_phases import RecoverySteps
-from benchmarks.recovery_run import run_recovery, serving_domains, wait_until_at_rest
-from benchmarks.recovery_session import AFTER_S, CHECKPOINT_TIMEOUT_S, go_on, now_us, series
-from benchmarks.recovery_windows import Window, recovery_figures
-from replica_manager.control.checkpoint import take_checkpoint
+from benchmarks.harness.cell import peak_memory_bytes
+from benchmarks.harness.fault_cell import FaultCell, Report
+from benchmarks.harness.load.process import LoadResult
+from benchmarks.harness.load.rubis import MixLoad
+from benchmarks.harness.windows import Window, recovery_figures
+from benchmarks.recovery.phases import RecoverySteps
+from benchmarks.recovery.session import AFTER_S, CHECKPOINT_TIMEOUT_S, go_on, now_us, series
+from benchmarks.recovery.single import run_recovery, serving_domains, wait_until_at_rest
+from benchmarks.recovery.targets import DATA_SET_KINDS
+from replica_manager.admin.checkpoint import take_checkpoint
 
 SEED = 1
 

@@ -7,15 +7,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.cell_clients import RequestFailed
-from benchmarks.chaos.load_thread import LoadThread, Phases
-from benchmarks.fault_cell import FaultCell, Report
-from benchmarks.null_cell import peak_memory_bytes
-from benchmarks.recovery_run import run_recovery, wait_until_at_rest
+from benchmarks.harness.cell import peak_memory_bytes
+from benchmarks.harness.fault_cell import FaultCell, Report
+from benchmarks.harness.load.clients import RequestFailed
+from benchmarks.harness.load.thread import LoadThread, Phases
+from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.client.failover_client import ClientSession, FailoverClient
-from replica_manager.config_addresses import Address
 from replica_manager.intake.port import Outcome
+from replica_manager.protocol.addresses import Address
 
 SESSIONS = 32
 VALUE_BYTES = 4096

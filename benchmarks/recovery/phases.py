@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from itertools import pairwise
 from typing import Any
 
-from replica_manager.identifiers import DomainId, server_of
+from replica_manager.protocol.identifiers import DomainId, server_of
 
 Event = Mapping[str, Any]
 

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.fault_plots import DOTS_PER_INCH
-from benchmarks.load_process import SECOND_US
-from benchmarks.recovery_phases import PHASES, boundaries_us
+from benchmarks.faults.plots import DOTS_PER_INCH
+from benchmarks.harness.load.process import SECOND_US
+from benchmarks.recovery.phases import PHASES, boundaries_us
 
 COLORS = dict(zip(PHASES, ("tab:blue", "tab:purple", "tab:green", "tab:orange", "tab:red"), strict=True))
 MARGIN_S = 30

@@ -15,20 +15,20 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.environment import commit, environment
-from benchmarks.fault_cell import KEY_VALUE, CellPlan, Driver, FaultCell, Report, fault_cell, running_cell
-from benchmarks.fault_plots import can_plot
-from benchmarks.image_building import build_image
-from benchmarks.journal import Journal
-from benchmarks.live_recording import CPU_WEIGHT_BACKGROUND, machine_cell, native_cell
-from benchmarks.native_rubis import native_rubis
-from benchmarks.null_cell import directory_mark
-from benchmarks.recovery_bars import MIB, bars, headline
-from benchmarks.recovery_data_set import DataSetSettings, measure_data_set
-from benchmarks.recovery_plots import plot_report
-from benchmarks.recovery_session import RecoverySession, SessionSettings
-from benchmarks.recovery_state import StateSettings, measure_large_state
-from benchmarks.run_directory import databases_of, remove_cell
+from benchmarks.faults.plots import can_plot
+from benchmarks.harness.cell import directory_mark
+from benchmarks.harness.environment import commit, environment
+from benchmarks.harness.fault_cell import KEY_VALUE, CellPlan, Driver, FaultCell, Report, fault_cell, running_cell
+from benchmarks.harness.image_building import build_image
+from benchmarks.harness.journal import Journal
+from benchmarks.harness.live_recording import CPU_WEIGHT_BACKGROUND, machine_cell, native_cell
+from benchmarks.harness.native_rubis import native_rubis
+from benchmarks.harness.run_directory import databases_of, remove_cell
+from benchmarks.recovery.data_set import DataSetSettings, measure_data_set
+from benchmarks.recovery.large_state import StateSettings, measure_large_state
+from benchmarks.recovery.plots import plot_report
+from benchmarks.recovery.session import RecoverySession, SessionSettings
+from benchmarks.recovery.targets import MIB, bars, headline
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 Part = Literal["load", "large-state", "data-set"]

@@ -10,15 +10,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from benchmarks.chaos.load_thread import LoadFailed
-from benchmarks.fault_cell import FaultCell, Report
-from benchmarks.load_process import LoadResult
-from benchmarks.machine_speed import MachineSpeed, slowdown
-from benchmarks.mix_load import MixLoad
-from benchmarks.recovery_phases import RecoverySteps
-from benchmarks.recovery_run import remains_of, run_recovery, serving_domains, wait_until_at_rest
-from benchmarks.recovery_windows import Window, by_second, rate_rps, recovery_figures
-from replica_manager.control.checkpoint import take_checkpoint
+from benchmarks.harness.fault_cell import FaultCell, Report
+from benchmarks.harness.load.process import LoadResult
+from benchmarks.harness.load.rubis import MixLoad
+from benchmarks.harness.load.thread import LoadFailed
+from benchmarks.harness.machine_speed import MachineSpeed, slowdown
+from benchmarks.harness.windows import Window, by_second, rate_rps, recovery_figures
+from benchmarks.recovery.phases import RecoverySteps
+from benchmarks.recovery.single import remains_of, run_recovery, serving_domains, wait_until_at_rest
+from replica_manager.admin.checkpoint import take_checkpoint
 
 CHECKPOINT_TIMEOUT_S = 600.0
 AFTER_S = 10.0

@@ -4,11 +4,11 @@ import contextlib
 import time
 from collections.abc import Sequence
 
-from benchmarks.fault_cell import FaultCell, NotInTime, Report, wait_until
-from benchmarks.recovery_phases import ENDS, INCIDENTS, KINDS, RecoverySteps, steps_of
-from replica_manager.control.recovery_wait import recover_and_wait
-from replica_manager.domain_storage import DomainStorage
-from replica_manager.identifiers import DomainId, server_of
+from benchmarks.harness.fault_cell import FaultCell, NotInTime, Report, wait_until
+from benchmarks.recovery.phases import ENDS, INCIDENTS, KINDS, RecoverySteps, steps_of
+from replica_manager.admin.recovery import recover_and_wait
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.server.domains.disks import DomainStorage
 
 MARGIN_S = 900.0
 """For everything beside the boots of all servers, one after the other."""

@@ -19,8 +19,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import commit, environment, is_on_real_disk
-from benchmarks.journal import Journal
+from benchmarks.harness.environment import commit, environment, is_on_real_disk
+from benchmarks.harness.journal import Journal
 from benchmarks.replicated_logs.errors import LoadFailed, NotADisk, SystemMissing
 from benchmarks.replicated_logs.member_processes import PROJECT
 from benchmarks.replicated_logs.plan import Comparison, Plan, Sample, complete_samples, left_to_do, seconds_left

@@ -20,7 +20,7 @@ from typing import Any, Protocol, Self, cast
 from benchmarks.replicated_logs.errors import LoadFailed
 from benchmarks.replicated_logs.etcd_messages import PUT, put_request
 from benchmarks.replicated_logs.member_protocol import MessageReader, encode
-from replica_manager import event_loop
+from replica_manager.system import event_loop
 
 REQUEST_TIMEOUT_S = 60.0
 

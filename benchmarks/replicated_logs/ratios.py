@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from benchmarks.evaluation import intervals
+from benchmarks.harness import statistics as intervals
 
 
 class Interval(NamedTuple):

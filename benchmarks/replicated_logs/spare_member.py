@@ -16,22 +16,22 @@ from typing import Any
 
 from agreement.changes import Entry
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Message
-from agreement.node import Node
 from agreement.output import Delivery
-from agreement.settings import AgreementSettings
+from agreement.paxos.messages import Message
+from agreement.paxos.node import Node
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.witness import Witness
 from agreement.storage import Put
-from agreement.witness import Witness
 from benchmarks.replicated_logs.member_front import Acknowledge, serve
-from replica_manager import event_loop
-from replica_manager.loop_failures import end_on_failure
-from replica_manager.network.key_files import identity_uri, member_files
-from replica_manager.ordering.agreement_driver import AgreementDriver
-from replica_manager.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
-from replica_manager.ordering.peer_channel import ChannelHandler, PeerChannel
-from replica_manager.ordering.peer_tls import PeerCredentials, PeerTls
-from replica_manager.ordering.peer_transport import TlsPeerTransport
-from replica_manager.ordering.stable_log import SqliteStableStorage
+from replica_manager.config.key_files import identity_uri, member_files
+from replica_manager.server.ordering.agreement_driver import AgreementDriver
+from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
+from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.tls import PeerCredentials, PeerTls
+from replica_manager.server.peers.transport import TlsPeerTransport
+from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.system import event_loop
+from replica_manager.system.loop_failures import end_on_failure
 
 CELL = "bench"
 CHECKPOINT_ENTRIES = 20_000

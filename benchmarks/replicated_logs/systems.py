@@ -25,12 +25,12 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from agreement.identifiers import MemberId
-from benchmarks.environment import commit
-from benchmarks.loopback_ports import free_port
+from benchmarks.harness.environment import commit
+from benchmarks.harness.loopback_ports import free_port
 from benchmarks.replicated_logs.member_processes import MemberProcesses
 from benchmarks.replicated_logs.member_protocol import STATUS, MessageReader, encode
 from benchmarks.replicated_logs.spare_member import CELL
-from replica_manager.network import keys
+from replica_manager.admin.pki import keys
 
 Durability = Literal["sync", "none"]
 SystemName = Literal["spare", "etcd", "pysyncobj"]

@@ -22,12 +22,12 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.environment import environment
 from benchmarks.evaluation.profile import ServiceName
+from benchmarks.harness.environment import environment
+from benchmarks.harness.run_directory import alone_in
 from benchmarks.request_profile.components import parse, shares
 from benchmarks.request_profile.profiled_cell import ProfiledCell, Target, profiled_cell
 from benchmarks.request_profile.rows import component_rows, slowdown
-from benchmarks.run_directory import alone_in
 
 Report = Callable[[str], None]
 END_TIMEOUT_S = 120.0

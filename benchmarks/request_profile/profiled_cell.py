@@ -7,21 +7,21 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.environment import PROJECT
-from benchmarks.evaluation.ledger import family_of
 from benchmarks.evaluation.load_run import measure
 from benchmarks.evaluation.matrix import LoadWork, reference_key
 from benchmarks.evaluation.profile import QUICK, Load, ServiceName, adjusted
 from benchmarks.evaluation.services import prepared
 from benchmarks.evaluation.system import System
 from benchmarks.evaluation.systems import Place, running
-from benchmarks.evaluation.usage import look_at_processes
-from benchmarks.fault_cell import Report
-from benchmarks.load_process import LoadFailed
-from benchmarks.process_kinds import APPLICATION_SERVER, WRAPPER, Sums, cpu_by_kind, difference, kind_of
+from benchmarks.harness.environment import PROJECT
+from benchmarks.harness.fault_cell import Report
+from benchmarks.harness.ledger import family_of
+from benchmarks.harness.load.process import LoadFailed
+from benchmarks.harness.process_kinds import APPLICATION_SERVER, WRAPPER, Sums, cpu_by_kind, difference, kind_of
+from benchmarks.harness.run_directory import databases_of
+from benchmarks.harness.usage import look_at_processes
 from benchmarks.request_profile.components import Classify, component_of
 from benchmarks.request_profile.service_components import service_component_of
-from benchmarks.run_directory import databases_of
 
 STALL_START_MS = 15_000
 """A domain that py-spy holds up is not to be suspected and replaced."""

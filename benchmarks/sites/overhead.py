@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.environment import environment
+from benchmarks.harness.environment import environment
 from benchmarks.sites import alone
 from benchmarks.sites.article import UPLOAD_BYTES
 from benchmarks.sites.client import FlowFailed
@@ -27,10 +27,10 @@ from exec_wrapper.adapters.http_messages import canonical_reply, parse_request
 from exec_wrapper.adapters.service import own_request
 from images.catalog import Catalog, Image
 from images.services.compiler import compile_description
-from replica_manager.services.errors import InstanceFailed
-from replica_manager.services.instance import TIMEOUT_S, Instance
-from replica_manager.services.site import Site, open_site
-from replica_manager.services.wrapper_client import WrapperClient
+from replica_manager.admin.services.errors import InstanceFailed
+from replica_manager.admin.services.instance import TIMEOUT_S, Instance
+from replica_manager.admin.services.site import Site, open_site
+from replica_manager.admin.services.wrapper_client import WrapperClient
 
 RATIO_MAX: Final = 1.15
 WARM_UP_ROUNDS: Final = 1

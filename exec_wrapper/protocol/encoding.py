@@ -2,7 +2,7 @@
 
 from typing import Any, Callable, Dict, Union
 
-from exec_wrapper.layout import (
+from exec_wrapper.protocol.layout import (
     APPLY_UPDATES_LAYOUT,
     COUNT_LAYOUT,
     EXECUTE_LAYOUT,
@@ -42,7 +42,7 @@ from exec_wrapper.layout import (
     UPDATE_LAYOUT,
     WRAPPER_HELLO_LAYOUT,
 )
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.wire import (
     EPOCH_BYTES,
     SEED_BYTES,
     TEXT_BYTES_MAX,

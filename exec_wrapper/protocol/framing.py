@@ -9,8 +9,8 @@ Source: `docs/wrapper-protocol.md`.
 import struct
 from typing import Any, Callable, Dict, Generic, List, Mapping, Tuple, TypeVar
 
-from exec_wrapper.encoding import bounded_text, encode_execute, encode_executed, encode_frame
-from exec_wrapper.layout import (
+from exec_wrapper.protocol.encoding import bounded_text, encode_execute, encode_executed, encode_frame
+from exec_wrapper.protocol.layout import (
     APPLY_UPDATES_LAYOUT,
     COUNT_LAYOUT,
     EXECUTE_LAYOUT,
@@ -50,7 +50,7 @@ from exec_wrapper.layout import (
     UPDATE_LAYOUT,
     WRAPPER_HELLO_LAYOUT,
 )
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.wire import (
     FRAME_BYTES_MAX,
     TEXT_BYTES_MAX,
     Applied,

@@ -9,7 +9,7 @@ Source: `docs/wrapper-protocol.md`, which gives the same layouts byte by byte.
 
 import struct
 
-from exec_wrapper.wire import TEXT_BYTES_MAX
+from exec_wrapper.protocol.wire import TEXT_BYTES_MAX
 
 MAGIC = b"\xf5SPARE\r\n"
 """Begins the body of `Hello`, so that a wrapper finds one in a stream whose beginning it missed."""

@@ -5,13 +5,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlError, ControlTimeout, ControlUnavailable
-from replica_manager.control.keeper_process import find_keeper
-from replica_manager.control.process_records import ProcessRecords
-from replica_manager.health.verdict import SERVES, Effect
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.supervisor.process import find_keeper
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable
+from replica_manager.protocol.health import SERVES, Effect
+from replica_manager.records.processes import ProcessRecords
 
 ASK_TIMEOUT_S = 5.0
 COMING = ("starting", "restarting", "returning", "learning")

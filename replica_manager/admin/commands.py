@@ -3,11 +3,11 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.cell_view import connect_to_servers, find_hung
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlError, ControlUnavailable, RequestRefused
+from replica_manager.admin.cell_view import connect_to_servers, find_hung
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 
 TIMEOUT_S = 30.0
 TOLD_EVERY = 100

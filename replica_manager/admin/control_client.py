@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from replica_manager.control.control_messages import RESPONSE_BYTES_MAX, Request, Response, encode
-from replica_manager.control.errors import ControlTimeout, ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_messages import RESPONSE_BYTES_MAX, Request, Response, encode
 
 ANSWER_TIMEOUT_S = 10.0
 CHUNK_BYTES = 64 * 1024

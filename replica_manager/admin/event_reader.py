@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.cell_view import servers_here
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlError, ControlUnavailable
+from replica_manager.admin.cell_view import servers_here
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
 
 ANSWER_TIMEOUT_S = 10.0
 FILE_TAIL_BYTES = 4 * 1024 * 1024

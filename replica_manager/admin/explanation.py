@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
-from replica_manager.config import Config
-from replica_manager.control.cell_view import connect_to_servers
-from replica_manager.control.errors import ControlUnavailable, RequestRefused
+from replica_manager.admin.cell_view import connect_to_servers
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 
 
 def explain_sequence(config: Config, sequence: int, timeout_s: float) -> dict[str, Any]:

@@ -4,14 +4,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.cell_network import Reporter
-from replica_manager.control.cell_view import look
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlUnavailable, RequestRefused
-from replica_manager.health.verdict import SERVES as SERVES
-from replica_manager.health.verdict import takes_commands
+from replica_manager.admin.cell_view import look
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.network.cell_network import Reporter
+from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
+from replica_manager.protocol.health import SERVES as SERVES
+from replica_manager.protocol.health import takes_commands
 
 TIMEOUT_S = 30.0
 """For a server to take the order; what follows has no limit but the cell's own."""

@@ -4,12 +4,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from replica_manager.boot_image import image_name
-from replica_manager.config import Config
-from replica_manager.control.cell_view import CellView, look
-from replica_manager.control.errors import ControlTimeout
-from replica_manager.control.orders import order
-from replica_manager.host_load import LoadTimer
+from replica_manager.admin.cell_view import CellView, look
+from replica_manager.admin.commands import order
+from replica_manager.config.schema import Config
+from replica_manager.hypervisor.boot_image import image_name
+from replica_manager.protocol.control_errors import ControlTimeout
+from replica_manager.system.host_load import LoadTimer
 
 POLL_S = 0.3
 

@@ -6,7 +6,7 @@ A server of version 1 says nothing of it; so during an upgrade a program underst
 from collections.abc import Mapping
 from typing import Any
 
-from replica_manager.control.cell_view import CellView
+from replica_manager.admin.cell_view import CellView
 
 Answer = Mapping[str, Any]
 """Of a server to `status`."""

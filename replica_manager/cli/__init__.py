@@ -9,8 +9,8 @@ from typing import NoReturn
 
 def main() -> NoReturn:
     """Run the command line of this process and end it with its exit code."""
-    from replica_manager.control.cli.root import spare
-    from replica_manager.control.cli.streams import prepare_streams
+    from replica_manager.cli.root import spare
+    from replica_manager.cli.streams import prepare_streams
 
     prepare_streams()
     spare.main(prog_name="spare")

@@ -2,15 +2,15 @@
 
 import click
 
-from replica_manager.control.cli.options import output_option
-from replica_manager.control.cli.output import print_json
+from replica_manager.cli.options import output_option
+from replica_manager.cli.output import print_json
 
 
 @click.command()
 @output_option
 def version(output: str) -> None:
     """Show the version of this program."""
-    from replica_manager.release import release
+    from replica_manager.system.release import release
 
     if output == "json":
         print_json({"version": release()})
@@ -24,7 +24,7 @@ def completion(shell: str) -> None:
     """Print the completion script of SHELL; for bash: eval "$(spare completion bash)"."""
     from click.shell_completion import get_completion_class
 
-    from replica_manager.control.cli.root import spare
+    from replica_manager.cli.root import spare
 
     script = get_completion_class(shell)
     assert script is not None, "click knows the shells that are offered"

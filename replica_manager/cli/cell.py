@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from replica_manager.control.cli.diversity_view import diversity_document, diversity_of, print_diversity
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.control.cli.output import print_json, progress
-from replica_manager.control.cli.questions import confirm_plan
+from replica_manager.cli.diversity_view import diversity_document, diversity_of, print_diversity
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.output import print_json, progress
+from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
-    from replica_manager.config import Config
-    from replica_manager.config_findings import Finding
-    from replica_manager.control.cell_restart_plan import Restart
-    from replica_manager.state_files.fitting import ImportedState
+    from replica_manager.config.findings import Finding
+    from replica_manager.config.schema import Config
+    from replica_manager.lab.restart_plan import Restart
+    from replica_manager.records.state_files.fitting import ImportedState
 
 
 @click.group()
@@ -92,8 +92,8 @@ def up(
     config = checked_config(settings.path)
     _require_one_machine(config)
     _require_restart_options(config, without, fresh=fresh, accept_loss=accept_loss)
-    from replica_manager.control.cell_directories import require_own
-    from replica_manager.control.cell_restart_plan import Restart
+    from replica_manager.lab.directories import require_own
+    from replica_manager.lab.restart_plan import Restart
 
     restart = Restart(without, accept_loss)
     require_own(config)  # or it would wait for whoever works on another cell, which may be a question to a person
@@ -112,16 +112,16 @@ def _up(
     dry_run: bool,
 ) -> int:
     """Start the cell unless it runs; nobody else starts or ends members meanwhile, but its keeper."""
-    from replica_manager.control.cell_directories import require_own, require_unmoved
+    from replica_manager.lab.directories import require_own, require_unmoved
 
     require_own(config)  # also now, or another cell's processes would be taken for this one's
     require_unmoved(config)
     imported = _checked_import(config, import_file, digest, fresh=fresh)
-    from replica_manager.cell_paths import CellPaths
-    from replica_manager.control.cell_down import discard, plan_fresh
-    from replica_manager.control.cell_network import network_of
-    from replica_manager.control.cell_up import bring_up, clear_leftovers, has_running_member, is_running
-    from replica_manager.control.keeper_process import ensure_keeper, restart_what_ended
+    from replica_manager.config.paths import CellPaths
+    from replica_manager.lab.down import discard, plan_fresh
+    from replica_manager.lab.network.cell_network import network_of
+    from replica_manager.lab.supervisor.process import ensure_keeper, restart_what_ended
+    from replica_manager.lab.up import bring_up, clear_leftovers, has_running_member, is_running
 
     network = network_of(config)
     is_kept = config.cell.restart == "always" and not dry_run
@@ -172,8 +172,8 @@ def _up(
 def down(settings: Settings, purge: bool, runtime_dir: Path | None, yes: bool, dry_run: bool) -> int:
     """Stop a one-machine cell and remove all that it made, also after `kill -9` of everything."""
     config = _started_config(settings, runtime_dir, purge=purge)
-    from replica_manager.control.cell_down import plan_down, take_down
-    from replica_manager.control.cell_network import network_of
+    from replica_manager.lab.down import plan_down, take_down
+    from replica_manager.lab.network.cell_network import network_of
 
     with _alone(config, dry_run=dry_run, is_vital=purge):
         plan = plan_down(config, purge=purge)
@@ -194,9 +194,9 @@ def keep(runtime_dir: Path) -> int:
     A member whose process ended is started again after 1 s at first, and up to 30 s if it keeps ending.  Ends at
     SIGTERM; the members stay.
     """
-    from replica_manager import event_loop
-    from replica_manager.control.cell_up import stored_config
-    from replica_manager.control.keeper_run import keep as keep_members
+    from replica_manager.lab.supervisor.main import keep as keep_members
+    from replica_manager.lab.up import stored_config
+    from replica_manager.system import event_loop
 
     config = stored_config(runtime_dir.absolute())
     if config is None:
@@ -217,8 +217,8 @@ def _alone(config: "Config", *, dry_run: bool, is_vital: bool = True) -> Abstrac
     Raises:
         ProcessError: nobody can be kept waiting, and that is vital.
     """
-    from replica_manager.control.cell_lock import at_work
-    from replica_manager.control.errors import ProcessError
+    from replica_manager.lab.lock import at_work
+    from replica_manager.protocol.control_errors import ProcessError
 
     turn = ExitStack()
     if not dry_run:
@@ -233,9 +233,9 @@ def _alone(config: "Config", *, dry_run: bool, is_vital: bool = True) -> Abstrac
 
 def _require_no_recovery(config: "Config", restart: "Restart") -> None:
     """Do not tell an operator whose cell needs a recovery that it runs already."""
-    from replica_manager.control.cell_restart_plan import require_no_outage
-    from replica_manager.control.cell_view import look
-    from replica_manager.control.cell_wait import SERVES
+    from replica_manager.admin.cell_view import look
+    from replica_manager.lab.readiness import SERVES
+    from replica_manager.lab.restart_plan import require_no_outage
 
     view = look(config)
     if (restart.without or restart.accepts_loss) and view.state not in SERVES:
@@ -269,9 +269,9 @@ def _checked_import(config: "Config", file: Path | None, digest: str, *, fresh: 
         if digest:
             raise click.UsageError("--digest is that of the state to --import")
         return None
-    from replica_manager.cell_paths import CellPaths
-    from replica_manager.control.cell_import import read_import
-    from replica_manager.control.cell_up import has_served, is_running
+    from replica_manager.config.paths import CellPaths
+    from replica_manager.lab.import_state import read_import
+    from replica_manager.lab.up import has_served, is_running
 
     if is_running(config) or (has_served(CellPaths.of(config)) and not fresh):
         raise click.UsageError(
@@ -292,8 +292,8 @@ def _vouching_lines(restart: "Restart") -> list[str]:
 
 
 def _findings(path: Path) -> "list[Finding]":
-    from replica_manager.config_check import check as check_file
-    from replica_manager.control.cli.image_presence import image_problem
+    from replica_manager.cli.image_presence import image_problem
+    from replica_manager.config.loader import check as check_file
 
     return check_file(path, image_problem)
 
@@ -304,8 +304,8 @@ def checked_config(path: Path) -> "Config":
     Raises:
         ConfigError: it has mistakes, or this machine lacks something that it needs.
     """
-    from replica_manager.config_check import load
-    from replica_manager.config_findings import ConfigError
+    from replica_manager.config.findings import ConfigError
+    from replica_manager.config.loader import load
 
     findings = _findings(path)
     if any(finding.severity == "error" for finding in findings):
@@ -321,9 +321,9 @@ def _started_config(settings: Settings, runtime_dir: Path | None, *, purge: bool
     Raises:
         ForeignDirectory: what was started there is another cell, or would have other state purged than the file names.
     """
-    from replica_manager.control.cell_directories import require_own, require_unmoved
-    from replica_manager.control.cell_up import stored_config
-    from replica_manager.control.errors import ForeignDirectory
+    from replica_manager.lab.directories import require_own, require_unmoved
+    from replica_manager.lab.up import stored_config
+    from replica_manager.protocol.control_errors import ForeignDirectory
 
     if runtime_dir is not None:
         stored = stored_config(runtime_dir.absolute())

@@ -2,9 +2,9 @@
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option
-from replica_manager.control.cli.output import console, print_json, table
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option
+from replica_manager.cli.output import console, print_json, table
 
 
 @click.command()
@@ -17,7 +17,7 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
 
     Every domain gives its state as it is after exactly the same request; the exit code is 1 if two differ.
     """
-    from replica_manager.control.checkpoint import take_checkpoint
+    from replica_manager.admin.checkpoint import take_checkpoint
 
     taken = take_checkpoint(settings.load(), timeout_s)
     if output == "json":

@@ -5,13 +5,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.control.cli.output import print_json, progress
-from replica_manager.control.cli.questions import confirm_plan
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.output import print_json, progress
+from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
-    from replica_manager.config import Config
+    from replica_manager.config.schema import Config
 
 RESOLVED_MAX = 10_000
 """Requests that one `resolve` decides about; a slip of the finger must not keep the cell busy for hours."""
@@ -64,7 +64,7 @@ def resolve(
         return _order(
             settings.load(), output, f"request {sequence}: {action}", "resolve", sequence=sequence, action=action
         )
-    from replica_manager.control.orders import resolve_all
+    from replica_manager.admin.commands import resolve_all
 
     resolved = resolve_all(settings.load(), sequence, through, action, progress())
     document = {"sequence": sequence, "through": through, "action": action, "resolved": resolved}
@@ -125,8 +125,8 @@ def leave_command(settings: Settings, server_id: int, output: str, yes: bool, dr
     ]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
-    from replica_manager.control.cell_directories import require_own
-    from replica_manager.control.membership import leave
+    from replica_manager.lab.directories import require_own
+    from replica_manager.lab.membership import leave
 
     if config.cell.kind == "one-machine":  # hosts have no marks
         require_own(config)
@@ -147,9 +147,9 @@ def join_command(settings: Settings, server_id: int, timeout_s: float | None, ou
     require_server(config, server_id)
     if config.cell.kind != "one-machine":
         raise click.UsageError(f"start it on its host: systemctl start spare-server@{server_id}; it joins by itself")
-    from replica_manager.control.cell_directories import require_own
-    from replica_manager.control.cell_network import network_of
-    from replica_manager.control.membership import join
+    from replica_manager.lab.directories import require_own
+    from replica_manager.lab.membership import join
+    from replica_manager.lab.network.cell_network import network_of
 
     require_own(config)
     limit_s = timeout_s or config.timeouts.boot_ms / 1000 + JOIN_MARGIN_S
@@ -167,7 +167,7 @@ def require_server(config: "Config", server: int) -> None:
 
 
 def _order(config: "Config", output: str, done: str, method: str, **parameters: Any) -> int:
-    from replica_manager.control.orders import order
+    from replica_manager.admin.commands import order
 
     _say(output, done, order(config, method, **parameters))
     return ExitCode.OK

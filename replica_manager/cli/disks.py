@@ -4,13 +4,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.control.cli.output import bytes_text, console, print_json, table
-from replica_manager.control.cli.questions import confirm_plan
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.output import bytes_text, console, print_json, table
+from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
-    from replica_manager.config import Config
+    from replica_manager.config.schema import Config
 
 NOT_RUNNING = "its server does not run"
 
@@ -52,7 +52,7 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
 
     Even with --force nothing is deleted unless enough domains hold the state for the cell to answer.
     """
-    from replica_manager.control.orders import order_of
+    from replica_manager.admin.commands import order_of
 
     if force and not paths:
         raise click.UsageError("--force needs the paths to delete; `spare disks list` shows them")
@@ -82,10 +82,10 @@ def _step(one: dict[str, Any]) -> str:
 
 def _find(config: "Config") -> list[dict[str, Any]]:
     """Ask each server; of one that does not run every disk is listed, for only it knows which are in use."""
-    from replica_manager.control.cell_view import servers_here
-    from replica_manager.control.errors import ControlUnavailable
-    from replica_manager.control.orders import order_of
-    from replica_manager.set_aside import bytes_of, find_unused
+    from replica_manager.admin.cell_view import servers_here
+    from replica_manager.admin.commands import order_of
+    from replica_manager.protocol.control_errors import ControlUnavailable
+    from replica_manager.server.domains.set_aside import bytes_of, find_unused
 
     found: list[dict[str, Any]] = []
     for server in servers_here(config):

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from replica_manager.control.cli.output import console, table
+from replica_manager.cli.output import console, table
 
 if TYPE_CHECKING:
     from images.manifest import Manifest
-    from replica_manager.config import Config
-    from replica_manager.diversity import Diversity, Software
+    from replica_manager.admin.checks.diversity import Diversity, Software
+    from replica_manager.config.schema import Config
 
 NAMES_SHOWN_MAX = 40
 """Packages that people are shown by name; `-o json` has all."""
@@ -21,8 +21,8 @@ NAMES_SHOWN_MAX = 40
 
 def diversity_of(config: "Config") -> "Diversity":
     """Return how diverse the cell of a configuration without errors is, as far as this machine can see."""
-    from replica_manager.config_environment import disk_of
-    from replica_manager.diversity import assess
+    from replica_manager.admin.checks.diversity import assess
+    from replica_manager.admin.checks.preflight import disk_of
 
     software = {server.id: _software(config, server.image) for server in config.server}
     return assess(config, software, lambda directory: disk_of(Path(directory)))
@@ -50,7 +50,7 @@ def _software(config: "Config", image: str) -> "Software | None":
         return None
     from images.catalog import Catalog
     from images.errors import ImageError
-    from replica_manager.diversity import Software
+    from replica_manager.admin.checks.diversity import Software
 
     catalog = Catalog(Path(config.hypervisor.image_dir))
     try:

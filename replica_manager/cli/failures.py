@@ -5,17 +5,17 @@ from dataclasses import dataclass
 
 import click
 
-from replica_manager.config_findings import ConfigError
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.system_failures import system_failure
-from replica_manager.control.errors import (
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.system_failures import system_failure
+from replica_manager.config.findings import ConfigError
+from replica_manager.protocol.control_errors import (
     AlreadyRuns,
     ControlTimeout,
     ControlUnavailable,
     ForeignDirectory,
     RefusedByOperator,
 )
-from replica_manager.protocol_version import ProgramTooOld
+from replica_manager.protocol.version import ProgramTooOld
 
 
 @dataclass(frozen=True, slots=True)

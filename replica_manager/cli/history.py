@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option
-from replica_manager.control.cli.output import console, print_json, state_text, table, time_text
-from replica_manager.control.cli.streams import end_with_reader
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option
+from replica_manager.cli.output import console, print_json, state_text, table, time_text
+from replica_manager.cli.streams import end_with_reader
 
 if TYPE_CHECKING:
-    from replica_manager.audit.chain import Chain
-    from replica_manager.audit.verification import Verification
-    from replica_manager.config import Config
+    from replica_manager.admin.audit.verification import Verification
+    from replica_manager.config.schema import Config
+    from replica_manager.records.audit.chain import Chain
 
 ANSWER_TIMEOUT_S = 10.0
 
@@ -31,7 +31,7 @@ def events(
     settings: Settings, output: str, follow: bool, limit: int, kinds: tuple[str, ...], servers: tuple[int, ...]
 ) -> int:
     """Show what happened on all servers, oldest first; of a server that is down, what its event file has."""
-    from replica_manager.control.event_reader import EventQuery, follow_events, read_events
+    from replica_manager.admin.event_reader import EventQuery, follow_events, read_events
 
     config = settings.load()
     wanted = _wanted_servers(config, servers)
@@ -63,7 +63,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool) -> i
     first record of a log that was changed, records that are missing, also at its end, and positions of the agreed order
     at which the servers' logs contradict each other.
     """
-    from replica_manager.audit.verification import read_chains
+    from replica_manager.admin.audit.verification import read_chains
 
     config = settings.load()
     if is_verified:
@@ -87,7 +87,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool) -> i
 @click.pass_obj
 def explain(settings: Settings, sequence: int, output: str) -> int:
     """Show who said what about SEQUENCE: every domain's vote, and what came of it."""
-    from replica_manager.control.explanation import explain_sequence
+    from replica_manager.admin.explanation import explain_sequence
 
     found = explain_sequence(settings.load(), sequence, ANSWER_TIMEOUT_S)
     if output == "json":
@@ -98,7 +98,7 @@ def explain(settings: Settings, sequence: int, output: str) -> int:
 
 
 def _print_history(chains: "Mapping[int, Chain]", limit: int) -> None:
-    from replica_manager.audit.changes import changes_of, generations_of
+    from replica_manager.admin.audit.changes import changes_of, generations_of
 
     generations = {
         str(server): [one._asdict() for one in domains] for server, domains in generations_of(chains).items()
@@ -108,7 +108,7 @@ def _print_history(chains: "Mapping[int, Chain]", limit: int) -> None:
 
 
 def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:
-    from replica_manager.audit.changes import changes_of, generations_of
+    from replica_manager.admin.audit.changes import changes_of, generations_of
 
     rows = [
         [
@@ -139,7 +139,7 @@ def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:
 def _verify(config: "Config", output: str) -> int:
     import time
 
-    from replica_manager.audit.verification import verify
+    from replica_manager.admin.audit.verification import verify
 
     found = verify(config, time.time_ns() // 1000)
     if output == "json":

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.image_approval import approve, history, keygen, revoke
-from replica_manager.control.cli.image_prune import prune
-from replica_manager.control.cli.image_roll import add, roll
-from replica_manager.control.cli.options import DEFAULT_FILE, Settings, config_option, output_option
-from replica_manager.control.cli.output import bytes_text, console, print_json, table
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.image_approval import approve, history, keygen, revoke
+from replica_manager.cli.image_prune import prune
+from replica_manager.cli.image_roll import add, roll
+from replica_manager.cli.options import DEFAULT_FILE, Settings, config_option, output_option
+from replica_manager.cli.output import bytes_text, console, print_json, table
 
 if TYPE_CHECKING:
     from images.catalog import Catalog, Image
@@ -69,7 +69,7 @@ def build(
     elif variant is not None:
         raise click.UsageError("A service description has no variants.")
     else:
-        from replica_manager.services.site import open_site
+        from replica_manager.admin.services.site import open_site
 
         catalog = site_catalog(settings, directory, place)
         built = open_site(place, catalog).build(catalog, ProgressLine().show, is_refresh=refresh)
@@ -165,7 +165,7 @@ def _service_place(word: str) -> Path | str | None:
 def site_catalog(settings: Settings, directory: Path | None, place: Path | str) -> "Catalog":
     """Return the catalog for a site: unless the options name one, that of the cell file beside its description."""
     from images.catalog import Catalog
-    from replica_manager.config_check import load
+    from replica_manager.config.loader import load
 
     if isinstance(place, Path) and directory is None and settings.config_path is None:
         cell_file = (place if place.is_dir() else place.parent) / DEFAULT_FILE

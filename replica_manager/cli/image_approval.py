@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.image_roll import show_roll_outs
-from replica_manager.control.cli.options import FunctionT, Settings, config_option, output_option
-from replica_manager.control.cli.output import console, print_json, state_text, table, time_text
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.image_roll import show_roll_outs
+from replica_manager.cli.options import FunctionT, Settings, config_option, output_option
+from replica_manager.cli.output import console, print_json, state_text, table, time_text
 
 if TYPE_CHECKING:
     from images.approvals import Ledger, Statement
     from images.catalog import Catalog
-    from replica_manager.config import Config
+    from replica_manager.config.schema import Config
 
 DEFAULT_KEY = "approval.key"
 
@@ -98,8 +98,8 @@ def history(settings: Settings, output: str) -> int:
 
     Exit code 1 if an approval is missing or was tampered with: then nothing is booted.
     """
-    from replica_manager.control.errors import ControlUnavailable
-    from replica_manager.control.roll_wait import roll_outs_of
+    from replica_manager.admin.rollout import roll_outs_of
+    from replica_manager.protocol.control_errors import ControlUnavailable
 
     config = settings.load()
     roll_outs = roll_outs_of(config)

@@ -1,7 +1,7 @@
 """Whether the catalog has an image that a server may boot."""
 
-from replica_manager.boot_image import image_name
-from replica_manager.config import Config, ServerSection
+from replica_manager.config.schema import Config, ServerSection
+from replica_manager.hypervisor.boot_image import image_name
 
 
 def image_problem(config: Config, server: ServerSection) -> tuple[str, str] | None:

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, plan_options
-from replica_manager.control.cli.questions import confirm_plan
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, plan_options
+from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
     from images.catalog import Image
-    from replica_manager.config import Config
+    from replica_manager.config.schema import Config
 
 
 @click.command()
@@ -26,7 +26,7 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     An image stays if the configuration names it or a disk of this cell is based on it. Other cells are not examined:
     do not prune a catalog that they use too.
     """
-    from replica_manager.boot_image import open_catalog
+    from replica_manager.hypervisor.boot_image import open_catalog
 
     config = settings.load()
     unused = unused_images(config, keep)
@@ -46,7 +46,7 @@ def unused_images(config: "Config", kept_count: int) -> list["Image"]:
         OSError: a storage directory cannot be read, so it is unknown which images its disks need.
     """
     from images.errors import ImageError
-    from replica_manager.boot_image import boot_image, open_catalog
+    from replica_manager.hypervisor.boot_image import boot_image, open_catalog
 
     needed = set()
     for server in config.server:
@@ -59,8 +59,8 @@ def unused_images(config: "Config", kept_count: int) -> list["Image"]:
 
 def _image_of(disk: Path) -> str:
     """Return the image on which an entry of a storage directory is based; empty if it is no disk."""
-    from replica_manager.hypervisor.container_disk import base_of_container_disk
-    from replica_manager.hypervisor.disk_overlay import backing_file
+    from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
+    from replica_manager.hypervisor.qemu.disk_overlay import backing_file
 
     base = base_of_container_disk(disk) if disk.is_dir() else backing_file(disk)
     return base.parent.name if base else ""

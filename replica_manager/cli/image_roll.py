@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.control.cli.output import console, print_json, progress, state_text, table
-from replica_manager.control.cli.questions import confirm_plan
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.output import console, print_json, progress, state_text, table
+from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
-    from replica_manager.config import Config
+    from replica_manager.config.schema import Config
 
 MARGIN_S = 600.0
 """Beside two boots of every server, one after the other: states, and the votes of the new image under little load."""
@@ -51,7 +51,7 @@ def roll(
     _require_servers(config, servers)
     if halt and (wanted or servers):
         raise click.UsageError("--halt concerns the roll-out that is under way, whatever its images and servers")
-    from replica_manager.control.roll_wait import halt_and_wait, images_to_roll, roll_and_wait
+    from replica_manager.admin.rollout import halt_and_wait, images_to_roll, roll_and_wait
 
     limit_s = timeout_s or 2 * config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
     if halt:
@@ -81,7 +81,7 @@ def add(settings: Settings, name: str, directory: Path, output: str) -> int:
     `{program}` in the command of such a cell stands for the copy.  Nothing that runs changes: see spare image roll.
     """
     from images.programs import add_program
-    from replica_manager.boot_image import runs_command
+    from replica_manager.hypervisor.boot_image import runs_command
 
     config = settings.load()
     if not runs_command(config):

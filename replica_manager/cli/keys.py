@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option
-from replica_manager.control.cli.output import console, print_json, table
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option
+from replica_manager.cli.output import console, print_json, table
 
 if TYPE_CHECKING:
-    from replica_manager.config import Config
+    from replica_manager.config.schema import Config
 
 
 @click.group()
@@ -24,7 +24,7 @@ def keys() -> None:
 
 
 def _directory(config: "Config") -> Path:
-    from replica_manager.cell_paths import CellPaths
+    from replica_manager.config.paths import CellPaths
 
     return CellPaths.of(config).keys
 
@@ -34,7 +34,7 @@ def _directory(config: "Config") -> Path:
 @click.pass_obj
 def init(settings: Settings) -> int:
     """Make the authority of the cell, unless it is there."""
-    from replica_manager.network.keys import init as make_authority
+    from replica_manager.admin.pki.keys import init as make_authority
 
     config = settings.load()
     made = make_authority(_directory(config), config.cell.name)
@@ -48,7 +48,7 @@ def init(settings: Settings) -> int:
 @click.pass_obj
 def issue(settings: Settings, always: bool) -> int:
     """Give every member of the configuration a key and a certificate where it has none, or none that is good."""
-    from replica_manager.control.cell_up import issue_keys
+    from replica_manager.lab.up import issue_keys
 
     config = settings.load()
     issued = issue_keys(config, _directory(config), always=always)
@@ -62,8 +62,8 @@ def issue(settings: Settings, always: bool) -> int:
 @click.pass_obj
 def renew(settings: Settings, always: bool) -> int:
     """Issue certificates again that are due, with the addresses they have."""
-    from replica_manager.network.key_files import member_name
-    from replica_manager.network.keys import renew as renew_keys
+    from replica_manager.admin.pki.keys import renew as renew_keys
+    from replica_manager.config.key_files import member_name
 
     config = settings.load()
     renewed = [member_name(member) for member in renew_keys(_directory(config), config.cell.name, always=always)]
@@ -77,7 +77,7 @@ def renew(settings: Settings, always: bool) -> int:
 @click.pass_obj
 def show(settings: Settings, output: str) -> int:
     """Show the certificates with their identities and expiry."""
-    from replica_manager.network.keys import show as read_certificates
+    from replica_manager.admin.pki.keys import show as read_certificates
 
     found = read_certificates(_directory(settings.load()))
     rows = [(one.name, one.identity, one.expires.strftime("%Y-%m-%d %H:%M UTC")) for one in found]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 if TYPE_CHECKING:
-    from replica_manager.config import Config
+    from replica_manager.config.schema import Config
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 DEFAULT_FILE = "spare.toml"
@@ -31,7 +31,7 @@ class Settings:
         Raises:
             ConfigError: it has mistakes.
         """
-        from replica_manager.config_check import load
+        from replica_manager.config.loader import load
 
         return load(self.path)
 

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from replica_manager import event_loop
-from replica_manager.control.cli.options import Settings, config_option
-from replica_manager.control.cli.output import progress
+from replica_manager.cli.options import Settings, config_option
+from replica_manager.cli.output import progress
+from replica_manager.system import event_loop
 
 if TYPE_CHECKING:
-    from replica_manager.client.proxy_server import ProxySettings
-    from replica_manager.config import Config
-    from replica_manager.config_addresses import Address
+    from replica_manager.client.proxy.server import ProxySettings
+    from replica_manager.config.schema import Config
+    from replica_manager.protocol.addresses import Address
 
 
 @click.command()
@@ -82,7 +82,7 @@ def proxy(
     config = _with_http_options(settings.load(), **http_options)
     address = _parsed(listen)
     proxied = _settings(config, deadline_s, connections_max, requests_max)
-    from replica_manager.client.proxy_server import run_proxy
+    from replica_manager.client.proxy.server import run_proxy
 
     with contextlib.ExitStack() as stack:
         here = None if inside else stack.enter_context(_bind(address))
@@ -102,7 +102,7 @@ def _with_http_options(
     """Return `config` with what the command line says in place of `[http]`."""
     from msgspec.structs import replace
 
-    from replica_manager.config_http import network_problem
+    from replica_manager.config.http_rules import network_problem
 
     http = config.http
     if (tls_certificate is None) != (tls_key is None) or (no_tls and tls_certificate):
@@ -125,7 +125,7 @@ def _with_http_options(
 
 
 def _parsed(text: str) -> "Address":
-    from replica_manager.config_addresses import parse_address
+    from replica_manager.protocol.addresses import parse_address
 
     try:
         return parse_address(text)
@@ -136,9 +136,9 @@ def _parsed(text: str) -> "Address":
 def _settings(config: "Config", deadline_s: float, connections_max: int, requests_max: int) -> "ProxySettings":
     from replica_manager.client.errors import NoFramedPort
     from replica_manager.client.failover_values import FailoverSettings
-    from replica_manager.client.proxy_server import ProxySettings
+    from replica_manager.client.proxy.server import ProxySettings
+    from replica_manager.config.member_addresses import framed_address
     from replica_manager.intake.front_door import FrontDoor
-    from replica_manager.member_addresses import framed_address
 
     addresses = [found for server in config.server if (found := framed_address(config, server.id)) is not None]
     if not addresses:
@@ -172,8 +172,8 @@ def _enter_clients_network(config: "Config", *, is_needed: bool) -> None:
             raise click.UsageError("--inside: the cell has no network namespaces")
         return
     from replica_manager.client.errors import CellNotHere
-    from replica_manager.network import namespaces
-    from replica_manager.network.address_plan import namespace_name
+    from replica_manager.config.address_plan import namespace_name
+    from replica_manager.lab.network import namespaces
 
     name = namespace_name(config.cell.name, "clients")
     if not namespaces.exists(name):

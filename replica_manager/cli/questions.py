@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import click
 
-from replica_manager.control.errors import RefusedByOperator
+from replica_manager.protocol.control_errors import RefusedByOperator
 
 
 def confirm_plan(lines: Sequence[str], *, yes: bool, dry_run: bool, needs_answer: bool = True) -> bool:

@@ -2,9 +2,9 @@
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option
-from replica_manager.control.cli.output import print_json, progress
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option
+from replica_manager.cli.output import print_json, progress
 
 MARGIN_S = 300.0
 """Beside the boots of all servers, one after the other: states are given, voted on and set."""
@@ -23,7 +23,7 @@ def recover(settings: Settings, resilient: bool, timeout_s: float | None, output
     if a server was left out: a further recovery, which compares more, follows by itself then.
     """
     config = settings.load()
-    from replica_manager.control.recovery_wait import recover_and_wait
+    from replica_manager.admin.recovery import recover_and_wait
 
     limit_s = timeout_s or config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
     outcome = recover_and_wait(

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple, NoReturn
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option
-from replica_manager.control.cli.streams import OutputFailed
-from replica_manager.end_signals import end_signals
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option
+from replica_manager.cli.streams import OutputFailed
+from replica_manager.system.signals import end_signals
 
-_PACKAGE = "replica_manager.control.cli"
+_PACKAGE = "replica_manager.cli"
 
 
 class _Lazy(NamedTuple):
@@ -133,7 +133,7 @@ def _interrupt(number: int, _frame: object) -> None:
 def _tell(error: Exception) -> ExitCode:
     """Say what went wrong in one sentence with a hint; return the exit code."""
     try:
-        from replica_manager.control.cli.failures import failure_of
+        from replica_manager.cli.failures import failure_of
     except (OSError, ImportError, MemoryError):  # the process is out of descriptors or memory
         click.echo(f"error: {error}", err=True)
         return ExitCode.ERROR

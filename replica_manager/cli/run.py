@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from replica_manager import event_loop
-from replica_manager.control.cli.options import Settings, config_option
-from replica_manager.control.cli.orders import join_command, leave_command
+from replica_manager.cli.commands import join_command, leave_command
+from replica_manager.cli.options import Settings, config_option
+from replica_manager.system import event_loop
 
 born_option = click.option(
     "--born",
@@ -78,8 +78,8 @@ def run_server_command(
         if lost == server_id or lost not in [one.id for one in config.server]:
             raise click.BadParameter(f"{lost} is not another server of the cell", param_hint="--without")
     from replica_manager.hypervisor.selection import preload_hypervisor
-    from replica_manager.state_files.fitting import ImportedState
-    from replica_manager.wiring import run_server
+    from replica_manager.records.state_files.fitting import ImportedState
+    from replica_manager.server.assembly import run_server
 
     preload_hypervisor(config)
     imported = None if import_file is None else ImportedState(import_file, digest)
@@ -98,10 +98,10 @@ def run_witness_command(settings: Settings, witness_id: int, born: bool, accept_
     """Run witness ID in the foreground until SIGTERM."""
     config = settings.load()
     _require_member([one.id for one in config.witness], "witness", witness_id)
-    from replica_manager.cell_paths import CellPaths
-    from replica_manager.control.event_file import EventFile
-    from replica_manager.control.event_log import EventLog
-    from replica_manager.witness_server import run_witness
+    from replica_manager.config.paths import CellPaths
+    from replica_manager.records.events.file import EventFile
+    from replica_manager.records.events.log import EventLog
+    from replica_manager.server.witness import run_witness
 
     file = EventFile(CellPaths.of(config).witness_event_file(witness_id))
     events = EventLog(witness_id, lambda: time.time_ns() // 1000, file)

@@ -10,13 +10,13 @@ from pathlib import Path
 import click
 
 from images.services.templates import template_names
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import output_option
-from replica_manager.control.cli.output import print_json
-from replica_manager.control.cli.service_moving import dump, import_command, migrate, upgrade
-from replica_manager.control.cli.service_rehearse import rehearse
-from replica_manager.control.cli.service_run import run
-from replica_manager.control.cli.service_trial import get, shell
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import output_option
+from replica_manager.cli.output import print_json
+from replica_manager.cli.service_moving import dump, import_command, migrate, upgrade
+from replica_manager.cli.service_rehearse import rehearse
+from replica_manager.cli.service_run import run
+from replica_manager.cli.service_trial import get, shell
 
 
 @click.group()
@@ -54,7 +54,7 @@ def new(directory: Path, template: str, driver: str) -> int:
 
     DIRECTORY is created if it is missing. Existing files are never overwritten.
     """
-    from replica_manager.services.new_site import create_site
+    from replica_manager.admin.services.new_site import create_site
 
     site = create_site(directory, template, driver)
     for path in site.files:
@@ -72,8 +72,8 @@ def check(description: Path, output: str) -> int:
 
     DESCRIPTION is a TOML file, or a directory with service.toml (default: the current one).
     """
-    from replica_manager.services.description_check import check_description
-    from replica_manager.services.site import description_path
+    from replica_manager.admin.services.description_check import check_description
+    from replica_manager.admin.services.site import description_path
 
     path = description_path(description)
     findings = check_description(path)

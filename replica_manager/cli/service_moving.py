@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from replica_manager.control.cli.cell import checked_config, down, up
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, plan_options
-from replica_manager.control.cli.output import progress
-from replica_manager.control.cli.questions import confirm_plan
+from replica_manager.cli.cell import checked_config, down, up
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, plan_options
+from replica_manager.cli.output import progress
+from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
-    from replica_manager.config import Config
-    from replica_manager.services.moving import Commands, Mover, Target
+    from replica_manager.admin.services.moving import Commands, Mover, Target
+    from replica_manager.config.schema import Config
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
@@ -67,7 +67,7 @@ def import_command(
     DIRECTORY is what `spare service dump` wrote; for other data use --sql and --files. The sources are only read. A
     store without a source keeps the content of the image.
     """
-    from replica_manager.services.moving import find_sources, scratch_directory
+    from replica_manager.admin.services.moving import find_sources, scratch_directory
 
     if directory is None and not sql and not files:
         raise click.UsageError("Give --sql, --files, or a directory that `spare service dump` wrote.")
@@ -95,8 +95,8 @@ def dump(settings: Settings, directory: Path, state: Path | None, image: str) ->
     DIRECTORY is created, with mode 0700. The data is the state that the replicas agree on at one position of the order;
     the cell goes on serving.
     """
-    from replica_manager.control.state_transfer import export_state
-    from replica_manager.services.moving import require_absent, scratch_directory
+    from replica_manager.admin.export import export_state
+    from replica_manager.admin.services.moving import require_absent, scratch_directory
 
     config = settings.load()
     require_absent(directory)
@@ -139,8 +139,8 @@ def upgrade(context: click.Context, commands: "Commands", keep_in: Path | None, 
     again unchanged. Otherwise it is stopped and started with the migrated state. The old state is kept as a file.
     Without --run, the command named `migrate` runs, if the description has one.
     """
-    from replica_manager.control.paused_cell import paused, require_still_paused
-    from replica_manager.control.state_transfer import export_state
+    from replica_manager.admin.export import export_state
+    from replica_manager.lab.paused_cell import paused, require_still_paused
 
     config = _one_machine(context.obj, "use `spare state export` and `spare service migrate`")
     old_images, mover = _running_images(config), _mover(config)
@@ -176,8 +176,8 @@ def _one_machine(settings: Settings, alternative: str) -> "Config":
 
 def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
     """Return the configuration; refuse now what `cell up` would refuse after a long import."""
-    from replica_manager.cell_paths import CellPaths
-    from replica_manager.control.cell_up import has_served, is_running
+    from replica_manager.config.paths import CellPaths
+    from replica_manager.lab.up import has_served, is_running
 
     config = _one_machine(settings, "write a state file with --to")
     if is_running(config) or (has_served(CellPaths.of(config)) and not fresh):
@@ -188,7 +188,7 @@ def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
 
 
 def _require_importable(config: "Config", state: Path, digest: str) -> None:
-    from replica_manager.control.cell_import import read_import
+    from replica_manager.lab.import_state import read_import
 
     read_import(config, state, digest, progress())
 
@@ -201,8 +201,8 @@ def _start(context: click.Context, state: Path, digest: str, *, fresh: bool, yes
 
 
 def _mover(config: "Config", image: str = "") -> "Mover":
-    from replica_manager.boot_image import open_catalog
-    from replica_manager.services.moving import Mover
+    from replica_manager.admin.services.moving import Mover
+    from replica_manager.hypervisor.boot_image import open_catalog
 
     name = image or config.service.image or config.server[0].image
     if not name:
@@ -212,14 +212,14 @@ def _mover(config: "Config", image: str = "") -> "Mover":
 
 
 def _running_images(config: "Config") -> list[str]:
-    from replica_manager.control.orders import order
+    from replica_manager.admin.commands import order
 
     domains = order(config, "status").get("domains", ())
     return sorted({domain["image"] for domain in domains if domain["image"]}) or [config.service.image]
 
 
 def _target(config: "Config", path: Path) -> "Target":
-    from replica_manager.services.moving import Target
+    from replica_manager.admin.services.moving import Target
 
     return Target(path.absolute(), config.cell.name, config.limits.state_part_bytes_max)
 

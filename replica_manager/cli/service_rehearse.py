@@ -6,10 +6,10 @@ from typing import Final
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.image import ProgressLine, directory_option, site_catalog
-from replica_manager.control.cli.options import Settings, config_option, output_option
-from replica_manager.control.cli.output import print_json, progress
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.image import ProgressLine, directory_option, site_catalog
+from replica_manager.cli.options import Settings, config_option, output_option
+from replica_manager.cli.output import print_json, progress
 
 CRAWL_COUNT: Final = 100
 _FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
@@ -48,12 +48,12 @@ def rehearse(
     image is built if necessary, and no cell is involved. The exit code is 1 if there is a divergence. The guide is
     docs/rehearsal.md.
     """
-    from replica_manager.services.instance import Instance
-    from replica_manager.services.rehearsal.report import render_text, to_document
-    from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
-    from replica_manager.services.rehearsal.traffic import Traffic
-    from replica_manager.services.site import description_path, open_site
-    from replica_manager.state_files.state_disk import OpenStateFile
+    from replica_manager.admin.services.instance import Instance
+    from replica_manager.admin.services.rehearsal.report import render_text, to_document
+    from replica_manager.admin.services.rehearsal.runner import InitialState, Rehearsal
+    from replica_manager.admin.services.rehearsal.traffic import Traffic
+    from replica_manager.admin.services.site import description_path, open_site
+    from replica_manager.records.state_files.state_disk import OpenStateFile
 
     for path in paths:
         if not path.startswith("/"):

@@ -4,9 +4,9 @@ import sys
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option
-from replica_manager.control.cli.output import print_json
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option
+from replica_manager.cli.output import print_json
 
 COMMAND_BYTES_MAX = 48 * 1024
 """Of arguments and input together, as JSON: a request on the control socket has at most 64 KiB."""
@@ -36,8 +36,8 @@ def run(
     It cannot change the database schema. Everything after NAME is passed to the command. The exit code is 1 if the
     command fails.
     """
-    from replica_manager.control.errors import ControlTimeout
-    from replica_manager.control.orders import order
+    from replica_manager.admin.commands import order
+    from replica_manager.protocol.control_errors import ControlTimeout
 
     text = sys.stdin.buffer.read(COMMAND_BYTES_MAX + 1).decode(errors="surrogateescape") if has_input else ""
     _require_sendable([name, *arguments, text])

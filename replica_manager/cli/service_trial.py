@@ -9,13 +9,13 @@ from urllib.parse import quote, urlsplit
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.image import ProgressLine, directory_option, site_catalog
-from replica_manager.control.cli.options import Settings, config_option
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.image import ProgressLine, directory_option, site_catalog
+from replica_manager.cli.options import Settings, config_option
 
 if TYPE_CHECKING:
-    from replica_manager.services.instance import Instance
-    from replica_manager.services.site import Site
+    from replica_manager.admin.services.instance import Instance
+    from replica_manager.admin.services.site import Site
 
 _SCRATCH: Final = (
     *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
@@ -85,8 +85,8 @@ def shell(settings: Settings, command: tuple[str, ...], no_start: bool, place: P
 
 @contextlib.contextmanager
 def _instance(settings: Settings, place: Path, directory: Path | None) -> Iterator[tuple["Site", "Instance"]]:
-    from replica_manager.services.instance import Instance
-    from replica_manager.services.site import open_site
+    from replica_manager.admin.services.instance import Instance
+    from replica_manager.admin.services.site import open_site
 
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)

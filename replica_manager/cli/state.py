@@ -4,10 +4,10 @@ from pathlib import Path
 
 import click
 
-from replica_manager.control.cli.cell import up
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.control.cli.output import bytes_text, print_json, progress, time_text
+from replica_manager.cli.cell import up
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.output import bytes_text, print_json, progress, time_text
 
 
 @click.group()
@@ -34,10 +34,10 @@ def export_command(settings: Settings, file: Path, server_id: int | None, overwr
     """
     config = settings.load()
     if server_id is not None:
-        from replica_manager.control.cli.orders import require_server
+        from replica_manager.cli.commands import require_server
 
         require_server(config, server_id)
-    from replica_manager.control.state_transfer import export_state
+    from replica_manager.admin.export import export_state
 
     done = export_state(config, file.absolute(), progress(), server=server_id, may_overwrite=overwrite)
     if output == "json":
@@ -73,7 +73,7 @@ def import_command(context: click.Context, file: Path, digest: str, fresh: bool,
 @output_option
 def show_command(file: Path, output: str) -> int:
     """Read FILE from end to end and say what is in it; a torn or changed file is refused, with the offending part."""
-    from replica_manager.state_files.state_disk import OpenStateFile
+    from replica_manager.records.state_files.state_disk import OpenStateFile
 
     with OpenStateFile(file) as opened:
         found = opened.verify()

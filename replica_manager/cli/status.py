@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.options import Settings, config_option, output_option
-from replica_manager.control.cli.output import console, print_json
-from replica_manager.control.cli.streams import end_with_reader
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option
+from replica_manager.cli.output import console, print_json
+from replica_manager.cli.streams import end_with_reader
 
 if TYPE_CHECKING:
-    from replica_manager.control.cell_view import CellView
+    from replica_manager.admin.cell_view import CellView
 
 REDRAW_S = 2.0
 INTERVAL = click.FloatRange(min=0.1)
@@ -29,7 +29,7 @@ def status(settings: Settings, output: str, watch: float | None) -> int:
 
     The exit code says how the cell is: 0 serving, 3 degraded but serving, 4 not serving, 5 no answer in time.
     """
-    from replica_manager.control.cell_view import look
+    from replica_manager.admin.cell_view import look
 
     config = settings.load()
     if watch is None:
@@ -47,8 +47,8 @@ def status(settings: Settings, output: str, watch: float | None) -> int:
 @click.pass_obj
 def topology(settings: Settings, output: str) -> int:
     """Show what runs where: servers, addresses, storage, domains, witnesses."""
-    from replica_manager.control.cell_view import look
-    from replica_manager.control.cli.views import topology_document, topology_tree
+    from replica_manager.admin.cell_view import look
+    from replica_manager.cli.views import topology_document, topology_tree
 
     view = look(settings.load())
     if output == "json":
@@ -64,8 +64,8 @@ def topology(settings: Settings, output: str) -> int:
 @click.pass_obj
 def replicas(settings: Settings, output: str) -> int:
     """Show every domain: role, power, cursor, CPU, memory, time suspended."""
-    from replica_manager.control.cell_view import look
-    from replica_manager.control.cli.views import domain_table
+    from replica_manager.admin.cell_view import look
+    from replica_manager.cli.views import domain_table
 
     view = look(settings.load())
     if output == "json":
@@ -78,7 +78,7 @@ def replicas(settings: Settings, output: str) -> int:
 
 
 def _show_status(view: "CellView", output: str, *, indent: int | None) -> None:
-    from replica_manager.control.cli.views import status_document, status_tables
+    from replica_manager.cli.views import status_document, status_tables
 
     if output == "json":
         print_json(status_document(view), indent=indent)
@@ -96,7 +96,7 @@ def _redraw(take: Any, output: str, interval_s: float) -> None:
             time.sleep(interval_s)
     from rich.live import Live
 
-    from replica_manager.control.cli.views import status_tables
+    from replica_manager.cli.views import status_tables
 
     with Live(status_tables(take()), console=console(), auto_refresh=False, screen=True) as live:
         while True:

@@ -3,14 +3,14 @@
 import time
 from typing import Any
 
-from replica_manager.cell.modes import mode_of
-from replica_manager.config import Config
-from replica_manager.control.cell_view import CellView
-from replica_manager.control.cli.output import bytes_text, seconds_text, state_text, table
-from replica_manager.control.recovery_wait import merged_recovery, recovery_text
-from replica_manager.control.roll_wait import roll_out_text
-from replica_manager.control.version_view import version_lines, version_of
-from replica_manager.health.verdict import Kind
+from replica_manager.admin.cell_view import CellView
+from replica_manager.admin.recovery import merged_recovery, recovery_text
+from replica_manager.admin.rollout import roll_out_text
+from replica_manager.admin.version_view import version_lines, version_of
+from replica_manager.cli.output import bytes_text, seconds_text, state_text, table
+from replica_manager.config.schema import Config
+from replica_manager.protocol.health import Kind
+from replica_manager.protocol.modes import mode_of
 
 SERVER_COLUMNS = (
     *("SERVER", "STATE", "LEADER", "DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "LAST REFRESH"),

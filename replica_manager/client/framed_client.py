@@ -3,8 +3,8 @@
 import asyncio
 from typing import Any, cast
 
-from replica_manager.identifiers import ClientId
-from replica_manager.intake.framed_messages import (
+from replica_manager.intake.port import Outcome
+from replica_manager.protocol.framed_messages import (
     ClientOpened,
     FramedError,
     FrameSplitter,
@@ -14,7 +14,7 @@ from replica_manager.intake.framed_messages import (
     decode_to_client,
     encode,
 )
-from replica_manager.intake.port import Outcome
+from replica_manager.protocol.identifiers import ClientId
 
 REPLY_BYTES_MAX = 64 * 1024 * 1024
 

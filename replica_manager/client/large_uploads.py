@@ -8,10 +8,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from replica_manager.client.proxy_port import RequestSender
-from replica_manager.identifiers import ClientId
+from replica_manager.client.proxy.port import RequestSender
 from replica_manager.intake.port import Outcome
-from replica_manager.large_values import LARGE_BYTES
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.system.large_values import LARGE_BYTES
 
 OnDecided = Callable[[Outcome, bytes], None]
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from agreement.identifiers import MemberId
-from replica_manager.config import Config
-from replica_manager.config_addresses import parse_address
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import parse_address
 
 PREFIX_LENGTH = 24
 PUBLIC_NETWORK = "10.77.0"

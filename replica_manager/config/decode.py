@@ -15,10 +15,10 @@ from msgspec import Meta
 from msgspec.structs import FieldInfo
 
 from images.typed_text import hidden_character
-from replica_manager.config import Config
-from replica_manager.config_findings import Report, closest, did_you_mean
-from replica_manager.config_hints import value_hint
-from replica_manager.config_positions import KeyPath
+from replica_manager.config.findings import Report, closest, did_you_mean
+from replica_manager.config.hints import value_hint
+from replica_manager.config.positions import KeyPath
+from replica_manager.config.schema import Config
 
 Section = TypeVar("Section", bound=msgspec.Struct)
 

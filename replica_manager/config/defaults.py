@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 
 from agreement.identifiers import MemberId
-from replica_manager.cell.modes import mode_of
-from replica_manager.config import CellSection, Config, ServerSection, WitnessSection
-from replica_manager.network.address_plan import plan_addresses
+from replica_manager.config.address_plan import plan_addresses
+from replica_manager.config.schema import CellSection, Config, ServerSection, WitnessSection
+from replica_manager.protocol.modes import mode_of
 
 LOOPBACK_PUBLIC_PORT = 7100
 """Server `i` of a `network = "loopback"` cell listens for clients on this port + i; the others likewise."""

@@ -7,9 +7,9 @@ import sys
 from collections.abc import Iterator
 
 from images.typed_text import hidden_character
-from replica_manager.config import Config
-from replica_manager.config_findings import Report
-from replica_manager.config_positions import KeyPath
+from replica_manager.config.findings import Report
+from replica_manager.config.positions import KeyPath
+from replica_manager.config.schema import Config
 
 DRIVER: KeyPath = ("hypervisor", "driver")
 _VARIABLE = re.compile(r"\$\{?[A-Za-z_]\w*\}?|%[A-Za-z_]{2,}%")

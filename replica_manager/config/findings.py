@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from replica_manager.config_positions import KeyPath, line_of
+from replica_manager.config.positions import KeyPath, line_of
 
 Severity = Literal["error", "warning"]
 

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from images.typed_text import character_hint, hidden_character
-from replica_manager.config_findings import did_you_mean
+from replica_manager.config.findings import did_you_mean
 
 _ASSIGNMENT = re.compile(r"\s*([\w-]+)\s*=\s*(.*?)(?:\s+#.*)?\s*")
 _TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}

@@ -3,10 +3,10 @@
 from ipaddress import ip_network
 from pathlib import Path
 
-from replica_manager.config import Config
-from replica_manager.config_findings import Report
-from replica_manager.config_positions import KeyPath
-from replica_manager.errors import CertificateUnusable
+from replica_manager.config.findings import Report
+from replica_manager.config.positions import KeyPath
+from replica_manager.config.schema import Config
+from replica_manager.system.errors import CertificateUnusable
 
 CERTIFICATE: KeyPath = ("http", "tls_certificate")
 KEY: KeyPath = ("http", "tls_key")

@@ -4,9 +4,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from replica_manager.config import Config
-from replica_manager.config_defaults import complete
-from replica_manager.config_findings import Report
+from replica_manager.config.defaults import complete
+from replica_manager.config.findings import Report
+from replica_manager.config.schema import Config
 
 
 def with_image_defaults(config: Config, path: Path, report: Report) -> Config:

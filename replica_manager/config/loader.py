@@ -8,19 +8,19 @@ images and disks (`config_environment`).  A mistake is reported once, not again 
 from pathlib import Path
 
 from images.typed_text import NotText, decode_text
-from replica_manager.config import Config
-from replica_manager.config_decode import decode
-from replica_manager.config_defaults import complete
-from replica_manager.config_effects import check_paths, check_unused
-from replica_manager.config_environment import ImageProblem, check_environment
-from replica_manager.config_findings import ConfigError, Finding, Report
-from replica_manager.config_http import check_certificate, check_http
-from replica_manager.config_image_defaults import with_image_defaults
-from replica_manager.config_member_rules import check_members
-from replica_manager.config_positions import find_positions
-from replica_manager.config_sizes import check_request_size, derive_sizes
-from replica_manager.config_syntax import parse
-from replica_manager.config_value_rules import check_values
+from replica_manager.admin.checks.preflight import ImageProblem, check_environment
+from replica_manager.config.decode import decode
+from replica_manager.config.defaults import complete
+from replica_manager.config.effects import check_paths, check_unused
+from replica_manager.config.findings import ConfigError, Finding, Report
+from replica_manager.config.http_rules import check_certificate, check_http
+from replica_manager.config.image_defaults import with_image_defaults
+from replica_manager.config.member_rules import check_members
+from replica_manager.config.positions import find_positions
+from replica_manager.config.schema import Config
+from replica_manager.config.sizes import check_request_size, derive_sizes
+from replica_manager.config.syntax import parse
+from replica_manager.config.value_rules import check_values
 
 FILE_BYTES_MAX = 1024 * 1024
 """A configuration is a few kilobytes; a longer file was meant for something else."""

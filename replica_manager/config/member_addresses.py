@@ -3,10 +3,10 @@
 from pathlib import Path
 
 from agreement.identifiers import MemberId
-from replica_manager.config import Config
-from replica_manager.config_addresses import Address, parse_address
-from replica_manager.network.key_files import identity_uri, member_files
-from replica_manager.ordering.peer_tls import PeerCredentials
+from replica_manager.config.key_files import identity_uri, member_files
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.server.peers.tls import PeerCredentials
 
 
 def private_addresses(config: Config) -> dict[MemberId, Address]:

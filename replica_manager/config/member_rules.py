@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from agreement.identifiers import MemberId
-from replica_manager.cell.modes import mode_of
-from replica_manager.cell_paths import SOCKET_PATH_BYTES_MAX, CellPaths
-from replica_manager.config import Config, ServerSection, WitnessSection
-from replica_manager.config_addresses import Address, parse_address
-from replica_manager.config_findings import Report, render_path
-from replica_manager.config_positions import KeyPath
-from replica_manager.network.address_plan import plan_addresses
+from replica_manager.config.address_plan import plan_addresses
+from replica_manager.config.findings import Report, render_path
+from replica_manager.config.paths import SOCKET_PATH_BYTES_MAX, CellPaths
+from replica_manager.config.positions import KeyPath
+from replica_manager.config.schema import Config, ServerSection, WitnessSection
+from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.protocol.modes import mode_of
 
 F: KeyPath = ("cell", "f")
 MODE: KeyPath = ("cell", "mode")

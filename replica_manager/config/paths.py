@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from replica_manager.config import Config
+from replica_manager.config.schema import Config
 
 SOCKET_PATH_BYTES_MAX = 107
 """Source: unix(7), `sun_path` has 108 bytes with the closing zero."""

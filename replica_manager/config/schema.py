@@ -10,8 +10,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from replica_manager.cell.modes import ModeName
-from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION
+from replica_manager.protocol.modes import ModeName
+from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
 
 CELL_NAME_PATTERN = r"^[a-z]([a-z0-9-]{0,22}[a-z0-9])?$"
 CellName = Annotated[str, Meta(pattern=CELL_NAME_PATTERN, description="at most 24 of a-z, 0-9, inner -")]

@@ -2,10 +2,10 @@
 
 import msgspec
 
-from replica_manager.cell.entries import FRAGMENTS_SINCE
-from replica_manager.config import Config
-from replica_manager.config_findings import Report
-from replica_manager.ordering.fragmenting import UNFRAGMENTED_BYTES_MAX
+from replica_manager.config.findings import Report
+from replica_manager.config.schema import Config
+from replica_manager.core.cell.entries import FRAGMENTS_SINCE
+from replica_manager.core.fragmentation import UNFRAGMENTED_BYTES_MAX
 
 MIB = 1024 * 1024
 REQUEST_BYTES_LIMIT = 256 * MIB

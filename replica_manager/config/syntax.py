@@ -9,8 +9,8 @@ import tomllib
 from dataclasses import dataclass
 from typing import Any
 
-from replica_manager.config_findings import Finding
-from replica_manager.config_hints import line_hint
+from replica_manager.config.findings import Finding
+from replica_manager.config.hints import line_hint
 
 SYNTAX_ERRORS_MAX = 20
 """More than this is not a configuration file."""

@@ -5,7 +5,7 @@ Source: design "Wrapper protocol".
 
 from collections.abc import Callable, Mapping, Sequence
 
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.wire import (
     Applied,
     CancelState,
     Executed,
@@ -21,24 +21,24 @@ from exec_wrapper.wire import (
     ToWrapper,
     WrapperHello,
 )
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.errors import FeedMisuse
-from replica_manager.execution.feed import Feed
-from replica_manager.execution.open_answers import ANSWER_BYTES_FREE
-from replica_manager.execution.request_log import RequestLog
-from replica_manager.execution.tentative_feed import TentativeFeed
-from replica_manager.faults.state_rest import StateRest
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import StateDigests, Votes
-from replica_manager.recovery.export import Export
-from replica_manager.recovery.repair import Repair
-from replica_manager.recovery.state_digests import CheckpointBoard, StateOrderError, StateReader
-from replica_manager.recovery.state_vote import StateVote
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.vote_count import vote_digest
-from replica_manager.voting.voter import Voter
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.open_answers import ANSWER_BYTES_FREE
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.execution.tentative_feed import TentativeFeed
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.faults.state_rest import StateRest
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.recovery.repair import Repair
+from replica_manager.core.transfer.checkpoint_board import CheckpointBoard, StateOrderError, StateReader
+from replica_manager.core.transfer.export import Export
+from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.core.voting.vote_count import vote_digest
+from replica_manager.core.voting.voter import Voter
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import StateDigests, Votes
+from replica_manager.protocol.roles import Role
 
 REPEATED_PARTS = 512
 """Digests of a state that one repetition covers; the next one covers more."""

@@ -17,8 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     FRAGMENTS_SINCE,
     NEWEST_TAG_OF_VERSION,
     TAG_BYTE,
@@ -28,8 +27,9 @@ from replica_manager.cell.entries import (
     decode_entry,
     encode_entry,
 )
-from replica_manager.core_output import CoreOutput
-from replica_manager.large_values import LARGE_BYTES, encode_in_parts, view_of
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.output import CoreOutput
+from replica_manager.system.large_values import LARGE_BYTES, encode_in_parts, view_of
 
 ENTRY_BYTES_MAX = 1000 * 1024
 """Bytes of an agreement entry, so that every message fits 1 MiB."""

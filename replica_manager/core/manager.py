@@ -8,10 +8,12 @@ Source: SPARE §4.3; design "Execution and voting", "Passive replicas".
 
 from collections.abc import Mapping, Sequence
 
-from agreement.messages import Change, Entry
-from exec_wrapper.wire import FromWrapper, Pong, StateSet, WrapperHello
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import (
+from agreement.paxos.messages import Change, Entry
+from exec_wrapper.protocol.wire import FromWrapper, Pong, StateSet, WrapperHello
+from replica_manager.core.admission.admission import Admission
+from replica_manager.core.admission.gate import GateSettings, IntakeGate
+from replica_manager.core.admission.large_requests import LargeRequests
+from replica_manager.core.cell.effects import (
     CellRestarted,
     ClientIssued,
     ConsentWanted,
@@ -47,7 +49,7 @@ from replica_manager.cell.effects import (
     StateWanted,
     VersionRaisedTo,
 )
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     FRAGMENT_TAG,
     FRAGMENTS_SINCE,
     NEWEST_TAG_OF_VERSION,
@@ -64,32 +66,46 @@ from replica_manager.cell.entries import (
     is_known_to,
     is_offer,
 )
-from replica_manager.cell.revival import end_entry, is_reviving
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import CHECKPOINT, RECOVERY, StatePoint
-from replica_manager.core_output import CoreOutput, NamedEvent, PartWanted
-from replica_manager.core_settings import CoreSettings
-from replica_manager.execution.domain_answers import GAVE_UP, DomainAnswers
-from replica_manager.execution.errors import FeedMisuse
-from replica_manager.execution.feed import Feed, Power, PowerAction
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.execution.tentative_feed import TentativeFeed
-from replica_manager.faults.auto_resolving import AutoResolving
-from replica_manager.faults.fault_handling import FaultHandling
-from replica_manager.faults.laggards import Laggards
-from replica_manager.faults.resolving import Resolving
-from replica_manager.faults.state_rest import StateRest
-from replica_manager.faults.watch import DomainWatch
-from replica_manager.identifiers import DomainId
-from replica_manager.intake.admission import Admission
-from replica_manager.intake.gate import GateSettings, IntakeGate
-from replica_manager.intake.large_requests import LargeRequests
+from replica_manager.core.cell.revival import end_entry, is_reviving
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import CHECKPOINT, RECOVERY, StatePoint
+from replica_manager.core.domain_answers import GAVE_UP, DomainAnswers
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.feed import Feed, Power, PowerAction
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.retention import Retention
+from replica_manager.core.execution.tentative_feed import TentativeFeed
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.faults.auto_resolution import AutoResolving
+from replica_manager.core.faults.fault_handling import FaultHandling
+from replica_manager.core.faults.resolution import Resolving
+from replica_manager.core.faults.state_rest import StateRest
+from replica_manager.core.faults.watch import DomainWatch
+from replica_manager.core.fragmentation import Fragmenting
+from replica_manager.core.membership.cell_restart import CellRestart
+from replica_manager.core.membership.lag_monitor import Laggards
+from replica_manager.core.membership.membership import Membership
+from replica_manager.core.membership.reboot import Rebooting
+from replica_manager.core.membership.version_upgrade import VersionRaising
+from replica_manager.core.output import CoreOutput, NamedEvent, PartWanted
+from replica_manager.core.recovery.boot import Booting
+from replica_manager.core.recovery.deletion import DeletionRule
+from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
+from replica_manager.core.recovery.repair import Repair
+from replica_manager.core.recovery.rollout import RollingOut
+from replica_manager.core.settings import CoreSettings
+from replica_manager.core.transfer.checkpoint_board import CheckpointBoard
+from replica_manager.core.transfer.export import Export
+from replica_manager.core.transfer.results import ResultTransfer
+from replica_manager.core.voting.catch_up import CatchUp
+from replica_manager.core.voting.settling_voter import SettlingVoter
+from replica_manager.core.voting.value_exchange import ValueExchange
+from replica_manager.core.voting.voter import Contradiction, Verdict, Voter
 from replica_manager.intake.port import ReplySink, Submission
-from replica_manager.large_values import NewBuffer
-from replica_manager.membership import Membership
-from replica_manager.ordering.fragmenting import Fragmenting
-from replica_manager.ordering.result_transfer import ResultTransfer
-from replica_manager.peer_messages import (
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import (
     FetchPart,
     FetchResult,
     ManagerMessage,
@@ -106,25 +122,9 @@ from replica_manager.peer_messages import (
     StateDigests,
     Votes,
 )
-from replica_manager.protocol_version import require_known
-from replica_manager.recovery.booting import Booting
-from replica_manager.recovery.cell_restart import CellRestart
-from replica_manager.recovery.deletion import DeletionRule
-from replica_manager.recovery.export import Export
-from replica_manager.recovery.fresh_need import FreshNeed
-from replica_manager.recovery.proactive_recovery import ProactiveRecovery
-from replica_manager.recovery.rebooting import Rebooting
-from replica_manager.recovery.repair import Repair
-from replica_manager.recovery.rolling_out import RollingOut
-from replica_manager.recovery.state_digests import CheckpointBoard
-from replica_manager.standing import Standing
-from replica_manager.updates.retention import Retention
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.version_raising import VersionRaising
-from replica_manager.voting.catch_up import CatchUp
-from replica_manager.voting.settling_voter import SettlingVoter
-from replica_manager.voting.value_exchange import ValueExchange
-from replica_manager.voting.voter import Contradiction, Verdict, Voter
+from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import require_known
+from replica_manager.system.large_values import NewBuffer
 
 FINDINGS_KEPT = 10_000
 """Contradictions and open votes that an operator can ask for; older ones are in the event log alone."""

@@ -3,13 +3,13 @@
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from exec_wrapper.wire import StatePart, ToWrapper
-from replica_manager.cell.effects import RequestResolved, StateCompared, StateRefused
-from replica_manager.cell.entries import CellEntry
-from replica_manager.execution.feed import PowerAction
-from replica_manager.identifiers import ClientId, DomainId
+from exec_wrapper.protocol.wire import StatePart, ToWrapper
+from replica_manager.core.cell.effects import RequestResolved, StateCompared, StateRefused
+from replica_manager.core.cell.entries import CellEntry
+from replica_manager.core.execution.feed import PowerAction
 from replica_manager.intake.port import Outcome, ReplySink
-from replica_manager.peer_messages import ManagerMessage
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.peer_messages import ManagerMessage
 
 
 class ClientReply(NamedTuple):

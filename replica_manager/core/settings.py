@@ -2,16 +2,16 @@
 
 from dataclasses import dataclass, field
 
-from replica_manager.cell.modes import Mode
-from replica_manager.execution.feed import FeedSettings
-from replica_manager.faults.fault_handling import FaultSettings
-from replica_manager.faults.laggards import LagSettings
-from replica_manager.faults.watch import WatchSettings
-from replica_manager.ordering.fragmenting import FragmentSettings
-from replica_manager.protocol_version import NEWEST_VERSION
-from replica_manager.recovery.proactive_recovery import RecoverySettings
-from replica_manager.recovery.repair_settings import RepairSettings
-from replica_manager.voting.disputes import DisputeSettings
+from replica_manager.core.execution.feed import FeedSettings
+from replica_manager.core.faults.fault_handling import FaultSettings
+from replica_manager.core.faults.watch import WatchSettings
+from replica_manager.core.fragmentation import FragmentSettings
+from replica_manager.core.membership.lag_monitor import LagSettings
+from replica_manager.core.recovery.proactive_recovery import RecoverySettings
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.core.voting.disputes import DisputeSettings
+from replica_manager.protocol.modes import Mode
+from replica_manager.protocol.version import NEWEST_VERSION
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from replica_manager.config import Config
-from replica_manager.hypervisor.container_disk import base_of_container_disk
-from replica_manager.hypervisor.disk_overlay import backing_file
+from replica_manager.config.schema import Config
+from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
+from replica_manager.hypervisor.qemu.disk_overlay import backing_file
 
 if TYPE_CHECKING:
     from images.approvals import Ledger

@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from replica_manager.hypervisor.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
 from replica_manager.hypervisor.domain_process import niceness_of, set_niceness
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
 
 NO_EFFECT: Final = "cpu_weight_background has no effect"
 PRIORITY_IS_FINAL: Final = f"{NO_EFFECT}: this process may not raise a domain's priority again (CAP_SYS_NICE)"

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Protocol
 
 from replica_manager.hypervisor.domain_process import ProcessUsage
-from replica_manager.hypervisor.hypervisor import DomainSpec
+from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from replica_manager.hypervisor.domain_process import QEMU_NAMES, process_usage
-from replica_manager.hypervisor.hypervisor import DomainRefused
+from replica_manager.hypervisor.interface import DomainRefused
 
 ROOT_PATH_BYTES_MAX: Final = 60
 """libvirt binds monitor sockets at `<root>/lib/qemu/domain-<id>-<20 bytes of name>/monitor.sock`."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
 
 
 class DomainState(enum.Enum):

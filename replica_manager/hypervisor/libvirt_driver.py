@@ -21,7 +21,7 @@ os.environ.setdefault("LIBVIRT_LOG_OUTPUTS", "4:file:/dev/null")
 import libvirt
 
 from replica_manager.hypervisor.embedded_root import on_one_processor
-from replica_manager.hypervisor.hypervisor import DomainState, HypervisorError, HypervisorUnavailable
+from replica_manager.hypervisor.interface import DomainState, HypervisorError, HypervisorUnavailable
 
 LifecycleCallback = Callable[[str, str, DomainState, str], None]
 """Name and UUID of the domain, its new state, the reason in libvirt's words."""

@@ -15,7 +15,7 @@ from replica_manager.hypervisor.console import cut_console
 from replica_manager.hypervisor.cpu_share import set_cpu_share
 from replica_manager.hypervisor.domain_form import Belongings, DomainForm
 from replica_manager.hypervisor.domain_process import find_process, niceness_of
-from replica_manager.hypervisor.hypervisor import (
+from replica_manager.hypervisor.interface import (
     DiskLeft,
     DomainEvent,
     DomainNotRunning,
@@ -34,7 +34,7 @@ from replica_manager.hypervisor.machine_record import (
     look_at_process,
 )
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
-from replica_manager.identifiers import DomainId, server_of
+from replica_manager.protocol.identifiers import DomainId, server_of
 
 Arguments = ParamSpec("Arguments")
 

@@ -3,16 +3,16 @@
 from pathlib import Path
 from typing import Literal
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.hypervisor.acceleration import AccelerationChooser, OnChoice
-from replica_manager.hypervisor.container_daemon import ContainerDaemon
-from replica_manager.hypervisor.containers import Containers
-from replica_manager.hypervisor.domain_xml import DomainType, disk_cache_of
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
 from replica_manager.hypervisor.libvirt_driver import EMBEDDED_URI
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
-from replica_manager.hypervisor.virtual_machines import VirtualMachines
+from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
+from replica_manager.hypervisor.lxc.containers import Containers
+from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser, OnChoice
+from replica_manager.hypervisor.qemu.domain_xml import DomainType, disk_cache_of
+from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 
 HOST_DIRECTORY = ".host"
 """Below the image directory: what was found out about this host, shared by its servers and cells."""

@@ -11,7 +11,7 @@ from typing import Final, ParamSpec, TypeVar
 
 from replica_manager.hypervisor.domain_form import DomainForm
 from replica_manager.hypervisor.embedded_root import adopt_orphans, keep_capabilities, prepare_root, reap_machines
-from replica_manager.hypervisor.hypervisor import DomainState
+from replica_manager.hypervisor.interface import DomainState
 from replica_manager.hypervisor.libvirt_driver import EMBEDDED_URI, LibvirtConnection
 
 Arguments = ParamSpec("Arguments")

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 
 from replica_manager.hypervisor.domain_form import Belongings
 from replica_manager.hypervisor.domain_process import NOTHING_USED, ProcessUsage, process_usage
-from replica_manager.hypervisor.hypervisor import DomainSpec, DomainState
-from replica_manager.identifiers import DomainId
+from replica_manager.hypervisor.interface import DomainSpec, DomainState
+from replica_manager.protocol.identifiers import DomainId
 
 
 @dataclass(slots=True)

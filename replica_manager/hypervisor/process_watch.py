@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from replica_manager.hypervisor.domain_process import ProcessUsage, process_usage
-from replica_manager.system_calls import P_PIDFD, pidfd_open
+from replica_manager.system.system_calls import P_PIDFD, pidfd_open
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from replica_manager.hypervisor.container_disk import UNUSABLE_CHARACTERS, overlay_options
-from replica_manager.hypervisor.hypervisor import DomainRefused
+from replica_manager.hypervisor.interface import DomainRefused
+from replica_manager.hypervisor.lxc.container_disk import UNUSABLE_CHARACTERS, overlay_options
 
 INIT: Final = ("/usr/sbin/spare-init",)
 """Starts the image's entry command."""

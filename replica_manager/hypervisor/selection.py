@@ -2,10 +2,10 @@
 
 import importlib
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.hypervisor.acceleration import OnChoice
-from replica_manager.hypervisor.hypervisor import Hypervisor
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.hypervisor.interface import Hypervisor
+from replica_manager.hypervisor.qemu.acceleration import OnChoice
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
 
 

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Final, Literal
 
 from replica_manager.hypervisor.console import cut_console, last_words
-from replica_manager.hypervisor.container_disk import create_container_disk
 from replica_manager.hypervisor.cpu_share import PRIORITY_IS_FINAL, can_raise_priority
 from replica_manager.hypervisor.domain_process import (
     NOTHING_USED,
@@ -25,8 +24,7 @@ from replica_manager.hypervisor.domain_process import (
     process_usage,
     set_niceness,
 )
-from replica_manager.hypervisor.domain_xml import check_channel_path
-from replica_manager.hypervisor.hypervisor import (
+from replica_manager.hypervisor.interface import (
     DomainEvent,
     DomainNotRunning,
     DomainObservation,
@@ -36,6 +34,7 @@ from replica_manager.hypervisor.hypervisor import (
     HypervisorError,
     UnknownDomain,
 )
+from replica_manager.hypervisor.lxc.container_disk import create_container_disk
 from replica_manager.hypervisor.process_tree import (
     ProcessTable,
     has_ended,
@@ -45,9 +44,10 @@ from replica_manager.hypervisor.process_tree import (
     tree_of,
 )
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
+from replica_manager.hypervisor.qemu.domain_xml import check_channel_path
 from replica_manager.hypervisor.sandbox import INIT, listen_on, sandbox_command
-from replica_manager.identifiers import DomainId
-from replica_manager.system_calls import spawn_in_session
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.system.system_calls import spawn_in_session
 
 START_TIMEOUT_S: Final = 60.0
 """Until the process listens on its channel, where no cell says how long a boot may take."""

@@ -4,10 +4,12 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import cast
 
-from replica_manager.identifiers import ClientId
 from replica_manager.intake.arrival import Arrival, HeldBytes
 from replica_manager.intake.forwarding import IpAddress
-from replica_manager.intake.framed_messages import (
+from replica_manager.intake.front_door import FrontDoor, peer_of
+from replica_manager.intake.port import IntakePort, Outcome, Submission
+from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
+from replica_manager.protocol.framed_messages import (
     HEADER_BYTES_MAX,
     ClientOpened,
     FramedError,
@@ -18,10 +20,8 @@ from replica_manager.intake.framed_messages import (
     decode_to_server,
     frame_parts,
 )
-from replica_manager.intake.front_door import FrontDoor, peer_of
-from replica_manager.intake.port import IntakePort, Outcome, Submission
-from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
-from replica_manager.paced_writer import PacedWriter
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.system.paced_writer import PacedWriter
 
 SILENT_MS_MAX = 300_000
 """After so long a connection that has never said anything is ended if its place is needed.  Not before: clients keep

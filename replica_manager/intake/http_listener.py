@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import cast
 
-from replica_manager.identifiers import ClientId
 from replica_manager.intake import front_door
 from replica_manager.intake.arrival import BYTES_PER_S_MIN, Arrival, HeldBytes
 from replica_manager.intake.client_stream import ClientStream, StreamError
@@ -20,7 +19,8 @@ from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRe
 from replica_manager.intake.http_replies import NOT_EXECUTED, REFUSALS, ends_connection, error_reply
 from replica_manager.intake.port import IntakePort, Outcome, Submission
 from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
-from replica_manager.large_values import is_view
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.system.large_values import is_view
 
 PIPELINED_MAX = 16
 """Requests of one connection that wait for their turn; above that nothing more is read, or taken for a request: a read

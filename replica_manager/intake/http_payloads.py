@@ -8,7 +8,7 @@ from replica_manager.intake.forwarding import without_claims
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected
 from replica_manager.intake.http_head import DEFAULT_LIMITS, HeadLimits
 from replica_manager.intake.port import IntakePort, Outcome, ReplySink, Submission
-from replica_manager.large_values import MemoryBuffer, NewBuffer, pieces_of
+from replica_manager.system.large_values import MemoryBuffer, NewBuffer, pieces_of
 
 _CHECK_BYTES = 8 * 1024
 """Read in one step; the check ends with the step in which a payload has too many small chunks."""

@@ -3,7 +3,7 @@
 import enum
 from typing import NamedTuple, Protocol
 
-from replica_manager.identifiers import ClientId
+from replica_manager.protocol.identifiers import ClientId
 
 
 class Outcome(enum.IntEnum):

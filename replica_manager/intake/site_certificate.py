@@ -10,7 +10,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
-from replica_manager.errors import CertificateUnusable
+from replica_manager.system.errors import CertificateUnusable
 
 LOOK_INTERVAL_S = 1.0
 

@@ -11,16 +11,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from replica_manager.cell_paths import HYPERVISOR_DIRECTORY, CellPaths
-from replica_manager.control.cell_network import CELL_MARK, CellNetwork
-from replica_manager.control.errors import ProcessError
-from replica_manager.control.processes import ProcessIdentity, end_all, find_processes, identify, send
-from replica_manager.control.state_disks import detach_state_disks, find_state_disks
-from replica_manager.durable_files import make_mark
-from replica_manager.hypervisor.cgroup_hierarchies import MOUNT_TABLE, read_hierarchies
-from replica_manager.hypervisor.control_groups import Partition, thaw_container_of
+from replica_manager.config.paths import HYPERVISOR_DIRECTORY, CellPaths
 from replica_manager.hypervisor.domain_process import QEMU_NAMES
-from replica_manager.hypervisor.hypervisor import HypervisorError
+from replica_manager.hypervisor.interface import HypervisorError
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, read_hierarchies
+from replica_manager.hypervisor.lxc.control_groups import Partition, thaw_container_of
+from replica_manager.lab.network.cell_network import CELL_MARK, CellNetwork
+from replica_manager.lab.state_disks import detach_state_disks, find_state_disks
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.system.durable_files import make_mark
+from replica_manager.system.processes import ProcessIdentity, end_all, find_processes, identify, send
 
 OWNER_MARK = ".spare-cell"
 """File in the directories that `spare cell up` made; only in such a directory is anything ever deleted."""

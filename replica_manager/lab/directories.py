@@ -12,11 +12,11 @@ from typing import TypeVar
 
 import msgspec
 
-from replica_manager.cell_paths import HYPERVISOR_DIRECTORY, CellPaths
-from replica_manager.config import Config
-from replica_manager.control.errors import ForeignDirectory, ProcessError
-from replica_manager.control.leftovers import OWNER_MARK, find_marked, is_marked
-from replica_manager.durable_files import make_mark, replace_file
+from replica_manager.config.paths import HYPERVISOR_DIRECTORY, CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.cleanup import OWNER_MARK, find_marked, is_marked
+from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
+from replica_manager.system.durable_files import make_mark, replace_file
 
 ContentT = TypeVar("ContentT")
 KNOWN_STATE = ("keys", "log")
@@ -119,7 +119,7 @@ def _owner(config: Config) -> Owner:
 def _owner_of_state(paths: CellPaths) -> Owner | None:
     if owner := _read(paths.state_dir / OWNER_MARK, Owner):
         return owner
-    from replica_manager.network.keys import cell_of  # loads a large library
+    from replica_manager.admin.pki.keys import cell_of  # loads a large library
 
     # Marks of release 0.1 are empty, and `spare keys init` may come before the first mark.
     name = cell_of(paths.keys)

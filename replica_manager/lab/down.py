@@ -6,13 +6,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.cell_directories import require_own
-from replica_manager.control.cell_network import CellNetwork, Reporter
-from replica_manager.control.errors import ForeignDirectory, ProcessError
-from replica_manager.control.keeper_process import end_keeper, find_keeper
-from replica_manager.control.leftovers import (
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.cleanup import (
     OWNER_MARK,
     SERVED_MARK,
     end_leftovers,
@@ -21,10 +17,14 @@ from replica_manager.control.leftovers import (
     find_mounts,
     is_marked,
 )
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
-from replica_manager.control.processes import ProcessIdentity, end_all, wait_until_ended
-from replica_manager.control.state_disks import find_state_disks
-from replica_manager.storage_marks import foreign_owner, mark_of
+from replica_manager.lab.directories import require_own
+from replica_manager.lab.network.cell_network import CellNetwork, Reporter
+from replica_manager.lab.state_disks import find_state_disks
+from replica_manager.lab.supervisor.process import end_keeper, find_keeper
+from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.server.storage.storage_marks import foreign_owner, mark_of
+from replica_manager.system.processes import ProcessIdentity, end_all, wait_until_ended
 
 PATIENCE_S = 30.0
 """Time for a server to end its domains and its log by itself."""

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.control.errors import ProcessError
-from replica_manager.control.leftovers import end_containers, find_containers, find_machines
-from replica_manager.control.process_records import ProcessRecords
-from replica_manager.control.processes import ProcessIdentity, end_all, identify, is_alive
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.cleanup import end_containers, find_containers, find_machines
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.processes import ProcessRecords
+from replica_manager.system.processes import ProcessIdentity, end_all, identify, is_alive
 
 
 def fence_local(paths: CellPaths, server: int) -> str:

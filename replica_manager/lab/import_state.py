@@ -4,14 +4,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from replica_manager.cell_paths import MemberKind
-from replica_manager.config import Config
-from replica_manager.control.cell_network import Reporter
-from replica_manager.control.cell_view import look
-from replica_manager.control.checkpoint import Checkpoint, take_checkpoint
-from replica_manager.control.errors import ControlError
-from replica_manager.state_files.fitting import ImportedState, require_fit
-from replica_manager.state_files.state_disk import OpenStateFile
+from replica_manager.admin.cell_view import look
+from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.config.paths import MemberKind
+from replica_manager.config.schema import Config
+from replica_manager.lab.network.cell_network import Reporter
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.state_files.fitting import ImportedState, require_fit
+from replica_manager.records.state_files.state_disk import OpenStateFile
 
 COMPARE_S = 3600.0
 """For every domain to give its state once more, however large it is."""

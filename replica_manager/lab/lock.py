@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from replica_manager.config import Config
-from replica_manager.control.cell_network import Reporter
-from replica_manager.control.errors import ProcessError
-from replica_manager.control.local_fence import lock_holders
+from replica_manager.config.schema import Config
+from replica_manager.lab.fence import lock_holders
+from replica_manager.lab.network.cell_network import Reporter
+from replica_manager.protocol.control_errors import ProcessError
 
 
 @contextmanager

@@ -8,13 +8,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from replica_manager.cell_paths import CellPaths, MemberKind
-from replica_manager.config_addresses import parse_address
-from replica_manager.control.cell_network import CELL_MARK, CellNetwork
-from replica_manager.control.errors import ProcessError
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
-from replica_manager.control.processes import ProcessIdentity, identify, reap
-from replica_manager.system_calls import spawn_in_session
+from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.lab.network.cell_network import CELL_MARK, CellNetwork
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.system.processes import ProcessIdentity, identify, reap
+from replica_manager.system.system_calls import spawn_in_session
 
 LOG_TAIL_LINES = 15
 LOG_TAIL_BYTES = 16 * 1024

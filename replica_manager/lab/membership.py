@@ -4,18 +4,18 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.cell_lock import at_work
-from replica_manager.control.cell_network import CellNetwork, Reporter
-from replica_manager.control.cell_view import CellView, look
-from replica_manager.control.cell_wait import progress_of
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlTimeout, ControlUnavailable, ProcessError
-from replica_manager.control.member_process import ending, member_command, start_member, tail_of
-from replica_manager.control.orders import order_of
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
-from replica_manager.control.processes import end_all, reap
+from replica_manager.admin.cell_view import CellView, look
+from replica_manager.admin.commands import order_of
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.lock import at_work
+from replica_manager.lab.member_process import ending, member_command, start_member, tail_of
+from replica_manager.lab.network.cell_network import CellNetwork, Reporter
+from replica_manager.lab.readiness import progress_of
+from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, ProcessError
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.system.processes import end_all, reap
 
 POLL_S = 0.2
 LEAVE_S = 60.0

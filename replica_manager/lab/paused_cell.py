@@ -1,13 +1,13 @@
-"""Holds the intake of every server of a one-machine cell paused; see `replica_manager.intake_pause`."""
+"""Holds the intake of every server of a one-machine cell paused; see `replica_manager.server.intake_pause`."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlUnavailable, RequestRefused
-from replica_manager.control.orders import TIMEOUT_S
+from replica_manager.admin.commands import TIMEOUT_S
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 
 
 @contextmanager

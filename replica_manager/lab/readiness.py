@@ -6,16 +6,16 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.cell_network import Reporter
-from replica_manager.control.cell_restart_plan import require_no_outage
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlError, ControlTimeout, ProcessError
-from replica_manager.control.member_process import ending, tail_of
-from replica_manager.control.process_records import ProcessRecord
-from replica_manager.control.processes import reap
-from replica_manager.host_load import LoadTimer
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.member_process import ending, tail_of
+from replica_manager.lab.network.cell_network import Reporter
+from replica_manager.lab.restart_plan import require_no_outage
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ProcessError
+from replica_manager.records.processes import ProcessRecord
+from replica_manager.system.host_load import LoadTimer
+from replica_manager.system.processes import reap
 
 POLL_S = 0.1
 ASK_TIMEOUT_S = 5.0

@@ -4,13 +4,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from replica_manager.cell_paths import CellPaths, MemberKind
-from replica_manager.clean_stop import LOG, LogMarks
-from replica_manager.config import Config
-from replica_manager.control.errors import ProcessError
-from replica_manager.domain_storage import DomainStorage
-from replica_manager.errors import LogsIncomplete
-from replica_manager.set_aside import FORMER_CELL, aside_path
+from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.server.domains.disks import DomainStorage
+from replica_manager.server.domains.set_aside import FORMER_CELL, aside_path
+from replica_manager.server.storage.clean_stop import LOG, LogMarks
+from replica_manager.system.errors import LogsIncomplete
 
 
 @dataclass(frozen=True, slots=True)

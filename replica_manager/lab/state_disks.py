@@ -15,9 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from replica_manager.cell_paths import CellPaths, MemberKind
-from replica_manager.config import Config
-from replica_manager.control.errors import ProcessError
+from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ProcessError
 
 Reporter = Callable[[str], None]
 STATE_DISK_SUFFIX: Final = ".ext4"

@@ -6,27 +6,27 @@ from typing import Any
 
 import msgspec
 
-from replica_manager.cell_paths import CellPaths, MemberKind
-from replica_manager.config import Config
-from replica_manager.control.cell_directories import claim, require_own, require_room
-from replica_manager.control.cell_down import discard, plan_down, plan_fresh, take_down, take_down_whole
-from replica_manager.control.cell_import import confirm_import, import_words
-from replica_manager.control.cell_network import CellNetwork, Reporter, certificate_addresses, member_id
-from replica_manager.control.cell_restart_plan import (
+from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.config.schema import Config
+from replica_manager.lab.cleanup import SERVED_MARK, has_leftovers, mark_served
+from replica_manager.lab.directories import claim, require_own, require_room
+from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down, take_down_whole
+from replica_manager.lab.import_state import confirm_import, import_words
+from replica_manager.lab.member_process import MemberCommand, member_command, start_member, tail_of
+from replica_manager.lab.network.cell_network import CellNetwork, Reporter, certificate_addresses, member_id
+from replica_manager.lab.readiness import wait_until_serving
+from replica_manager.lab.restart_plan import (
     PLAIN,
     Restart,
     require_complete_logs,
     reset_witnesses,
     set_absent_aside,
 )
-from replica_manager.control.cell_wait import wait_until_serving
-from replica_manager.control.errors import ProcessError
-from replica_manager.control.keeper_process import ensure_keeper, find_keeper
-from replica_manager.control.leftovers import SERVED_MARK, has_leftovers, mark_served
-from replica_manager.control.member_process import MemberCommand, member_command, start_member, tail_of
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
-from replica_manager.control.state_disks import attach_state_disks
-from replica_manager.state_files.fitting import ImportedState
+from replica_manager.lab.state_disks import attach_state_disks
+from replica_manager.lab.supervisor.process import ensure_keeper, find_keeper
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.records.state_files.fitting import ImportedState
 
 START_MARGIN_S = 60.0
 """Beside the time to boot: keys, agreement, first contact between servers."""
@@ -192,7 +192,7 @@ def issue_keys(config: Config, directory: Path, *, always: bool = False) -> Sequ
     Raises:
         KeysError: a file cannot be read or written, or belongs to another cell.
     """
-    from replica_manager.network.keys import init, issue
+    from replica_manager.admin.pki.keys import init, issue
 
     init(directory, config.cell.name)
     members: list[tuple[MemberKind, int]] = [

@@ -17,7 +17,7 @@ Source: SPARE §4.11.1; design "Baselines in the same code base".
 from dataclasses import dataclass
 from typing import Literal, assert_never
 
-from replica_manager.cell.roles import Role, stability_threshold
+from replica_manager.protocol.roles import Role, stability_threshold
 
 ModeName = Literal["spare", "crash", "appbft"]
 Determinism = Literal["strict", "best-effort"]

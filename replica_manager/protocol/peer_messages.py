@@ -7,8 +7,8 @@ a broken peer: the connection ends.
 import msgspec
 
 from agreement.identifiers import MemberId
-from agreement.messages import Message as AgreementMessage
-from agreement.progress import Progress, Seen
+from agreement.paxos.messages import Message as AgreementMessage
+from agreement.paxos.progress import Progress, Seen
 
 DIGEST_BYTES = 32
 LINKS_SINCE = 3

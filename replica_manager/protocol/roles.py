@@ -3,7 +3,7 @@
 import enum
 from typing import NamedTuple
 
-from replica_manager.identifiers import DomainId, server_of
+from replica_manager.protocol.identifiers import DomainId, server_of
 
 
 class Role(enum.Enum):

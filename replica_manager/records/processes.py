@@ -6,8 +6,8 @@ from pathlib import Path
 
 import msgspec
 
-from replica_manager.cell_paths import MemberKind
-from replica_manager.control.processes import ProcessIdentity, is_alive
+from replica_manager.config.paths import MemberKind
+from replica_manager.system.processes import ProcessIdentity, is_alive
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):

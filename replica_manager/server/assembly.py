@@ -12,96 +12,96 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from agreement.departure import undo_departure
 from agreement.errors import StorageError
 from agreement.identifiers import Identity, MemberId
-from agreement.node import Node
-from agreement.progress import Progress
-from agreement.records import PREFIX, PREFIX_END, read_storage
-from exec_wrapper.wire import FromWrapper, WrapperHello
+from agreement.paxos.departure import undo_departure
+from agreement.paxos.node import Node
+from agreement.paxos.progress import Progress
+from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
+from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from images.errors import ImageError
-from replica_manager.address_lookup import AddressLookup
-from replica_manager.agreed_settings import keep_agreed_settings
-from replica_manager.audit.audit_file import AuditFile
-from replica_manager.audit.audit_log import SYNC_INTERVAL_S, AuditLog
-from replica_manager.cell.roles import Role
-from replica_manager.cell_checkpoints import delete_all_checkpoints, require_readable
-from replica_manager.cell_paths import CellPaths
-from replica_manager.certificate_watch import watch_certificates
-from replica_manager.clean_stop import DAMAGED, LOG, LogMarks, label_for
-from replica_manager.clock import OffsetClock, SystemClock
-from replica_manager.config import Config
-from replica_manager.config_addresses import Address, parse_address
-from replica_manager.control.admin_http import AdminServer
-from replica_manager.control.alarm_hook import AlarmHook
-from replica_manager.control.control_socket import ControlSocket, require_unserved
-from replica_manager.control.event_file import EventFile
-from replica_manager.control.event_log import EventLog
-from replica_manager.control.fault_commands import FaultCommands
-from replica_manager.control.leftovers import mark_served
-from replica_manager.control.member_process import PUBLISH_VARIABLE
-from replica_manager.control.state_watch import StateWatch
-from replica_manager.domain_specs import DomainSpecs
-from replica_manager.domain_storage import DomainStorage
-from replica_manager.end_signals import end_signals
-from replica_manager.errors import CellHasServed, ImportUnfinished
-from replica_manager.execution.local_domains import DomainLink, LocalDomains
-from replica_manager.execution.wrapper_link import LinkSettings, UnixWrapperLink
-from replica_manager.execution.wrapper_session import WrapperLimits
-from replica_manager.faults.fencing import Fencing
-from replica_manager.fence_runner import FenceRunner, fence_of
-from replica_manager.file_limit import admit_connections
-from replica_manager.host_load import slowdown
-from replica_manager.hypervisor.acceleration import AccelerationChoice
-from replica_manager.hypervisor.hypervisor import DomainSpec, HypervisorError
+from replica_manager.config.key_files import member_files
+from replica_manager.config.member_addresses import framed_address, peer_credentials, private_addresses, public_address
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.core.health.outage import NOT_SYNCED, Diagnosis
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.membership.fencing import Fencing
+from replica_manager.core.recovery.fresh_need import domains_that_stay
+from replica_manager.hypervisor.interface import DomainSpec, HypervisorError
+from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice
 from replica_manager.hypervisor.selection import open_hypervisor
-from replica_manager.identifiers import DomainId
 from replica_manager.intake.client_payloads import ClientPayloads
 from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
-from replica_manager.intake.server_listeners import ServerListeners
-from replica_manager.kept_sockets import KeptSockets
-from replica_manager.loop_failures import end_on_failure, raise_failure
-from replica_manager.manager_core import ManagerCore
-from replica_manager.member_addresses import framed_address, peer_credentials, private_addresses, public_address
-from replica_manager.member_log import open_log
-from replica_manager.memory import Memory, read_log, recall
-from replica_manager.network.key_files import member_files
-from replica_manager.operator_orders import OperatorOrders
-from replica_manager.ordering.agreement_driver import AgreementDriver
-from replica_manager.ordering.member_driver import DriverHandler
-from replica_manager.ordering.peer_channel import ChannelHandler, PeerChannel
-from replica_manager.ordering.peer_hello import HELLO_SINCE, Hello
-from replica_manager.ordering.peer_tls import PeerTls
-from replica_manager.ordering.peer_transport import TlsPeerTransport
-from replica_manager.ordering.stable_log import SqliteStableStorage
-from replica_manager.outage import NOT_SYNCED, Diagnosis
-from replica_manager.outage_watch import LOOK_S, OutageWatch
-from replica_manager.part_spool import DirectorySpool
-from replica_manager.peer_messages import LogReport, PeerMessage
-from replica_manager.progress_exchange import ProgressExchange
-from replica_manager.protocol_version import ProgramTooOld
-from replica_manager.recording.recorder import Recorder, recording_path
-from replica_manager.recording.recording_format import RecordingHead
-from replica_manager.recovery.fresh_need import domains_that_stay
-from replica_manager.release import release
-from replica_manager.replica_server import ReplicaServer, monotonic_ms
-from replica_manager.server_handlers import ServerHandlers
-from replica_manager.server_settings import (
+from replica_manager.lab.cleanup import mark_served
+from replica_manager.lab.member_process import PUBLISH_VARIABLE
+from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import LogReport, PeerMessage
+from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import ProgramTooOld
+from replica_manager.records.audit.file import AuditFile
+from replica_manager.records.events.alarm_hook import AlarmHook
+from replica_manager.records.events.file import EventFile
+from replica_manager.records.events.log import EventLog
+from replica_manager.records.recording.format import RecordingHead
+from replica_manager.records.state_files.fitting import ImportedState, require_fit
+from replica_manager.records.state_files.state_disk import OpenStateFile
+from replica_manager.server.control.commands import OperatorOrders
+from replica_manager.server.control.control_socket import ControlSocket, require_unserved
+from replica_manager.server.control.fault_commands import FaultCommands
+from replica_manager.server.control.health_http import AdminServer
+from replica_manager.server.control.outage_watch import LOOK_S, OutageWatch
+from replica_manager.server.control.queries import ServerHandlers
+from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests
+from replica_manager.server.control.state_watch import StateWatch
+from replica_manager.server.domains.disks import DomainStorage
+from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
+from replica_manager.server.domains.set_aside import FORMER_CELL, SetAside
+from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
+from replica_manager.server.domains.wrapper_session import WrapperLimits
+from replica_manager.server.listeners import ServerListeners
+from replica_manager.server.ordering.agreement_driver import AgreementDriver
+from replica_manager.server.ordering.member_driver import DriverHandler
+from replica_manager.server.ordering.progress_exchange import ProgressExchange
+from replica_manager.server.peers.address_lookup import AddressLookup
+from replica_manager.server.peers.certificate_watch import watch_certificates
+from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.fence_runner import FenceRunner, fence_of
+from replica_manager.server.peers.hello import HELLO_SINCE, Hello
+from replica_manager.server.peers.tls import PeerTls
+from replica_manager.server.peers.transport import TlsPeerTransport
+from replica_manager.server.replica import ReplicaServer, monotonic_ms
+from replica_manager.server.settings import (
     agreement_settings,
     core_settings,
     first_members,
     lower_timestamp,
 )
-from replica_manager.service_requests import PERIODIC_TICK_S, ServiceRequests
-from replica_manager.set_aside import FORMER_CELL, SetAside
-from replica_manager.standing import Standing
-from replica_manager.state_export import StateSource
-from replica_manager.state_files.fitting import ImportedState, require_fit
-from replica_manager.state_files.state_disk import OpenStateFile
-from replica_manager.state_import import StateImport
-from replica_manager.value_spool import ValueSpool
+from replica_manager.server.storage.agreed_settings import keep_agreed_settings
+from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
+from replica_manager.server.storage.clean_stop import DAMAGED, LOG, LogMarks, label_for
+from replica_manager.server.storage.member_log import open_log
+from replica_manager.server.storage.recorder import Recorder, recording_path
+from replica_manager.server.storage.snapshots import delete_all_checkpoints, require_readable
+from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stored_state import Memory, read_log, recall
+from replica_manager.server.transfer.part_spool import DirectorySpool
+from replica_manager.server.transfer.state_export import StateSource
+from replica_manager.server.transfer.state_import import StateImport
+from replica_manager.system.clock import OffsetClock, SystemClock
+from replica_manager.system.errors import CellHasServed, ImportUnfinished
+from replica_manager.system.file_limit import admit_connections
+from replica_manager.system.host_load import slowdown
+from replica_manager.system.kept_sockets import KeptSockets
+from replica_manager.system.loop_failures import end_on_failure, raise_failure
+from replica_manager.system.release import release
+from replica_manager.system.signals import end_signals
+from replica_manager.system.value_spool import ValueSpool
 
 OBSERVE_INTERVAL_S = 1.0
 SWEEP_INTERVAL_S = 5.0

@@ -5,15 +5,15 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from agreement.identifiers import MemberId
-from agreement.node import Node
-from replica_manager.cell.copies import copies
-from replica_manager.cell.roles import Role
-from replica_manager.execution.feed import Power
-from replica_manager.execution.request_log import RequestRecord
-from replica_manager.health.judgement import Facts
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import LINKS_SINCE, Links
-from replica_manager.standing import Standing
+from agreement.paxos.node import Node
+from replica_manager.core.cell.copies import copies
+from replica_manager.core.execution.feed import Power
+from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.health.judgement import Facts
+from replica_manager.core.manager import ManagerCore
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import LINKS_SINCE, Links
+from replica_manager.protocol.roles import Role
 
 LOOK_MS = 250
 REPORT_MS = 1_000

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
-from replica_manager.control.errors import RequestRefused
+from replica_manager.protocol.control_errors import RequestRefused
 
 DRAIN_TIMEOUT_S: Final = 120.0
 _POLL_S: Final = 0.02

@@ -3,15 +3,15 @@
 import time
 from collections.abc import Callable
 
-from replica_manager.config import Config
+from replica_manager.config.schema import Config
 from replica_manager.intake.forwarding import IpAddress
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
 from replica_manager.intake.port import IntakePort
-from replica_manager.large_values import NewBuffer
-from replica_manager.server_settings import request_bytes_max
+from replica_manager.server.settings import request_bytes_max
+from replica_manager.system.large_values import NewBuffer
 
 
 class ServerListeners:

@@ -28,33 +28,19 @@ from agreement.output import (
     SnapshotWanted,
     WitnessUsed,
 )
-from exec_wrapper.wire import FromWrapper, WrapperHello
-from replica_manager.audit.audit_log import AuditLog
-from replica_manager.cell.cell_state import CellState, encode_joiners
-from replica_manager.cell.effects import RequestResolved, StateCompared, StateRefused
-from replica_manager.cell_checkpoints import put_version
-from replica_manager.clock import Clock, SystemClock
-from replica_manager.control.event_log import EventLog
-from replica_manager.core_output import CoreOutput
-from replica_manager.errors import CheckpointUnderWay
-from replica_manager.execution.feed import PowerAction
-from replica_manager.execution.local_domains import LocalDomains
-from replica_manager.faults.fencing import Fencing
-from replica_manager.health.judgement import judge
-from replica_manager.health.monitor import HealthMonitor
-from replica_manager.health.verdict import Health
-from replica_manager.identifiers import DomainId
+from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
+from replica_manager.core.cell.effects import RequestResolved, StateCompared, StateRefused
+from replica_manager.core.cell.state import CellState, encode_joiners
+from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.health.judgement import judge
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.membership.fencing import Fencing
+from replica_manager.core.output import CoreOutput
 from replica_manager.intake.port import Outcome, ReplySink, Submission
-from replica_manager.intake_pause import IntakePause
-from replica_manager.log_keeping import LogKeeping, LogStep
-from replica_manager.manager_core import ManagerCore
-from replica_manager.ordering.agreement_driver import AgreementDriver
-from replica_manager.ordering.errors import RefusalReason
-from replica_manager.ordering.peer_channel import PeerChannel
-from replica_manager.ordering.peer_port import PeerEvent
-from replica_manager.ordering.waiting_snapshots import WaitingSnapshots
-from replica_manager.part_spool import PartSpool
-from replica_manager.peer_messages import (
+from replica_manager.protocol.health import Health
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import (
     FetchPart,
     FetchResult,
     Links,
@@ -73,12 +59,26 @@ from replica_manager.peer_messages import (
     StateDigests,
     Votes,
 )
-from replica_manager.protocol_version import OLDEST_VERSION, ProgramTooOld
-from replica_manager.random_bytes import RandomBytes
-from replica_manager.recording.recorder import Recorder
-from replica_manager.repair_shell import BootDomain, RepairShell
-from replica_manager.standing import Standing
-from replica_manager.state_export import StateExport, StateSource, until_no_transfer
+from replica_manager.protocol.version import OLDEST_VERSION, ProgramTooOld
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.health_monitor import HealthMonitor
+from replica_manager.server.intake_pause import IntakePause
+from replica_manager.server.ordering.agreement_driver import AgreementDriver
+from replica_manager.server.ordering.waiting_snapshots import WaitingSnapshots
+from replica_manager.server.peers.channel import PeerChannel
+from replica_manager.server.peers.errors import RefusalReason
+from replica_manager.server.peers.interface import PeerEvent
+from replica_manager.server.storage.audit_log import AuditLog
+from replica_manager.server.storage.compaction import LogKeeping, LogStep
+from replica_manager.server.storage.recorder import Recorder
+from replica_manager.server.storage.snapshots import put_version
+from replica_manager.server.transfer.part_spool import PartSpool
+from replica_manager.server.transfer.repair_shell import BootDomain, RepairShell
+from replica_manager.server.transfer.state_export import StateExport, StateSource, until_no_transfer
+from replica_manager.system.clock import Clock, SystemClock
+from replica_manager.system.errors import CheckpointUnderWay
+from replica_manager.system.random_bytes import RandomBytes
 
 TICK_S = 0.05
 RANDOM_BYTES = 16

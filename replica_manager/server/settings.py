@@ -3,21 +3,21 @@
 import msgspec
 
 from agreement.identifiers import Identity, MemberId
-from agreement.settings import AgreementSettings
-from replica_manager.cell.entries import Fragment, Request, decode_entry, encode_entry
-from replica_manager.cell.modes import mode_of
-from replica_manager.cell.recoveries import BOOTS_MAX
-from replica_manager.config import Config, TimeoutsSection
-from replica_manager.core_settings import CoreSettings
-from replica_manager.execution.feed import FeedSettings
-from replica_manager.faults.fault_handling import FaultSettings
-from replica_manager.faults.laggards import LagSettings
-from replica_manager.faults.watch import WatchSettings
+from agreement.paxos.settings import AgreementSettings
+from replica_manager.config.schema import Config, TimeoutsSection
+from replica_manager.core import fragmentation as fragmenting
+from replica_manager.core.cell.entries import Fragment, Request, decode_entry, encode_entry
+from replica_manager.core.cell.recoveries import BOOTS_MAX
+from replica_manager.core.execution.feed import FeedSettings
+from replica_manager.core.faults.fault_handling import FaultSettings
+from replica_manager.core.faults.watch import WatchSettings
+from replica_manager.core.membership.lag_monitor import LagSettings
+from replica_manager.core.recovery.proactive_recovery import RecoverySettings
+from replica_manager.core.settings import CoreSettings
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.core.voting.disputes import DisputeSettings
 from replica_manager.intake.forwarding import ADDED_BYTES_MAX
-from replica_manager.ordering import fragmenting
-from replica_manager.recovery.proactive_recovery import RecoverySettings
-from replica_manager.recovery.repair_settings import RepairSettings
-from replica_manager.voting.disputes import DisputeSettings
+from replica_manager.protocol.modes import mode_of
 
 ENTRY_OVERHEAD_BYTES = fragmenting.ENTRY_OVERHEAD_BYTES
 """What an entry adds to a client's request: ids, numbers, random bytes."""

@@ -14,37 +14,37 @@ from typing import Any
 
 from agreement.errors import MalformedMessage
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Message
 from agreement.output import Event
-from agreement.progress import Progress
-from agreement.records import PREFIX, PREFIX_END, read_storage
+from agreement.paxos.messages import Message
+from agreement.paxos.progress import Progress
+from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
+from agreement.paxos.witness import Witness
 from agreement.storage import StableStorage
-from agreement.witness import Witness
-from replica_manager.address_lookup import AddressLookup
-from replica_manager.cell_checkpoints import require_readable
-from replica_manager.cell_paths import CellPaths
-from replica_manager.clean_stop import LOG, LogMarks, label_for
-from replica_manager.config import Config
-from replica_manager.end_signals import end_signals
-from replica_manager.errors import CellHasServed
-from replica_manager.loop_failures import end_on_failure
-from replica_manager.member_addresses import peer_credentials, private_addresses
-from replica_manager.member_log import open_log
-from replica_manager.memory import EMPTY
-from replica_manager.ordering.errors import RefusalReason
-from replica_manager.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
-from replica_manager.ordering.peer_channel import ChannelHandler, PeerChannel
-from replica_manager.ordering.peer_hello import HELLO_SINCE, Hello
-from replica_manager.ordering.peer_port import PeerEvent
-from replica_manager.ordering.peer_tls import PeerTls
-from replica_manager.ordering.peer_transport import TlsPeerTransport
-from replica_manager.ordering.stable_log import SqliteStableStorage
-from replica_manager.outage import NOT_SYNCED
-from replica_manager.peer_messages import Links, LogReport
-from replica_manager.progress_exchange import ProgressExchange
-from replica_manager.protocol_version import OLDEST_VERSION
-from replica_manager.release import release
-from replica_manager.server_settings import agreement_settings, first_members
+from replica_manager.config.member_addresses import peer_credentials, private_addresses
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.core.health.outage import NOT_SYNCED
+from replica_manager.protocol.peer_messages import Links, LogReport
+from replica_manager.protocol.version import OLDEST_VERSION
+from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
+from replica_manager.server.ordering.progress_exchange import ProgressExchange
+from replica_manager.server.peers.address_lookup import AddressLookup
+from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.errors import RefusalReason
+from replica_manager.server.peers.hello import HELLO_SINCE, Hello
+from replica_manager.server.peers.interface import PeerEvent
+from replica_manager.server.peers.tls import PeerTls
+from replica_manager.server.peers.transport import TlsPeerTransport
+from replica_manager.server.settings import agreement_settings, first_members
+from replica_manager.server.storage.clean_stop import LOG, LogMarks, label_for
+from replica_manager.server.storage.member_log import open_log
+from replica_manager.server.storage.snapshots import require_readable
+from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stored_state import EMPTY
+from replica_manager.system.errors import CellHasServed
+from replica_manager.system.loop_failures import end_on_failure
+from replica_manager.system.release import release
+from replica_manager.system.signals import end_signals
 
 Report = Callable[[str, Mapping[str, Any]], None]
 """Takes a named event with its data."""

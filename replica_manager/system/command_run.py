@@ -7,7 +7,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from typing import BinaryIO
 
-from replica_manager.system_calls import memfd_create
+from replica_manager.system.system_calls import memfd_create
 
 DYING_S = 10.0
 """For what was killed to be gone; what has left the command's session keeps the pipe open longer."""

@@ -4,7 +4,7 @@ import asyncio
 import socket
 from collections.abc import Callable
 
-from replica_manager.config_addresses import Address
+from replica_manager.protocol.addresses import Address
 
 KEPT_S = 10.0
 """A restart that takes longer refuses clients, like a server that is down."""

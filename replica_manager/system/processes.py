@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from replica_manager.system_calls import pidfd_open, pidfd_send_signal
+from replica_manager.system.system_calls import pidfd_open, pidfd_send_signal
 
 POLL_S = 0.05
 

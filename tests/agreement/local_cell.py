@@ -4,17 +4,17 @@ import random
 from collections import defaultdict
 from collections.abc import Callable
 
-from agreement.birth import Start
 from agreement.changes import Change
-from agreement.configuration import Configuration
-from agreement.context import Role
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Message
-from agreement.node import Node
 from agreement.output import Delivery, Event, SnapshotInstalled
-from agreement.records import PREFIX, PREFIX_END
-from agreement.settings import AgreementSettings
-from agreement.witness import Witness
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.context import Role
+from agreement.paxos.messages import Message
+from agreement.paxos.node import Node
+from agreement.paxos.records import PREFIX, PREFIX_END
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.startup import Start
+from agreement.paxos.witness import Witness
 from tests.simulation.agreement.checkers import Checkers
 from tests.simulation.fake_storage import FakeStableStorage
 

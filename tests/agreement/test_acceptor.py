@@ -2,11 +2,11 @@
 
 import pytest
 
-from agreement.acceptor import Acceptor
 from agreement.changes import EMPTY_BATCH, EMPTY_BATCH_RAW
 from agreement.identifiers import NO_BALLOT, Ballot
-from agreement.quorum import Run
-from agreement.records import SlotRecord, StoredConfiguration
+from agreement.paxos.acceptor import Acceptor
+from agreement.paxos.quorum import Run
+from agreement.paxos.records import SlotRecord, StoredConfiguration
 from tests.agreement.local_cell import S0, S1
 
 LOW, HIGH = Ballot(1, S0), Ballot(2, S1)

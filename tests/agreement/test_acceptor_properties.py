@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agreement.acceptor import Acceptor
 from agreement.changes import Batch, Entry, encode_batch
 from agreement.identifiers import Ballot, MemberId
-from agreement.messages import VoteReport
-from agreement.records import SlotRecord, StoredConfiguration
+from agreement.paxos.acceptor import Acceptor
+from agreement.paxos.messages import VoteReport
+from agreement.paxos.records import SlotRecord, StoredConfiguration
 
 S0, S1 = MemberId.server(0), MemberId.server(1)
 LOW, MIDDLE, HIGH = Ballot(1, S0), Ballot(1, S1), Ballot(2, S0)

@@ -4,13 +4,13 @@ import random
 
 import pytest
 
-from agreement.birth import Start
 from agreement.errors import AmnesiaError
 from agreement.identifiers import Identity, MemberId, first_number
-from agreement.node import Node
-from agreement.records import PREFIX, PREFIX_END, read_storage
-from agreement.settings import AgreementSettings
-from agreement.witness import Witness
+from agreement.paxos.node import Node
+from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.startup import Start
+from agreement.paxos.witness import Witness
 from tests.agreement.local_cell import S0, S1, W0, LocalCell
 
 MEMBERS = [Identity(S0, 1), Identity(S1, 1), Identity(W0, 1)]

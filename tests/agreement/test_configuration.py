@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from agreement.changes import ServerJoined, ServerLeft, WitnessReplaced
-from agreement.configuration import Configuration
 from agreement.identifiers import Identity, MemberId
+from agreement.paxos.configuration import Configuration
 from tests.agreement.local_cell import S0, S1, S2, W0, W1
 from tests.agreement.test_quorum import cell
 

@@ -4,11 +4,11 @@ import itertools
 
 import pytest
 
-from agreement.context import Role
 from agreement.identifiers import MemberId
-from agreement.messages import Accept, CatchUp, LogPart, Message, Nack, Prepare, Promise
 from agreement.output import LeaderChanged
-from agreement.settings import AgreementSettings
+from agreement.paxos.context import Role
+from agreement.paxos.messages import Accept, CatchUp, LogPart, Message, Nack, Prepare, Promise
+from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import S0, S1, S2, W0, W1, LocalCell
 
 

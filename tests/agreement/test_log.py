@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from agreement.changes import Batch, Entry, ServerJoined, ServerLeft, WitnessReplaced, encode_batch
 from agreement.identifiers import first_number
-from agreement.log import Log, LogState, fold
 from agreement.output import Delivery
+from agreement.paxos.log import Log, LogState, fold
 from tests.agreement.test_quorum import cell
 
 START = LogState(cell(1), 0, 0, {})

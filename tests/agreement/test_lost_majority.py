@@ -3,9 +3,9 @@
 import pytest
 
 from agreement.changes import ServerJoined, ServerLeft
-from agreement.departure import undo_departure
 from agreement.identifiers import MemberId
-from agreement.records import PREFIX, PREFIX_END, read_storage
+from agreement.paxos.departure import undo_departure
+from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
 from tests.agreement.local_cell import S0, S1, S2, W0, LocalCell
 
 

@@ -4,9 +4,9 @@ import pytest
 
 from agreement.errors import NotAMember
 from agreement.identifiers import MemberId
-from agreement.messages import CatchUp, Entry, ServerJoined, ServerLeft
 from agreement.output import ChangeRefused, ConfigurationChanged, Removed, ServerRestarted, ServerSuspected
-from agreement.settings import AgreementSettings
+from agreement.paxos.messages import CatchUp, Entry, ServerJoined, ServerLeft
+from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import S0, S1, S2, W0, LocalCell
 
 

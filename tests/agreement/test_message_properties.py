@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agreement.changes import Batch, Entry, ServerJoined, ServerLeft, WitnessReplaced, decode_batch, encode_batch
-from agreement.configuration import Configuration
 from agreement.errors import MalformedMessage
 from agreement.identifiers import Ballot, MemberId, MemberKind
-from agreement.messages import Message, VoteReport, decode_message, encode_message
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.messages import Message, VoteReport, decode_message, encode_message
 
 NUMBERS = st.integers(-1, (1 << 63) - 1)
 BYTES = st.binary(max_size=40)

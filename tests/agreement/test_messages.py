@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from agreement.changes import Batch, Entry, ServerJoined, ServerLeft, WitnessReplaced, decode_batch, encode_batch
 from agreement.errors import MalformedMessage
 from agreement.identifiers import Ballot, MemberId
-from agreement.messages import (
+from agreement.paxos.messages import (
     Accept,
     Accepted,
     Announce,

@@ -6,8 +6,8 @@ import pytest
 
 from agreement.errors import EntryTooLarge, ProposalQueueFull
 from agreement.identifiers import MemberId
-from agreement.messages import Accept, Accepted, Decision, Forward, Heartbeat, HeartbeatAck, LogPart
-from agreement.settings import AgreementSettings
+from agreement.paxos.messages import Accept, Accepted, Decision, Forward, Heartbeat, HeartbeatAck, LogPart
+from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import S0, S1, W0, LocalCell
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from agreement.identifiers import Identity
-from agreement.messages import Announce, Message
 from agreement.output import NOTHING, Outbox
+from agreement.paxos.messages import Announce, Message
 from agreement.storage import Put
 from tests.agreement.local_cell import S0, S1
 

@@ -4,10 +4,10 @@ import dataclasses
 
 from agreement.changes import Batch, Entry, ServerLeft, encode_batch
 from agreement.identifiers import Ballot, first_number
-from agreement.log import LogState
-from agreement.messages import Promise, VoteReport
-from agreement.proposer import Campaign, Proposal, Proposer
-from agreement.settings import AgreementSettings
+from agreement.paxos.log import LogState
+from agreement.paxos.messages import Promise, VoteReport
+from agreement.paxos.proposer import Campaign, Proposal, Proposer
+from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import S0, S1, W0
 from tests.agreement.test_quorum import cell
 

@@ -4,12 +4,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agreement.changes import EMPTY_BATCH_RAW, Batch, Entry, encode_batch
-from agreement.configuration import Configuration
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.log import LogState
-from agreement.messages import Promise, VoteReport
-from agreement.proposer import Campaign, Proposal, Proposer
-from agreement.settings import AgreementSettings
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.log import LogState
+from agreement.paxos.messages import Promise, VoteReport
+from agreement.paxos.proposer import Campaign, Proposal, Proposer
+from agreement.paxos.settings import AgreementSettings
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
 CELL = Configuration.first([Identity(member, 1) for member in (S0, S1, W0)])

@@ -5,9 +5,9 @@ import itertools
 import pytest
 
 from agreement.changes import ServerLeft
-from agreement.configuration import Configuration
 from agreement.identifiers import Identity, MemberId
-from agreement.quorum import QuorumOutcome, QuorumRule, Run
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.quorum import QuorumOutcome, QuorumRule, Run
 from tests.agreement.local_cell import S0, S1, S2, W0, W1
 
 

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agreement.changes import ServerLeft
-from agreement.configuration import Configuration
 from agreement.identifiers import Identity, MemberId
-from agreement.quorum import QuorumOutcome, QuorumRule, Run
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.quorum import QuorumOutcome, QuorumRule, Run
 
 S0, S1, S2 = (MemberId.server(number) for number in range(3))
 W0, W1 = (MemberId.witness(number) for number in range(2))

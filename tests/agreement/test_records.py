@@ -5,8 +5,8 @@ import pytest
 from agreement.changes import EMPTY_BATCH_RAW
 from agreement.errors import AmnesiaError
 from agreement.identifiers import NO_BALLOT, Ballot, Identity
-from agreement.log import LogState
-from agreement.records import (
+from agreement.paxos.log import LogState
+from agreement.paxos.records import (
     PREFIX,
     PREFIX_END,
     StoredState,

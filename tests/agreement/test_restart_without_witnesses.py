@@ -1,10 +1,10 @@
 """A cell without witnesses restarts together or not at all; a server that was fenced comes back as nobody."""
 
-from agreement.birth import Start
-from agreement.context import Role
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Prepare, Resume, ServerLeft, Starting
 from agreement.output import RejoinNeeded, Removed, ServerRestarted, ServerSuspected
+from agreement.paxos.context import Role
+from agreement.paxos.messages import Prepare, Resume, ServerLeft, Starting
+from agreement.paxos.startup import Start
 from tests.agreement.local_cell import S0, S1, S2, LocalCell
 from tests.simulation.fake_storage import FakeStableStorage
 

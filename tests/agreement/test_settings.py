@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from agreement.settings import AgreementSettings
+from agreement.paxos.settings import AgreementSettings
 
 
 @pytest.mark.parametrize(

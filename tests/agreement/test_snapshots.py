@@ -7,10 +7,10 @@ import pytest
 
 from agreement.changes import ServerLeft
 from agreement.identifiers import MemberId
-from agreement.messages import CatchUp, LogPart, Message, SnapshotPart, SnapshotPull, Superseded
 from agreement.output import LimitReached, SnapshotInstalled, SnapshotWanted
-from agreement.records import PREFIX, PREFIX_END, read_storage
-from agreement.settings import AgreementSettings
+from agreement.paxos.messages import CatchUp, LogPart, Message, SnapshotPart, SnapshotPull, Superseded
+from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
+from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import S0, S1, S2, LocalCell
 
 SETTINGS = AgreementSettings(history_bytes_max=2_000, part_bytes_max=100, batch_entries_max=2)

@@ -9,8 +9,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from agreement.errors import ProposalError
 from agreement.identifiers import MemberId
-from agreement.messages import ServerJoined, ServerLeft
-from agreement.settings import AgreementSettings
+from agreement.paxos.messages import ServerJoined, ServerLeft
+from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import LocalCell
 
 SETTINGS = AgreementSettings(

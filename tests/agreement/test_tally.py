@@ -1,7 +1,7 @@
 """What a learner counts, and what it does not."""
 
 from agreement.identifiers import Ballot
-from agreement.tally import Tally
+from agreement.paxos.tally import Tally
 from tests.agreement.local_cell import S0, S1, S2, W0
 from tests.agreement.test_quorum import cell
 

@@ -1,7 +1,7 @@
 """A vote that outlived its member's process is told when the leader asks again."""
 
-from agreement.messages import Accept
-from agreement.settings import AgreementSettings
+from agreement.paxos.messages import Accept
+from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import S0, S1, LocalCell
 
 

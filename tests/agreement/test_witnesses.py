@@ -4,7 +4,8 @@ import pytest
 
 from agreement.changes import EMPTY_BATCH_RAW
 from agreement.identifiers import Ballot, Identity
-from agreement.messages import (
+from agreement.output import ChangeRefused, ConfigurationChanged, Removed, WitnessUsed
+from agreement.paxos.messages import (
     Accept,
     Accepted,
     Announce,
@@ -16,10 +17,9 @@ from agreement.messages import (
     Superseded,
     WitnessReplaced,
 )
-from agreement.output import ChangeRefused, ConfigurationChanged, Removed, WitnessUsed
-from agreement.records import PREFIX, PREFIX_END, put_floor, put_slot, read_storage
-from agreement.settings import AgreementSettings
-from agreement.witness import Witness
+from agreement.paxos.records import PREFIX, PREFIX_END, put_floor, put_slot, read_storage
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.witness import Witness
 from tests.agreement.local_cell import S0, S1, S2, W0, LocalCell
 from tests.agreement.test_quorum import cell as configuration_of
 from tests.simulation.fake_storage import FakeStableStorage

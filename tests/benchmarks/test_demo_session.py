@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.rubis_demo import DemoSettings, needs_longer_session
+from benchmarks.demo.run import DemoSettings, needs_longer_session
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from benchmarks.environment import commit
+from benchmarks.harness.environment import commit
 
 
 def git(project: Path, *words: str) -> None:

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config_check import load
-from replica_manager.control.cell_network import LoopbackNetwork
-from replica_manager.control.cli.root import spare
-from replica_manager.control.leftovers import has_leftovers
+from replica_manager.cli.root import spare
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.cleanup import has_leftovers
+from replica_manager.lab.network.cell_network import LoopbackNetwork
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -3,11 +3,11 @@
 from pathlib import Path
 from typing import Any
 
-from benchmarks.fault_benchmark import bars, client_bars, summary_lines, time_left_s
-from benchmarks.fault_cell import CellPlan, Driver, cell_text
-from benchmarks.fault_plots import latency_lines, plot_report
-from benchmarks.fault_service import SERVICES
-from replica_manager.config_check import load
+from benchmarks.faults.plots import latency_lines, plot_report
+from benchmarks.faults.run import bars, client_bars, summary_lines, time_left_s
+from benchmarks.harness.fault_cell import CellPlan, Driver, cell_text
+from benchmarks.harness.services import SERVICES
+from replica_manager.config.loader import load
 
 DRIVERS: tuple[Driver, ...] = ("subprocess", "libvirt")
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.journal import NAME, Journal, JournalDamaged, SourcesChanged, parse
-from benchmarks.run_directory import DirectoryInUse
+from benchmarks.harness.journal import NAME, Journal, JournalDamaged, SourcesChanged, parse
+from benchmarks.harness.run_directory import DirectoryInUse
 
 HEADER = {"commit": "abc", "settings": {"rounds": 7, "modes": ("spare", "crash")}}
 

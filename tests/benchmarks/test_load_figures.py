@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.fault_outage import outage_figures
-from benchmarks.fault_throughput import crash_figures
-from benchmarks.load_process import LoadResult, count_between, longest_gap_ms, per_second, recovered_ms
+from benchmarks.faults.outage import outage_figures
+from benchmarks.faults.throughput import crash_figures
+from benchmarks.harness.load.process import LoadResult, count_between, longest_gap_ms, per_second, recovered_ms
 
 CRASH_US = 10_000_000
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from benchmarks.load_process import LoadFailed, require_ready
+from benchmarks.harness.load.process import LoadFailed, require_ready
 
 
 def clients(code: str) -> "subprocess.Popen[str]":

@@ -17,7 +17,7 @@ from benchmarks.replicated_logs import benchmark
 from benchmarks.replicated_logs.errors import LoadFailed
 from benchmarks.replicated_logs.etcd_messages import PUT, put_request
 from benchmarks.replicated_logs.systems import SYSTEMS, Durability
-from replica_manager.control.cli.root import spare
+from replica_manager.cli.root import spare
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 SHORT = ("--outstanding", "4", "--payload-bytes", "1024", "--session-s", "0.5", "--warm-up-s", "0.1")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import loopback_ports
+from benchmarks.harness import loopback_ports
 
 RANGE = 40
 TAKE_TEN = """

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.machine_traces import left_behind, machine_traces
+from benchmarks.harness.machine_traces import left_behind, machine_traces
 
 pytestmark = [pytest.mark.disk]
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.null_cell import KEY_VALUE, Driver, MeasuredPlan, MeasuredService, cell_text
-from replica_manager.cell.modes import ModeName, mode_of
-from replica_manager.config_check import load
+from benchmarks.harness.cell import KEY_VALUE, Driver, MeasuredPlan, MeasuredService, cell_text
+from replica_manager.config.loader import load
+from replica_manager.protocol.modes import ModeName, mode_of
 
 AUCTION = MeasuredService("http", KEY_VALUE.command, "rubis-mariadb", "clock_start_us = 1_700_000_000_000_000\n")
 

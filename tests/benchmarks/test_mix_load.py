@@ -2,8 +2,8 @@
 
 import time
 
-from benchmarks.loopback_ports import free_port
-from benchmarks.mix_load import MixLoad
+from benchmarks.harness.load.rubis import MixLoad
+from benchmarks.harness.loopback_ports import free_port
 
 PATIENCE_S = 60.0
 

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.journal import parse
-from benchmarks.recovery_phases import PHASES
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config_check import load
-from replica_manager.control.cell_network import LoopbackNetwork
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.root import spare
-from replica_manager.control.leftovers import has_leftovers
+from benchmarks.harness.journal import parse
+from benchmarks.recovery.phases import PHASES
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.root import spare
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.cleanup import has_leftovers
+from replica_manager.lab.network.cell_network import LoopbackNetwork
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 ROOT = Path(__file__).parents[2]

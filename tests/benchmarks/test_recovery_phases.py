@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.recovery_phases import PHASES, NoRecovery, boundaries_us, steps_of
+from benchmarks.recovery.phases import PHASES, NoRecovery, boundaries_us, steps_of
 
 SECOND = 1_000_000
 _ids = count(1)

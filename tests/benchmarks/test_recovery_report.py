@@ -5,14 +5,14 @@ from typing import Any
 
 import pytest
 
-from benchmarks.load_process import LoadResult
-from benchmarks.recovery_bars import MIB, bars, headline
-from benchmarks.recovery_benchmark import summary_lines
-from benchmarks.recovery_phases import PHASES
-from benchmarks.recovery_plots import plot_report
-from benchmarks.recovery_run import seldom
-from benchmarks.recovery_session import series
-from benchmarks.recovery_windows import Window
+from benchmarks.harness.load.process import LoadResult
+from benchmarks.harness.windows import Window
+from benchmarks.recovery.phases import PHASES
+from benchmarks.recovery.plots import plot_report
+from benchmarks.recovery.run import summary_lines
+from benchmarks.recovery.session import series
+from benchmarks.recovery.single import seldom
+from benchmarks.recovery.targets import MIB, bars, headline
 
 SECOND = 1_000_000
 DOMAINS = ["s0.g1", "s0.g2", "s1.g1", "s1.g2"]

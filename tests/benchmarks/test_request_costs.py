@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from benchmarks.cell_costs import Round, report
-from benchmarks.environment import PROJECT, checkout_of
-from benchmarks.evaluation.usage import look_at_processes
-from benchmarks.process_kinds import cpu_by_kind, difference
+from benchmarks.harness.environment import PROJECT, checkout_of
+from benchmarks.harness.process_kinds import cpu_by_kind, difference
+from benchmarks.harness.usage import look_at_processes
 
 
 def test_a_family_is_told_apart_by_the_names_of_its_programs() -> None:

@@ -7,17 +7,17 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.environment import PROJECT
+from benchmarks.harness.environment import PROJECT
 from benchmarks.request_profile.components import COMPONENTS, PLACES, Frame, Sampled, component_of, parse, shares
 from benchmarks.request_profile.rows import component_rows, slowdown
 from benchmarks.request_profile.service_components import service_component_of
-from replica_manager.control.cli.root import spare
+from replica_manager.cli.root import spare
 
 ROOT = "/checkout/"
 OF_MANAGER = partial(component_of, root=ROOT)
 LOOP = (
     "/usr/lib/python3.11/runpy.py",
-    "/checkout/replica_manager/event_loop.py",
+    "/checkout/replica_manager/system/event_loop.py",
     "/usr/lib/python3.11/asyncio/runners.py",
 )
 
@@ -35,13 +35,18 @@ def below(*files: str) -> tuple[Frame, ...]:
     [
         (below(), "event loop, sockets"),
         (below("/project/uvloop/loop.c"), "event loop, sockets"),
-        (below("replica_manager/replica_server.py", "replica_manager/voting/voter.py"), "voting"),
-        (below("replica_manager/voting/voter.py", "/usr/lib/python3.11/hashlib.py"), "voting"),
-        (below("replica_manager/ordering/member_driver.py", "agreement/node.py", "agreement/changes.py"), "encoding"),
-        (below("replica_manager/ordering/member_driver.py", "agreement/node.py"), "agreement"),
-        (below("replica_manager/ordering/peer_connection.py", "/usr/lib/python3.11/ssl.py"), "TLS"),
-        (below("replica_manager/ordering/peer_transport.py"), "links to members"),
-        (stack("/usr/lib/python3.11/threading.py", "replica_manager/ordering/storage_worker.py"), "log on disk"),
+        (below("replica_manager/server/replica.py", "replica_manager/core/voting/voter.py"), "voting"),
+        (below("replica_manager/core/voting/voter.py", "/usr/lib/python3.11/hashlib.py"), "voting"),
+        (
+            below(
+                "replica_manager/server/ordering/member_driver.py", "agreement/paxos/node.py", "agreement/changes.py"
+            ),
+            "encoding",
+        ),
+        (below("replica_manager/server/ordering/member_driver.py", "agreement/paxos/node.py"), "agreement"),
+        (below("replica_manager/server/peers/connection.py", "/usr/lib/python3.11/ssl.py"), "TLS"),
+        (below("replica_manager/server/peers/transport.py"), "links to members"),
+        (stack("/usr/lib/python3.11/threading.py", "replica_manager/server/storage/storage_worker.py"), "log on disk"),
         (stack("/usr/lib/python3.11/threading.py"), "other"),
     ],
 )
@@ -74,15 +79,15 @@ def test_the_raw_format_of_the_sampler_is_read() -> None:
 def test_a_thread_that_waits_counts_for_nobody() -> None:
     waits = [
         (*below(), Frame("EpollSelector.select", "/usr/lib/python3.11/selectors.py")),
-        (*stack(), Frame("StorageWorker._take_waiting", f"{ROOT}replica_manager/ordering/storage_worker.py")),
+        (*stack(), Frame("StorageWorker._take_waiting", f"{ROOT}replica_manager/server/storage/storage_worker.py")),
         (),
     ]
-    samples = [*(Sampled(frames, 50) for frames in waits), Sampled(below("agreement/node.py"), 1)]
+    samples = [*(Sampled(frames, 50) for frames in waits), Sampled(below("agreement/paxos/node.py"), 1)]
     assert shares(samples, OF_MANAGER) == {"agreement": 1.0}
 
 
 def test_shares_add_up_and_the_cpu_time_is_that_of_sessions_without_sampling() -> None:
-    found = shares([Sampled(below("agreement/node.py"), 3), Sampled(below(), 1)], OF_MANAGER)
+    found = shares([Sampled(below("agreement/paxos/node.py"), 3), Sampled(below(), 1)], OF_MANAGER)
     assert found == {"agreement": 0.75, "event loop, sockets": 0.25}
     rows = component_rows([found, {"agreement": 0.5, "event loop, sockets": 0.5}], [100.0, 300.0])
     assert [(row["component"], row["share"], row["cpu_us_per_request"]) for row in rows] == [

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.run_directory import DirectoryInUse, alone_in, databases_of, remove_run, replace_cell
-from replica_manager.cell_paths import CellPaths
-from replica_manager.control.cell_directories import claim, require_own
-from replica_manager.control.leftovers import find_marked
-from tests.control.test_cell_processes import FILE, Cell
+from benchmarks.harness.run_directory import DirectoryInUse, alone_in, databases_of, remove_run, replace_cell
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.cleanup import find_marked
+from replica_manager.lab.directories import claim, require_own
+from tests.replica_manager.lab.test_cell_processes import FILE, Cell
 
 
 def test_a_cell_takes_the_place_of_one_with_another_name(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from replica_manager.clock import Clock, OffsetClock, SystemClock
+from replica_manager.system.clock import Clock, OffsetClock, SystemClock
 
 HOUR_US = 3_600_000_000
 TOLERANCE_US = 60_000_000

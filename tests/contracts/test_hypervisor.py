@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from replica_manager.hypervisor.hypervisor import (
+from replica_manager.hypervisor.interface import (
     DomainNotRunning,
     DomainRefused,
     DomainState,
     UnknownDomain,
 )
-from replica_manager.identifiers import DomainId
-from tests.hypervisor.benches import (
+from replica_manager.protocol.identifiers import DomainId
+from tests.replica_manager.hypervisor.benches import (
     Bench,
     Implementation,
     containers,

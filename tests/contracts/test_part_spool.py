@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager import part_spool
-from replica_manager.identifiers import DomainId
-from replica_manager.part_spool import DirectorySpool, PartSpool
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.server.transfer import part_spool
+from replica_manager.server.transfer.part_spool import DirectorySpool, PartSpool
 from tests.simulation.fake_part_spool import MemorySpool
 
 ONE, OTHER = DomainId("s0.g1"), DomainId("s0.g2")

@@ -8,9 +8,9 @@ from typing import Protocol
 import pytest
 
 from agreement.identifiers import MemberId
-from replica_manager.ordering.errors import RefusalReason
-from replica_manager.ordering.peer_port import PeerRefused, PeerTransport, QueueOverflowed, ResyncNeeded
-from tests.ordering.peers import S0, S1, W0, Recorder, addresses, make_keys, make_transport, until
+from replica_manager.server.peers.errors import RefusalReason
+from replica_manager.server.peers.interface import PeerRefused, PeerTransport, QueueOverflowed, ResyncNeeded
+from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, make_transport, until
 from tests.simulation.fake_peer_transport import FakePeerNetwork
 
 MEMBERS = (S0, S1, W0)

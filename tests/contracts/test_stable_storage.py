@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agreement.storage import DeleteRange, Discard, Put, StableStorage, Write
-from replica_manager.ordering.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stable_log import SqliteStableStorage
 from tests.simulation.fake_storage import FakeStableStorage
 
 Open = Callable[[], StableStorage]

@@ -11,9 +11,9 @@ import pytest
 
 from exec_wrapper.examples import key_value_commands as commands
 from exec_wrapper.examples.key_value_commands import decode_reply
-from exec_wrapper.framing import decode_to_wrapper, encode_execute, encode_frame
-from exec_wrapper.layout import HELLO_BYTES
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.framing import decode_to_wrapper, encode_execute, encode_frame
+from exec_wrapper.protocol.layout import HELLO_BYTES
+from exec_wrapper.protocol.wire import (
     Applied,
     ApplyUpdates,
     Executed,
@@ -31,14 +31,14 @@ from exec_wrapper.wire import (
     TakeState,
     WrapperHello,
 )
-from replica_manager.execution.errors import LinkError
-from replica_manager.execution.wrapper_link import (
+from replica_manager.core.execution.errors import LinkError
+from replica_manager.server.domains.wrapper_link import (
     LinkEnd,
     LinkEndReason,
     LinkSettings,
     TcpWrapperLink,
 )
-from replica_manager.execution.wrapper_session import WrapperLimits
+from replica_manager.server.domains.wrapper_session import WrapperLimits
 from tests.contracts.wrapper_bench import SEED, Bench, execute
 from tests.contracts.wrapper_hosts import KEY_VALUE, TcpWrapper, UnixWrapper, VirtioWrapper
 

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from exec_wrapper.wire import Execute, FromWrapper
-from replica_manager.execution.wrapper_link import LinkEnd, LinkSettings, WrapperLink
-from replica_manager.execution.wrapper_session import WrapperLimits
+from exec_wrapper.protocol.wire import Execute, FromWrapper
+from replica_manager.server.domains.wrapper_link import LinkEnd, LinkSettings, WrapperLink
+from replica_manager.server.domains.wrapper_session import WrapperLimits
 from tests.contracts.wrapper_hosts import PATIENCE_S
 
 SEED = bytes(32)

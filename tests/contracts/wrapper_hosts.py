@@ -11,7 +11,7 @@ from pathlib import Path
 from images.build import build
 from images.catalog import Catalog
 from images.overlay import PROJECT_ROOT
-from replica_manager.execution.wrapper_link import (
+from replica_manager.server.domains.wrapper_link import (
     LinkSettings,
     OnEnd,
     OnFrames,

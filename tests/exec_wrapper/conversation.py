@@ -3,10 +3,10 @@
 from collections.abc import Callable
 
 from exec_wrapper.errors import LinkClosed
-from exec_wrapper.framing import decode_from_wrapper, encode_frame
+from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
+from exec_wrapper.protocol.wire import Execute, FromWrapper, Hello, ToWrapper
 from exec_wrapper.session import Session
 from exec_wrapper.state_stream import PartReader, StateStream
-from exec_wrapper.wire import Execute, FromWrapper, Hello, ToWrapper
 from tests.exec_wrapper.recording_adapter import RecordingAdapter
 
 EPOCH = b"0123456789abcdef"

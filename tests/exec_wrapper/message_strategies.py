@@ -2,7 +2,7 @@
 
 from hypothesis import strategies as st
 
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.wire import (
     EPOCH_BYTES,
     SEED_BYTES,
     Applied,

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from exec_wrapper.framing import (
+from exec_wrapper.protocol.framing import (
     FrameDecoder,
     bounded_text,
     decode_from_wrapper,
@@ -18,8 +18,8 @@ from exec_wrapper.framing import (
     encode_executed,
     encode_frame,
 )
-from exec_wrapper.layout import HEADER_BYTES, KIND_EXECUTE, KIND_EXECUTED
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.layout import HEADER_BYTES, KIND_EXECUTE, KIND_EXECUTED
+from exec_wrapper.protocol.wire import (
     TEXT_BYTES_MAX,
     Applied,
     ApplyUpdates,

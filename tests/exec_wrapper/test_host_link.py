@@ -9,10 +9,9 @@ from contextlib import contextmanager
 import pytest
 
 from exec_wrapper.errors import LinkClosed
-from exec_wrapper.framing import decode_from_wrapper, encode_frame
 from exec_wrapper.host_link import SLOW_STEP_S, HostLink, failure_text
-from exec_wrapper.service_adapter import Outcome, RequestContext, ServiceAdapter
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
+from exec_wrapper.protocol.wire import (
     TEXT_BYTES_MAX,
     CancelState,
     Execute,
@@ -31,6 +30,7 @@ from exec_wrapper.wire import (
     ToWrapper,
     WrapperHello,
 )
+from exec_wrapper.service_adapter import Outcome, RequestContext, ServiceAdapter
 from tests.exec_wrapper.recording_adapter import RecordingAdapter
 
 PATIENCE_S = 60.0

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from exec_wrapper import layout, wire
 from exec_wrapper.examples.key_value import KeyValueAdapter
-from exec_wrapper.framing import decode_from_wrapper, decode_to_wrapper, encode_frame
+from exec_wrapper.protocol import layout, wire
+from exec_wrapper.protocol.framing import decode_from_wrapper, decode_to_wrapper, encode_frame
+from exec_wrapper.protocol.wire import FromWrapper, ToWrapper
 from exec_wrapper.session import Session
-from exec_wrapper.wire import FromWrapper, ToWrapper
 from tests.exec_wrapper.message_strategies import from_wrapper, to_wrapper
 
 DOCUMENT = (Path(__file__).parents[2] / "docs" / "wrapper-protocol.md").read_text()

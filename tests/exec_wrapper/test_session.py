@@ -7,9 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from exec_wrapper.errors import AdapterError, ProtocolError
-from exec_wrapper.framing import encode_frame
-from exec_wrapper.session import REPLY_TOO_LARGE
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.framing import encode_frame
+from exec_wrapper.protocol.wire import (
     Applied,
     ApplyUpdates,
     CancelState,
@@ -29,6 +28,7 @@ from exec_wrapper.wire import (
     ToWrapper,
     WrapperHello,
 )
+from exec_wrapper.session import REPLY_TOO_LARGE
 from tests.exec_wrapper.conversation import EPOCH, HELLO, SEED, Conversation, execute, greeted
 from tests.exec_wrapper.recording_adapter import RecordingAdapter, ServiceBroke
 

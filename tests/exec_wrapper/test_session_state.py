@@ -3,10 +3,8 @@
 import pytest
 
 from exec_wrapper.errors import AdapterError, LinkClosed, ProtocolError, StateInterrupted
-from exec_wrapper.framing import encode_frame
-from exec_wrapper.session import HELD_FRAMES_MAX
-from exec_wrapper.state_stream import PartReader, StateStream
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.framing import encode_frame
+from exec_wrapper.protocol.wire import (
     Applied,
     ApplyUpdates,
     CancelState,
@@ -24,6 +22,8 @@ from exec_wrapper.wire import (
     ToWrapper,
     WrapperHello,
 )
+from exec_wrapper.session import HELD_FRAMES_MAX
+from exec_wrapper.state_stream import PartReader, StateStream
 from tests.exec_wrapper.conversation import HELLO, Conversation, execute, greeted
 from tests.exec_wrapper.recording_adapter import RecordingAdapter
 

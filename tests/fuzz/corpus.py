@@ -6,12 +6,11 @@ import msgspec
 
 from agreement.changes import Batch, Entry, ServerJoined, ServerLeft, encode_batch
 from agreement.identifiers import MemberId
-from agreement.messages import Message
-from exec_wrapper.encoding import encode_frame
+from agreement.paxos.messages import Message
 from exec_wrapper.examples import key_value_commands as commands
 from exec_wrapper.examples.key_value import KeyValueAdapter
-from exec_wrapper.session import Session
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.encoding import encode_frame
+from exec_wrapper.protocol.wire import (
     ApplyUpdates,
     CancelState,
     Execute,
@@ -29,14 +28,10 @@ from exec_wrapper.wire import (
     TakeState,
     ToWrapper,
 )
-from replica_manager.cell import entries
-from replica_manager.control import control_messages
-from replica_manager.intake import framed_messages
-from replica_manager.ordering.peer_codec import PeerCodec
-from replica_manager.ordering.peer_hello import DEFAULT_HELLO, greeting_of
-from replica_manager.ordering.peer_hello import Hello as PeerHello
-from replica_manager.ordering.peer_link import join_frames
-from replica_manager.peer_messages import (
+from exec_wrapper.session import Session
+from replica_manager.core.cell import entries
+from replica_manager.protocol import control_messages, framed_messages
+from replica_manager.protocol.peer_messages import (
     FetchPart,
     FetchResult,
     Links,
@@ -54,8 +49,12 @@ from replica_manager.peer_messages import (
     StateDigests,
     Votes,
 )
+from replica_manager.server.peers.codec import PeerCodec
+from replica_manager.server.peers.hello import DEFAULT_HELLO, greeting_of
+from replica_manager.server.peers.hello import Hello as PeerHello
+from replica_manager.server.peers.link import join_frames
 from tests.fuzz.recorded_agreement import rare_messages, record_agreement
-from tests.state_files.memory_file import file_of
+from tests.replica_manager.records.state_files.memory_file import file_of
 
 FRAME_BYTES_MAX = 8 * 1024
 """Limit of the parsers under test: small, so that mutants of a few kilobytes cross it."""

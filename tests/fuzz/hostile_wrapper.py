@@ -17,8 +17,8 @@ import time
 from pathlib import Path
 
 from exec_wrapper.errors import WrapperError
-from exec_wrapper.framing import decode_from_wrapper
-from exec_wrapper.wire import WireError
+from exec_wrapper.protocol.framing import decode_from_wrapper
+from exec_wrapper.protocol.wire import WireError
 from tests.fuzz import corpus
 from tests.fuzz.mutations import Mutator
 

@@ -12,20 +12,20 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
-from benchmarks.loopback_ports import free_port
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.config_addresses import Address, parse_address
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_down, take_down
-from replica_manager.control.cell_network import LoopbackNetwork
-from replica_manager.control.cell_up import bring_up
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.event_file import FILES_KEPT
-from replica_manager.control.event_log import SUPPRESSED
-from replica_manager.control.process_records import ProcessRecords
-from replica_manager.member_addresses import peer_credentials, private_addresses
-from replica_manager.ordering.peer_tls import PeerTls
+from benchmarks.harness.loopback_ports import free_port
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.loader import load
+from replica_manager.config.member_addresses import peer_credentials, private_addresses
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.network.cell_network import LoopbackNetwork
+from replica_manager.lab.up import bring_up
+from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.records.events.file import FILES_KEPT
+from replica_manager.records.events.log import SUPPRESSED
+from replica_manager.records.processes import ProcessRecords
+from replica_manager.server.peers.tls import PeerTls
 
 ROOT = Path(__file__).resolve().parents[2]
 ADAPTERS = {"framed": "exec_wrapper.examples.key_value", "http": "tests.fuzz.web_service"}

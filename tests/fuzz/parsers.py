@@ -16,31 +16,31 @@ from typing import Any
 from agreement.changes import decode_batch
 from agreement.errors import MalformedMessage
 from agreement.identifiers import MemberId
-from agreement.messages import Accept, LogPart, Promise, decode_message
+from agreement.paxos.messages import Accept, LogPart, Promise, decode_message
 from exec_wrapper.errors import LinkClosed, WrapperError
 from exec_wrapper.examples.key_value import KeyValueAdapter
-from exec_wrapper.framing import FrameDecoder, decode_from_wrapper, decode_to_wrapper
+from exec_wrapper.protocol.framing import FrameDecoder, decode_from_wrapper, decode_to_wrapper
+from exec_wrapper.protocol.wire import WireError
 from exec_wrapper.service_adapter import RequestContext
 from exec_wrapper.session import Session
-from exec_wrapper.wire import WireError
-from replica_manager.cell.entries import EntryError, decode_entry
-from replica_manager.control.admin_http import read_request_line
-from replica_manager.control.control_messages import GarbageRequest, decode_request
-from replica_manager.control.errors import RequestRefused
-from replica_manager.control.event_log import EventLog
-from replica_manager.control.event_stream import events_handler
-from replica_manager.execution.wrapper_session import WrapperLimits, WrapperSession
-from replica_manager.intake.framed_messages import FramedError, FrameSplitter, decode_to_client, decode_to_server
+from replica_manager.core.cell.entries import EntryError, decode_entry
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected
-from replica_manager.ordering.errors import LinkRefused
-from replica_manager.ordering.peer_hello import DEFAULT_HELLO, GREETING_BYTES_MAX, read_greeting
-from replica_manager.ordering.peer_link import PeerLink, split_frames
-from replica_manager.state_files.errors import StateFileError
-from replica_manager.state_files.state_file import read_state_file
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.control_messages import GarbageRequest, decode_request
+from replica_manager.protocol.framed_messages import FramedError, FrameSplitter, decode_to_client, decode_to_server
+from replica_manager.records.events.log import EventLog
+from replica_manager.records.state_files.errors import StateFileError
+from replica_manager.records.state_files.state_file import read_state_file
+from replica_manager.server.control.event_stream import events_handler
+from replica_manager.server.control.health_http import read_request_line
+from replica_manager.server.domains.wrapper_session import WrapperLimits, WrapperSession
+from replica_manager.server.peers.errors import LinkRefused
+from replica_manager.server.peers.hello import DEFAULT_HELLO, GREETING_BYTES_MAX, read_greeting
+from replica_manager.server.peers.link import PeerLink, split_frames
 from tests.fuzz import corpus
 from tests.fuzz.corpus import EPOCH, FRAME_BYTES_MAX
-from tests.ordering.peers import S0, S1, make_keys, tls_of
-from tests.state_files.memory_file import Bytes
+from tests.replica_manager.records.state_files.memory_file import Bytes
+from tests.replica_manager.server.peers.peers import S0, S1, make_keys, tls_of
 
 Parse = Callable[[bytes], None]
 STATE_PART_BYTES_MAX = 1024

@@ -10,16 +10,16 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
-from replica_manager.control.control_messages import GarbageRequest, decode_request
-from replica_manager.intake.framed_messages import HEADER_BYTES_MAX, FramedError, FrameSplitter, decode_to_server
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected
-from replica_manager.ordering.errors import LinkRefused
-from replica_manager.ordering.peer_codec import PeerCodec
-from replica_manager.ordering.peer_hello import DEFAULT_HELLO, GREETING_BYTES_MAX, read_greeting
-from replica_manager.ordering.peer_link import PeerLink, join_frames, split_frames
-from replica_manager.ordering.peer_transport import FRAME_BYTES_MAX
-from replica_manager.peer_messages import PeerMessage
-from replica_manager.server_settings import request_bytes_max
+from replica_manager.protocol.control_messages import GarbageRequest, decode_request
+from replica_manager.protocol.framed_messages import HEADER_BYTES_MAX, FramedError, FrameSplitter, decode_to_server
+from replica_manager.protocol.peer_messages import PeerMessage
+from replica_manager.server.peers.codec import PeerCodec
+from replica_manager.server.peers.errors import LinkRefused
+from replica_manager.server.peers.hello import DEFAULT_HELLO, GREETING_BYTES_MAX, read_greeting
+from replica_manager.server.peers.link import PeerLink, join_frames, split_frames
+from replica_manager.server.peers.transport import FRAME_BYTES_MAX
+from replica_manager.server.settings import request_bytes_max
 from tests.fuzz import corpus
 from tests.fuzz.live_cell import CONNECTIONS_MAX, LiveCell
 

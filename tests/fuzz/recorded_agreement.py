@@ -3,9 +3,9 @@
 import random
 
 from agreement.changes import Batch, Entry, ServerJoined, ServerLeft, WitnessReplaced, encode_batch
-from agreement.configuration import Configuration
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.messages import (
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.messages import (
     Accept,
     Accepted,
     Announce,
@@ -29,9 +29,9 @@ from agreement.messages import (
     Superseded,
     VoteReport,
 )
-from agreement.node import Node
-from agreement.settings import AgreementSettings
-from agreement.witness import Witness
+from agreement.paxos.node import Node
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.witness import Witness
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
 MEMBERS = [Identity(member, 1) for member in (S0, S1, W0)]

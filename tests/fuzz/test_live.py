@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.execution.wrapper_link import LinkEndReason
+from replica_manager.server.domains.wrapper_link import LinkEndReason
 from tests.fuzz import corpus
 from tests.fuzz.hostile_links import attack_links
 from tests.fuzz.live import besiege

@@ -13,11 +13,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agreement.messages import Message, decode_message, encode_message
-from exec_wrapper.framing import decode_from_wrapper, decode_to_wrapper
-from exec_wrapper.wire import FromWrapper, ToWrapper
-from replica_manager.cell.entries import CellEntry, decode_entry
-from replica_manager.peer_messages import PeerMessage
+from agreement.paxos.messages import Message, decode_message, encode_message
+from exec_wrapper.protocol.framing import decode_from_wrapper, decode_to_wrapper
+from exec_wrapper.protocol.wire import FromWrapper, ToWrapper
+from replica_manager.core.cell.entries import CellEntry, decode_entry
+from replica_manager.protocol.peer_messages import PeerMessage
 from tests.fuzz import corpus
 from tests.fuzz.in_process import CPU_SECONDS_MAX, FINDINGS_MAX, MEMORY_GROWTH_BYTES_MAX, Outcome, fuzz
 from tests.fuzz.mutations import Mutator

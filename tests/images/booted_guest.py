@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from exec_wrapper.framing import decode_from_wrapper, encode_frame
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
+from exec_wrapper.protocol.wire import (
     FRAME_BYTES_MAX,
     FromWrapper,
     Hello,

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.wire import Execute, Executed
+from exec_wrapper.protocol.wire import Execute, Executed
 from images.build import build
 from images.catalog import Catalog, Image
 from rubis_adapter.population.data_sets import data_set
 from tests.images.booted_guest import BootedGuest, booted
 from tests.images.conftest import link_layers
 from tests.images.test_guests import SEED, START_US, differing_paths
-from tests.rubis.random_requests import walk
+from tests.rubis_adapter.random_requests import walk
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(1800)]
 

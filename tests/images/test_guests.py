@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
-from exec_wrapper.wire import Execute, Executed, Ping, Pong, WrapperHello
+from exec_wrapper.protocol.wire import Execute, Executed, Ping, Pong, WrapperHello
 from images.build import build
 from images.catalog import Catalog, Image
 from images.fault_orders import FaultKind, FaultOrder, encode_order, http_form, http_read, key_value_read

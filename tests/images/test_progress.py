@@ -7,7 +7,7 @@ import pytest
 from images.bootstrap import Workshop
 from images.layers import LayerStore
 from images.progress import BuildProgress, ProgressLog
-from replica_manager.control.cli.image import ProgressLine
+from replica_manager.cli.image import ProgressLine
 
 
 class _Clock:

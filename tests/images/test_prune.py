@@ -5,8 +5,8 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from images.catalog import Catalog
-from replica_manager.control.cli.root import spare
-from replica_manager.hypervisor.container_disk import BASE_FILE
+from replica_manager.cli.root import spare
+from replica_manager.hypervisor.lxc.container_disk import BASE_FILE
 from tests.images.image_directories import put_image
 
 

@@ -12,8 +12,7 @@ import pytest
 
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.examples.key_value_commands import decode_reply, encode_echo, encode_get, encode_set
-from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.wire import (
     Applied,
     ApplyUpdates,
     CancelState,
@@ -25,6 +24,7 @@ from exec_wrapper.wire import (
     StatePart,
     TakeState,
 )
+from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
 from images.fault_orders import (
     FaultKind,
     FaultOrder,
@@ -34,7 +34,7 @@ from images.fault_orders import (
     treacherous_command,
 )
 from images.recipes.fault_injection.treacherous.service_faults import CRASH_EXIT_CODE
-from replica_manager.execution.wrapper_link import LinkEndReason, WrapperLink
+from replica_manager.server.domains.wrapper_link import LinkEndReason, WrapperLink
 from tests.contracts.wrapper_bench import SEED, Bench, execute
 from tests.contracts.wrapper_hosts import KEY_VALUE, UnixWrapper
 from tests.images.sleepy_service import EXECUTION_S

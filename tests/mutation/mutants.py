@@ -16,9 +16,9 @@ from tests.mutation.operators import OPERATORS, Replacement
 ROOT = Path(__file__).parent.parent.parent
 TARGETS = (
     "replica_manager/voting/*.py",
-    "agreement/quorum.py",
+    "agreement/paxos/quorum.py",
     "replica_manager/cell/*.py",
-    "replica_manager/execution/feed.py",
+    "replica_manager/core/execution/feed.py",
     "replica_manager/faults/*.py",
     "replica_manager/recovery/*.py",
 )

@@ -105,7 +105,11 @@ def test_names_outlast_changes_elsewhere_and_equal_statements_are_numbered() -> 
 @pytest.mark.slow
 def test_the_mutants_of_the_cores_differ_from_each_other_and_from_the_original() -> None:
     """Hundreds in a few modules, with names of their own."""
-    modules = ("agreement/quorum.py", "replica_manager/voting/voter.py", "replica_manager/execution/feed.py")
+    modules = (
+        "agreement/paxos/quorum.py",
+        "replica_manager/core/voting/voter.py",
+        "replica_manager/core/execution/feed.py",
+    )
     assert set(modules) <= set(target_modules(ROOT))
     mutants = [mutant for module in modules for mutant in mutants_of(module, (ROOT / module).read_text())]
     assert len(mutants) > 300

@@ -19,7 +19,7 @@ from tests.mutation.trial import seed_name
 
 pytestmark = pytest.mark.slow
 
-MODULE = "agreement/quorum.py"
+MODULE = "agreement/paxos/quorum.py"
 FILE = "tests/agreement/test_quorum.py"
 TESTS = ("without_witnesses_all_servers_are_the_only_quorum",)
 PATIENCE_S = 300.0

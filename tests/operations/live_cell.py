@@ -11,18 +11,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks.loopback_ports import free_port
+from benchmarks.harness.loopback_ports import free_port
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
-from replica_manager.cell_paths import CellPaths
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.event_reader import EventQuery, read_events
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
-from replica_manager.config_addresses import parse_address
-from replica_manager.config_check import load
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlError
-from replica_manager.control.event_reader import EventQuery, read_events
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
-from replica_manager.identifiers import ClientId
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
 from replica_manager.intake.port import Outcome
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
 
 PATIENCE_S = 180.0
 COMMAND_S = 300.0

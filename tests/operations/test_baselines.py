@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.null_cell import KEY_VALUE, MeasuredPlan, MeasuredService, NullCell, measured_cell
-from replica_manager.cell.modes import ModeName, mode_of
-from replica_manager.control.errors import ControlError
-from tests.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
+from benchmarks.harness.cell import KEY_VALUE, MeasuredPlan, MeasuredService, NullCell, measured_cell
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.modes import ModeName, mode_of
+from tests.benchmarks.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
 from tests.operations.live_cell import LiveCell
 
 pytestmark = pytest.mark.slow

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from agreement.identifiers import MemberId
-from benchmarks.loopback_ports import free_port
-from replica_manager.address_lookup import AddressLookup
-from replica_manager.config_addresses import parse_address
-from replica_manager.control.paused_cell import paused
-from replica_manager.control.state_transfer import export_state
+from benchmarks.harness.loopback_ports import free_port
+from replica_manager.admin.export import export_state
+from replica_manager.lab.paused_cell import paused
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.server.peers.address_lookup import AddressLookup
 from tests.operations.live_cell import REPOSITORY, LiveCell, SteadyClient
 from tests.operations.poisonous_service import POISON
 

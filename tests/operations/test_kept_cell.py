@@ -9,10 +9,10 @@ from collections.abc import Callable
 import pytest
 
 from agreement.identifiers import MemberId
-from replica_manager.control.keeper_process import find_keeper
-from replica_manager.control.leftovers import find_marked
-from replica_manager.control.processes import is_alive
-from replica_manager.network import keys
+from replica_manager.admin.pki import keys
+from replica_manager.lab.cleanup import find_marked
+from replica_manager.lab.supervisor.process import find_keeper
+from replica_manager.system.processes import is_alive
 from tests.operations.live_cell import LiveCell, Writers
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ import pytest
 from exec_wrapper.adapters.description import Periodic
 from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
 from replica_manager.intake.port import Outcome
-from replica_manager.service_requests import due_jobs
+from replica_manager.server.control.service_requests import due_jobs
 from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
 from tests.exec_wrapper.adapters.test_adapter import Sites
 from tests.operations.live_cell import LiveCell

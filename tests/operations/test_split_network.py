@@ -14,9 +14,10 @@ from pathlib import Path
 import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_set
+from replica_manager.config.address_plan import namespace_name
 from replica_manager.intake.port import Outcome
-from replica_manager.network import cuts, namespaces
-from replica_manager.network.address_plan import namespace_name
+from replica_manager.lab.network import namespaces
+from replica_manager.lab.network import partitions as cuts
 from tests.operations.live_cell import COMMAND, SERVICE
 from tests.vm.framed_users import Answer, framed_users
 from tests.vm.vm_cell import OperatedCell, running

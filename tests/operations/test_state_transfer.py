@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.control.process_records import ProcessRecords
+from replica_manager.config.paths import CellPaths
+from replica_manager.records.processes import ProcessRecords
 from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
 from tests.operations.test_restarted_cell import write
 

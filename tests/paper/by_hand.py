@@ -1,13 +1,13 @@
 """An acceptor that is asked one thing at a time, and the few ways to move single messages of a cell."""
 
 from agreement.changes import Batch, Entry, encode_batch
-from agreement.configuration import Configuration
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.messages import Accept, Message, Prepare
 from agreement.output import Output
-from agreement.records import PREFIX, PREFIX_END
-from agreement.settings import AgreementSettings
-from agreement.witness import Witness
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.messages import Accept, Message, Prepare
+from agreement.paxos.records import PREFIX, PREFIX_END
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.witness import Witness
 from tests.agreement.local_cell import LocalCell
 from tests.simulation.fake_storage import FakeStableStorage
 

@@ -8,13 +8,13 @@ from collections.abc import Callable
 import pytest
 
 from agreement.changes import Entry, ServerJoined, ServerLeft
-from agreement.configuration import Configuration
-from agreement.context import Role
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.messages import Accept, Accepted, Promise, Release, Superseded
 from agreement.output import ConfigurationChanged, WitnessUsed
-from agreement.quorum import QuorumOutcome
-from agreement.records import PREFIX, PREFIX_END, read_storage
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.context import Role
+from agreement.paxos.messages import Accept, Accepted, Promise, Release, Superseded
+from agreement.paxos.quorum import QuorumOutcome
+from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
 from tests.agreement.local_cell import LocalCell
 from tests.paper.by_hand import (
     CELL,

@@ -6,9 +6,9 @@ import pytest
 
 from agreement.changes import EMPTY_BATCH_RAW
 from agreement.identifiers import Ballot
-from agreement.messages import Accept, Accepted, Decision, Heartbeat, Nack, Prepare, Promise, VoteReport
-from agreement.proposer import Campaign
-from agreement.quorum import QuorumOutcome
+from agreement.paxos.messages import Accept, Accepted, Decision, Heartbeat, Nack, Prepare, Promise, VoteReport
+from agreement.paxos.proposer import Campaign
+from agreement.paxos.quorum import QuorumOutcome
 from tests.agreement.local_cell import LocalCell
 from tests.paper.by_hand import (
     CELL,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agreement.messages import Accept, ServerJoined
+from agreement.paxos.messages import Accept, ServerJoined
 from tests.agreement.local_cell import S0, S1, S2, LocalCell
 
 

@@ -16,8 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import PROJECT, commit, environment
-from replica_manager.control.errors import ControlError
+from benchmarks.harness.environment import PROJECT, commit, environment
+from replica_manager.protocol.control_errors import ControlError
 from tests.power_loss.cell import PowerCell, write_cell_file
 from tests.power_loss.rounds import COMMON_CAUSES, MACHINE_PACE, SUBPROCESS_PACE, PowerLoss, moment_of
 

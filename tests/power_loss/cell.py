@@ -12,22 +12,22 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from benchmarks.chaos.disk_faults import cut_off, fill
-from benchmarks.loopback_ports import free_port
-from replica_manager.cell_paths import CellPaths, MemberKind
-from replica_manager.config_addresses import Address, parse_address
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_down, take_down, take_down_whole
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.checkpoint import Checkpoint, take_checkpoint
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlError
-from replica_manager.control.leftovers import find_machines, find_marked
-from replica_manager.control.member_process import member_command, start_member
-from replica_manager.control.process_records import ProcessRecords
-from replica_manager.control.processes import ProcessIdentity, send, wait_until_ended
-from replica_manager.control.state_disks import attach_state_disks, detach_state_disks, find_state_disks
-from replica_manager.network import namespaces
-from replica_manager.network.address_plan import namespace_name
+from benchmarks.harness.loopback_ports import free_port
+from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.address_plan import namespace_name
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.lab.cleanup import find_machines, find_marked
+from replica_manager.lab.down import plan_down, take_down, take_down_whole
+from replica_manager.lab.member_process import member_command, start_member
+from replica_manager.lab.network import namespaces
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.state_disks import attach_state_disks, detach_state_disks, find_state_disks
+from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.processes import ProcessRecords
+from replica_manager.system.processes import ProcessIdentity, send, wait_until_ended
 
 Driver = Literal["subprocess", "libvirt"]
 ResultT = TypeVar("ResultT")

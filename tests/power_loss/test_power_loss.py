@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.environment import PROJECT
+from benchmarks.harness.environment import PROJECT
 from tests.power_loss.rounds import COMMON_CAUSES, moment_of
 
 pytestmark = [pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -17,13 +17,13 @@ from typing import Any
 
 from agreement.identifiers import MemberId
 from agreement.storage import Put, Write
-from exec_wrapper.encoding import encode_frame
-from exec_wrapper.wire import ToWrapper
-from replica_manager.execution.feed import PowerAction
-from replica_manager.identifiers import DomainId
-from replica_manager.ordering.peer_codec import PeerCodec
-from replica_manager.ordering.peer_transport import FRAME_BYTES_MAX
-from replica_manager.peer_messages import PeerMessage
+from exec_wrapper.protocol.encoding import encode_frame
+from exec_wrapper.protocol.wire import ToWrapper
+from replica_manager.core.execution.feed import PowerAction
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import PeerMessage
+from replica_manager.server.peers.codec import PeerCodec
+from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 from tests.simulation.cell.canary import Plant
 from tests.simulation.cell.hosted import HostedDomains
 from tests.simulation.cell.network import Network

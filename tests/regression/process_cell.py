@@ -11,8 +11,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from benchmarks.environment import PROJECT
-from benchmarks.null_cell import NullCell, null_cell
+from benchmarks.harness.cell import NullCell, null_cell
+from benchmarks.harness.environment import PROJECT
 
 REQUESTS = 400
 """One client, echoes of 128 bytes."""
@@ -40,7 +40,16 @@ def counted(directory: Path) -> dict[str, float]:
 
 def _load(cell: NullCell, requests: int) -> None:
     address = cell.addresses[cell.leader()]
-    command = [sys.executable, "-m", "benchmarks.null_load", address, "--clients", "1", "--warm-up-s", "0"]
+    command = [
+        sys.executable,
+        "-m",
+        "benchmarks.harness.load.closed_loop",
+        address,
+        "--clients",
+        "1",
+        "--warm-up-s",
+        "0",
+    ]
     command += ["--session-s", str(SESSION_LIMIT_S), "--requests-max", str(requests)]
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=True)
     result = json.loads(done.stdout)

@@ -8,7 +8,7 @@ import pytest
 
 from agreement.identifiers import MemberId
 from agreement.storage import Write
-from replica_manager.peer_messages import Votes
+from replica_manager.protocol.peer_messages import Votes
 from tests.regression import counted_cell, process_cell, recorded
 from tests.regression.comparison import complaint, differences
 from tests.regression.figures import F_VALUES, belongs_to_process_cell, belongs_to_simulated, simulated

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.control.test_cell_processes import Cell
+from tests.replica_manager.lab.test_cell_processes import Cell
 
 
 class LoopThread:

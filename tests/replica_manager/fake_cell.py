@@ -7,14 +7,14 @@ from typing import Any
 
 from click.testing import CliRunner, Result
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config_check import load
-from replica_manager.control.cli.root import spare
-from replica_manager.control.control_socket import ControlSocket
-from replica_manager.control.errors import RequestRefused
-from replica_manager.control.event_log import EventLog
-from replica_manager.control.event_stream import events_handler
-from tests.control.conftest import LoopThread
+from replica_manager.cli.root import spare
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.control.control_socket import ControlSocket
+from replica_manager.server.control.event_stream import events_handler
+from tests.replica_manager.conftest import LoopThread
 
 FILE = """\
 [cell]

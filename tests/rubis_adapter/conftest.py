@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rubis_adapter.tiers.service_processes import DatabaseKind
-from tests.rubis.running_replica import RunningReplica
+from tests.rubis_adapter.running_replica import RunningReplica
 
 
 def _running(kind: DatabaseKind) -> Iterator[RunningReplica]:

@@ -5,7 +5,7 @@ from random import Random
 
 from rubis_adapter.auction.addresses import SERVLETS
 from rubis_adapter.population.data_sets import DataSet
-from tests.rubis.running_replica import MINI, get_request, page_request, post_request
+from tests.rubis_adapter.running_replica import MINI, get_request, page_request, post_request
 
 REQUESTS = 160
 

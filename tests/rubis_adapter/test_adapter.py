@@ -20,7 +20,7 @@ from rubis_adapter.databases import open_engine
 from rubis_adapter.errors import FeedMisuse, MalformedUpdate, ServiceFailed
 from rubis_adapter.tiers.tier_process import log_tail
 from rubis_adapter.warm_up import WARM_UP_REQUESTS
-from tests.rubis.running_replica import (
+from tests.rubis_adapter.running_replica import (
     FIRST_ITEM,
     START_US,
     RunningReplica,

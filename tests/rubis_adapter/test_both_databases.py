@@ -6,8 +6,8 @@ Source: SPARE §4.6.2 (heterogeneous replicas), §4.10.2 (merged batches).
 import pytest
 
 from rubis_adapter.auction.addresses import SERVLETS, STATIC_ADDRESSES
-from tests.rubis.random_requests import REQUESTS, walk
-from tests.rubis.running_replica import RunningReplica, get_request
+from tests.rubis_adapter.random_requests import REQUESTS, walk
+from tests.rubis_adapter.running_replica import RunningReplica, get_request
 
 pytestmark = pytest.mark.db
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.rubis.running_replica import FIRST_ITEM, MINI, RunningReplica, page_request
+from tests.rubis_adapter.running_replica import FIRST_ITEM, MINI, RunningReplica, page_request
 
 pytestmark = [pytest.mark.db, pytest.mark.slow]
 

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.framing import decode_from_wrapper, encode_frame
-from exec_wrapper.wire import Execute, Executed, FromWrapper, Hello, ToWrapper, WrapperHello
+from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
+from exec_wrapper.protocol.wire import Execute, Executed, FromWrapper, Hello, ToWrapper, WrapperHello
 from rubis_adapter.databases import open_engine
 from rubis_adapter.population.load import load
 from rubis_adapter.population.rows import Population
 from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration, database_server
-from tests.rubis.running_replica import MINI, START_US, page_request
+from tests.rubis_adapter.running_replica import MINI, START_US, page_request
 
 pytestmark = pytest.mark.db
 

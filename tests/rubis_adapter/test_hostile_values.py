@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rubis_adapter.auction.addresses import SERVLETS
-from tests.rubis.running_replica import FIRST_ITEM, RunningReplica, get_request, post_request
+from tests.rubis_adapter.running_replica import FIRST_ITEM, RunningReplica, get_request, post_request
 
 pytestmark = pytest.mark.db
 

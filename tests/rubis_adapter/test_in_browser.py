@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import ConsoleMessage, Page, sync_playwright
 
-from tests.rubis.running_replica import FIRST_ITEM, RunningReplica
+from tests.rubis_adapter.running_replica import FIRST_ITEM, RunningReplica
 
 pytestmark = [pytest.mark.db, pytest.mark.browser]
 

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
-from benchmarks.fault_cell import FaultCell, running_cell
-from benchmarks.live_recording import native_cell
-from benchmarks.mix_load import MixLoad
-from benchmarks.native_rubis import NativeRubis, native_rubis
-from benchmarks.null_cell import directory_mark
-from benchmarks.recovery_run import remains_of, serving_domains, wait_until_at_rest
-from replica_manager.control.checkpoint import take_checkpoint
-from replica_manager.control.recovery_wait import recover_and_wait
+from benchmarks.harness.cell import directory_mark
+from benchmarks.harness.fault_cell import FaultCell, running_cell
+from benchmarks.harness.live_recording import native_cell
+from benchmarks.harness.load.rubis import MixLoad
+from benchmarks.harness.native_rubis import NativeRubis, native_rubis
+from benchmarks.recovery.single import remains_of, serving_domains, wait_until_at_rest
+from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.recovery import recover_and_wait
 from rubis_adapter.databases import open_engine
 from rubis_adapter.tiers.service_processes import DatabaseKind
 

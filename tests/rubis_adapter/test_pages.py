@@ -10,7 +10,14 @@ import pytest
 
 from rubis_adapter.auction.addresses import SERVLETS
 from rubis_adapter.update_manager.row_images import decode_images
-from tests.rubis.running_replica import FIRST_ITEM, Reply, RunningReplica, page_request, parse_reply, post_request
+from tests.rubis_adapter.running_replica import (
+    FIRST_ITEM,
+    Reply,
+    RunningReplica,
+    page_request,
+    parse_reply,
+    post_request,
+)
 
 pytestmark = pytest.mark.db
 

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Connection, text
 
 from rubis_adapter.databases import open_engine
-from tests.rubis.running_replica import FIRST_ITEM, RunningReplica
+from tests.rubis_adapter.running_replica import FIRST_ITEM, RunningReplica
 
 pytestmark = pytest.mark.db
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.wire import Execute, Executed, Hello, WrapperHello
+from exec_wrapper.protocol.wire import Execute, Executed, Hello, WrapperHello
 from images.fault_orders import FaultKind, FaultOrder, encode_order, http_form, http_read, treacherous_command
 from images.recipes.fault_injection.treacherous.service_faults import CRASH_EXIT_CODE
 from rubis_adapter.auction.addresses import SERVLETS
-from tests.rubis.running_replica import START_US, page_request
-from tests.rubis.test_guest import DEADLINE_SECONDS, Manager, data_dir, directory, group_members
+from tests.rubis_adapter.running_replica import START_US, page_request
+from tests.rubis_adapter.test_guest import DEADLINE_SECONDS, Manager, data_dir, directory, group_members
 
 pytestmark = pytest.mark.db
 

@@ -20,7 +20,7 @@ from rubis_adapter.update_application import apply_rows, merge, read_cursor
 from rubis_adapter.update_manager.manager import UpdateManager
 from rubis_adapter.update_manager.reading_back import read_back
 from rubis_adapter.update_manager.row_images import RowImage, decode_images
-from tests.rubis.running_replica import RunningReplica
+from tests.rubis_adapter.running_replica import RunningReplica
 
 pytestmark = pytest.mark.db
 

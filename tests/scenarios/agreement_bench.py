@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 from agreement.changes import Change, Entry
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Message
-from agreement.node import Node
 from agreement.output import NOTHING
-from agreement.settings import AgreementSettings
-from agreement.witness import Witness
+from agreement.paxos.messages import Message
+from agreement.paxos.node import Node
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.witness import Witness
 
 STEP_MS = 10
 

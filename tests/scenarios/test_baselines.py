@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from agreement.messages import ServerLeft
-from exec_wrapper.wire import ApplyUpdates, Executed, FromWrapper, ToWrapper
-from replica_manager.cell.modes import ModeName, mode_of
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from agreement.paxos.messages import ServerLeft
+from exec_wrapper.protocol.wire import ApplyUpdates, Executed, FromWrapper, ToWrapper
 from replica_manager.intake.port import Outcome
-from replica_manager.peer_messages import FetchResult, ManagerMessage, Result, StableNotice, Votes
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.modes import ModeName, mode_of
+from replica_manager.protocol.peer_messages import FetchResult, ManagerMessage, Result, StableNotice, Votes
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
 
 BASELINES: tuple[ModeName, ...] = ("crash", "appbft")
@@ -229,9 +229,9 @@ def test_a_checkpoint_and_an_export_need_no_sleepers(mode: ModeName) -> None:
 
 def test_the_settings_of_a_cell_and_its_state_name_one_mode() -> None:
     """A mistake of ours would count votes by one table and boot domains by another."""
-    from replica_manager.cell.cell_state import CellState
-    from replica_manager.manager_core import ManagerCore
-    from tests.replica_manager.lockstep_cell import core_settings
+    from replica_manager.core.cell.state import CellState
+    from replica_manager.core.manager import ManagerCore
+    from tests.replica_manager.core.lockstep_cell import core_settings
 
     settings = replace(core_settings(0, 1), mode=mode_of("crash", 1))
     with pytest.raises(AssertionError, match="not of"):

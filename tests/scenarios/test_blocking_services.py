@@ -7,15 +7,15 @@ from dataclasses import replace
 
 import pytest
 
-from exec_wrapper.wire import FromWrapper, NextPart, ToWrapper
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import RECOVERY
-from replica_manager.faults.state_rest import StateRest
-from replica_manager.identifiers import DomainId
+from exec_wrapper.protocol.wire import FromWrapper, NextPart, ToWrapper
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
+from replica_manager.core.cell.state_points import RECOVERY
+from replica_manager.core.faults.state_rest import StateRest
+from replica_manager.core.manager import ManagerCore
 from replica_manager.intake.port import Outcome
-from replica_manager.manager_core import ManagerCore
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_domain import FakeDomain
 
 ACTIVE_0, PASSIVE_0, ACTIVE_1, PASSIVE_1 = (DomainId(f"s{server}.g{n}") for server in (0, 1) for n in (1, 2))

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 import pytest
 
 from agreement.changes import Entry
-from exec_wrapper.wire import StatePart
-from replica_manager.cell.entries import CellEntry, PointClosed, decode_entry
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import StateDigests
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from exec_wrapper.protocol.wire import StatePart
+from replica_manager.core.cell.entries import CellEntry, PointClosed, decode_entry
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import StateDigests
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
 
 TICKS, TICK_MS = 200, 100

@@ -5,12 +5,12 @@ Source: design "Client table"; `L7` of its list of traps.
 
 import pytest
 
-from agreement.messages import ServerLeft
-from replica_manager.cell.client_table import ClientTable, Verdict
-from replica_manager.identifiers import CLIENT_ID_BYTES, ClientId, DomainId
+from agreement.paxos.messages import ServerLeft
+from replica_manager.core.cell.client_table import ClientTable, Verdict
+from replica_manager.core.manager import ManagerCore
 from replica_manager.intake.port import Outcome, Submission
-from replica_manager.manager_core import ManagerCore
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId, DomainId
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 
 ACTIVE_0, ACTIVE_1 = DomainId("s0.g1"), DomainId("s1.g1")
 

@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from agreement.messages import ServerLeft
-from replica_manager.cell.entries import VersionRaised
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from agreement.paxos.messages import ServerLeft
+from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.intake.port import Outcome, Submission
-from replica_manager.server_report import stuck_request
-from tests.replica_manager.lockstep_cell import FAULTS, LockstepCell, RecordingSink
-from tests.replica_manager.restarted_cell import RestartedCell
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from replica_manager.server.control.status import stuck_request
+from tests.replica_manager.core.lockstep_cell import FAULTS, LockstepCell, RecordingSink
+from tests.replica_manager.core.restarted_cell import RestartedCell
 from tests.scenarios.test_poison_requests import Collecting, Vulnerable
 
 A0, P0, A1, P1 = map(DomainId, ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))

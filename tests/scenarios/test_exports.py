@@ -7,15 +7,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from agreement.messages import ServerLeft
-from exec_wrapper.wire import StatePart
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import PointClosed, RecoveryBegun, RecoveryPoint
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import EXPORT
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import FetchPart, ManagerMessage, Part
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from agreement.paxos.messages import ServerLeft
+from exec_wrapper.protocol.wire import StatePart
+from replica_manager.core.cell.entries import PointClosed, RecoveryBegun, RecoveryPoint
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import EXPORT
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import FetchPart, ManagerMessage, Part
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.scenarios.test_repairs import kill, stored
 from tests.simulation.fake_domain import FakeDomain
 

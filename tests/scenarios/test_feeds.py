@@ -5,17 +5,17 @@ Source: design sections 6, 7 and 7.1; `L1`, `L2`, `L5` and the low entries of it
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from exec_wrapper.wire import NextPart, TakeState
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import CellEntry, Offer, Promote, Stalled, Stopped, encode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from agreement.paxos.messages import Entry, ServerLeft
+from exec_wrapper.protocol.wire import NextPart, TakeState
+from replica_manager.core.cell.entries import CellEntry, Offer, Promote, Stalled, Stopped, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.transfer.checkpoint_board import StateReader
 from replica_manager.intake.port import Outcome, Submission
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import Position
-from replica_manager.recovery.state_digests import StateReader
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import Position
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.cell.planted import SkipsAtActivation
 from tests.simulation.fake_domain import FakeDomain
 

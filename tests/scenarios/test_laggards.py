@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
-from agreement.messages import ServerLeft
-from replica_manager.cell.entries import Suspected
-from replica_manager.faults.laggards import LagSettings
-from replica_manager.identifiers import ClientId, DomainId
+from agreement.paxos.messages import ServerLeft
+from replica_manager.core.cell.entries import Suspected
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.membership.lag_monitor import LagSettings
 from replica_manager.intake.port import Outcome, Submission
-from replica_manager.manager_core import ManagerCore
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 
 LAG = LagSettings(requests_max=20, bytes_max=1_000_000, patience_ms=2_000)
 

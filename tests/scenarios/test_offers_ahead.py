@@ -4,13 +4,13 @@ from collections.abc import Sequence
 
 import pytest
 
-from replica_manager.cell.entries import Offer, Stalled, decode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.entries import Offer, Stalled, decode_entry
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
 from replica_manager.intake.port import Outcome
-from replica_manager.manager_core import ManagerCore
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 
 LIAR = DomainId("s1.g1")
 

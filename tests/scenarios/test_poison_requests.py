@@ -7,18 +7,18 @@ from dataclasses import replace
 
 import pytest
 
-from agreement.messages import ServerLeft
-from exec_wrapper.wire import Execute, Executed, ToWrapper
-from replica_manager.cell.entries import Resolve, VersionRaised
-from replica_manager.cell.poison import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN, TOO_FEW_LEFT, Death, Poison
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed
-from replica_manager.identifiers import ClientId, DomainId
+from agreement.paxos.messages import ServerLeft
+from exec_wrapper.protocol.wire import Execute, Executed, ToWrapper
+from replica_manager.core.cell.entries import Resolve, VersionRaised
+from replica_manager.core.cell.poison import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN, TOO_FEW_LEFT, Death, Poison
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
 from replica_manager.intake.port import Outcome, Submission
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import Position
-from tests.replica_manager.lockstep_cell import FAULTS, LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.peer_messages import Position
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import FAULTS, LockstepCell, RecordingSink
 from tests.simulation.fake_domain import DomainDied, FakeDomain
 
 ACTIVE_0, PASSIVE_0 = DomainId("s0.g1"), DomainId("s0.g2")

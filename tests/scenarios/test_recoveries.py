@@ -6,15 +6,15 @@ Source: SPARE §4.5; design "Proactive recovery"; `L6`, `L10` (b) of its list of
 import pytest
 
 from agreement.changes import ServerLeft
-from exec_wrapper.wire import FromWrapper, StatePart, ToWrapper
-from replica_manager.cell.entries import RecoveryAborted
-from replica_manager.cell.recoveries import BOOTS_MAX, LIGHTWEIGHT, RESILIENT
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from exec_wrapper.protocol.wire import FromWrapper, StatePart, ToWrapper
+from replica_manager.core.cell.entries import RecoveryAborted
+from replica_manager.core.cell.recoveries import BOOTS_MAX, LIGHTWEIGHT, RESILIENT
+from replica_manager.core.recovery.proactive_recovery import FOLLOW_UPS_MAX
+from replica_manager.core.transfer.agreed_parts import EXCEEDED
 from replica_manager.intake.port import Outcome
-from replica_manager.recovery.agreed_parts import EXCEEDED
-from replica_manager.recovery.proactive_recovery import FOLLOW_UPS_MAX
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
 
 ROWS = 100

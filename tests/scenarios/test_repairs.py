@@ -10,18 +10,18 @@ from itertools import pairwise
 import pytest
 
 from agreement.changes import Entry, ServerLeft
-from exec_wrapper.wire import FromWrapper, NextPart, Ping, SetPart, StatePart, TakeState, ToWrapper
-from replica_manager.cell.domain_table import DomainTable
-from replica_manager.cell.effects import DomainSuspected
-from replica_manager.cell.entries import CellEntry, RepairPoint, Stopped, Suspected, decode_entry
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.execution import domain_answers
-from replica_manager.identifiers import DomainId
+from exec_wrapper.protocol.wire import FromWrapper, NextPart, Ping, SetPart, StatePart, TakeState, ToWrapper
+from replica_manager.core import domain_answers
+from replica_manager.core.cell.domain_table import DomainTable
+from replica_manager.core.cell.effects import DomainSuspected
+from replica_manager.core.cell.entries import CellEntry, RepairPoint, Stopped, Suspected, decode_entry
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.recovery.boot import BACKOFF_MS_MAX
 from replica_manager.intake.port import Outcome
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import FetchPart, ManagerMessage, StableNotice, StateDigests, Votes
-from replica_manager.recovery.booting import BACKOFF_MS_MAX
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import FetchPart, ManagerMessage, StableNotice, StateDigests, Votes
+from replica_manager.protocol.roles import DomainRecord, Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
 
 ACTIVE_0, PASSIVE_0, FRESH_0 = (DomainId(f"s0.g{generation}") for generation in (1, 2, 3))

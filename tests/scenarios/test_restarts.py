@@ -4,8 +4,9 @@ from contextlib import suppress
 
 import pytest
 
-from agreement.messages import Change, Entry, ServerLeft
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Change, Entry, ServerLeft
+from replica_manager.core import domain_answers
+from replica_manager.core.cell.entries import (
     Consent,
     RepairPoint,
     Resolve,
@@ -13,16 +14,16 @@ from replica_manager.cell.entries import (
     decode_entry,
     encode_entry,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.execution import domain_answers, feed, open_answers
-from replica_manager.identifiers import ClientId, DomainId
+from replica_manager.core.execution import feed, open_answers
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.membership.lost_domains import BOOT_AGAIN_MS
 from replica_manager.intake.port import Outcome
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import Position, Presence, Relay, Returned
-from replica_manager.recovery.lost_domains import BOOT_AGAIN_MS
-from replica_manager.standing import Standing
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink, core_settings
-from tests.replica_manager.restarted_cell import RestartedCell
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import Position, Presence, Relay, Returned
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.restarted_cell import RestartedCell
 from tests.simulation.fake_domain import FakeDomain
 
 A0, P0, A1, P1 = map(DomainId, ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))

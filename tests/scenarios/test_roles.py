@@ -7,10 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import Effect
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import Effect
+from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     Demote,
@@ -21,13 +20,14 @@ from replica_manager.cell.entries import (
     Suspected,
     encode_entry,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.faults.role_plan import plan_roles
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.faults.role_plan import plan_roles
+from replica_manager.core.membership.membership import Membership
+from replica_manager.core.output import CoreOutput
 from replica_manager.intake.port import Outcome
-from replica_manager.membership import Membership
-from tests.replica_manager.lockstep_cell import FAULTS, FEED, LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import FAULTS, FEED, LockstepCell, RecordingSink
 
 ACTIVE_0, PASSIVE_0 = DomainId("s0.g1"), DomainId("s0.g2")
 ACTIVE_1, PASSIVE_1 = DomainId("s1.g1"), DomainId("s1.g2")

@@ -8,18 +8,18 @@ from collections.abc import Callable
 import pytest
 
 from agreement.changes import ServerLeft
-from agreement.messages import Entry
-from exec_wrapper.wire import Execute, Executed, FromWrapper, ToWrapper, WrapperHello
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RollOutRefused
-from replica_manager.cell.entries import RepairPoint, RollOutBegun, SettleImage, Stopped, encode_entry
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.cell.roll_outs import Done, RollOut, RollStep, Waiting, plan_roll_out
-from replica_manager.execution.feed import Power
-from replica_manager.identifiers import DomainId
+from agreement.paxos.messages import Entry
+from exec_wrapper.protocol.wire import Execute, Executed, FromWrapper, ToWrapper, WrapperHello
+from replica_manager.core.cell.effects import RollOutRefused
+from replica_manager.core.cell.entries import RepairPoint, RollOutBegun, SettleImage, Stopped, encode_entry
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
+from replica_manager.core.cell.rollouts import Done, RollOut, RollStep, Waiting, plan_roll_out
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Power
 from replica_manager.intake.port import Outcome
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import DomainRecord, Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.scenarios.test_recoveries import assert_renewed, recover, roles, stored
 from tests.simulation.fake_domain import FakeDomain
 

@@ -4,16 +4,16 @@ Source: design "More rounds, and more than f faults" (`L13` of its list of traps
 """
 
 from agreement.changes import ServerLeft
-from replica_manager.cell.entries import Promote, VersionRaised
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.entries import Promote, VersionRaised
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
 from replica_manager.intake.port import Outcome
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import Presence
-from replica_manager.standing import Standing
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink, core_settings
-from tests.replica_manager.restarted_cell import RestartedCell, domain_at
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import Presence
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.restarted_cell import RestartedCell, domain_at
 
 A0, P0, A1, P1 = map(DomainId, ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 

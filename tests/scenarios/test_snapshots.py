@@ -5,12 +5,12 @@ Source: design section 6; `S6` and `M9` of its list of traps.
 
 from typing import Any
 
-from agreement.messages import Entry
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RequestAccepted
-from replica_manager.cell.entries import OpenClient, Request, decode_entry, encode_entry
-from replica_manager.identifiers import ClientId
-from replica_manager.server_settings import lower_timestamp
+from agreement.paxos.messages import Entry
+from replica_manager.core.cell.effects import RequestAccepted
+from replica_manager.core.cell.entries import OpenClient, Request, decode_entry, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.server.settings import lower_timestamp
 
 YEAR_US = 365 * 86_400 * 1_000_000
 SKEW_US = 1_000_000

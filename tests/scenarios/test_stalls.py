@@ -7,10 +7,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RoundOpened
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import RoundOpened
+from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     Offer,
@@ -20,16 +19,17 @@ from replica_manager.cell.entries import (
     Suspected,
     encode_entry,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.cell.rounds import Rounds
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.request_log import RequestRecord
-from replica_manager.faults.fault_handling import FaultHandling, FaultSettings
-from replica_manager.faults.stall_clock import StallClock
-from replica_manager.identifiers import ClientId, DomainId
+from replica_manager.core.cell.rounds import Rounds
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.faults.fault_handling import FaultHandling, FaultSettings
+from replica_manager.core.faults.stall_clock import StallClock
+from replica_manager.core.output import CoreOutput
 from replica_manager.intake.port import Outcome
-from replica_manager.peer_messages import StableNotice, Votes
-from tests.replica_manager.lockstep_cell import FEED, LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.peer_messages import StableNotice, Votes
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import FEED, LockstepCell, RecordingSink
 
 ACTIVE_0, PASSIVE_0 = DomainId("s0.g1"), DomainId("s0.g2")
 ACTIVE_1, PASSIVE_1 = DomainId("s1.g1"), DomainId("s1.g2")

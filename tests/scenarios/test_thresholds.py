@@ -7,14 +7,14 @@ from collections import Counter
 
 import pytest
 
-from agreement.messages import ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.execution.request_log import RequestRecord
-from replica_manager.identifiers import DomainId
+from agreement.paxos.messages import ServerLeft
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.voting.voter import Voter
 from replica_manager.intake.port import Outcome
-from replica_manager.peer_messages import StableNotice
-from replica_manager.voting.voter import Voter
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import StableNotice
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 
 ACTIVE_0, PASSIVE_0 = DomainId("s0.g1"), DomainId("s0.g2")
 ACTIVE_1, PASSIVE_1 = DomainId("s1.g1"), DomainId("s1.g2")

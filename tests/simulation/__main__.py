@@ -7,7 +7,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from replica_manager.cell.modes import BASELINES
+from replica_manager.protocol.modes import BASELINES
 from tests.simulation import campaign
 from tests.simulation.cell.named_events import LEAST_SHARE, NAMED_EVENTS
 from tests.simulation.cell.run import draw_options, run_seed

@@ -5,7 +5,7 @@ The service is a register file: `set KEY VALUE`, `get KEY`, `append KEY VALUE`. 
 
 from collections.abc import Iterator
 
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.wire import (
     Applied,
     ApplyUpdates,
     CancelState,

@@ -12,8 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from replica_manager.hypervisor.domain_process import niceness_of
-from replica_manager.hypervisor.domain_xml import check_channel_path
-from replica_manager.hypervisor.hypervisor import (
+from replica_manager.hypervisor.interface import (
     DomainEvent,
     DomainNotRunning,
     DomainObservation,
@@ -23,7 +22,8 @@ from replica_manager.hypervisor.hypervisor import (
     HypervisorError,
     UnknownDomain,
 )
-from replica_manager.identifiers import DomainId
+from replica_manager.hypervisor.qemu.domain_xml import check_channel_path
+from replica_manager.protocol.identifiers import DomainId
 
 CPU_SHARE_RUNNING = 0.1
 """CPU seconds per second of a running domain without work."""

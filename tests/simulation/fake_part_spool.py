@@ -1,6 +1,6 @@
-"""State parts in memory; see `replica_manager.part_spool`."""
+"""State parts in memory; see `replica_manager.server.transfer.part_spool`."""
 
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
 
 
 class MemorySpool:

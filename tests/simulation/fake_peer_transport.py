@@ -3,8 +3,9 @@
 from collections import deque
 
 from agreement.identifiers import MemberId
-from replica_manager.ordering.errors import RefusalReason
-from replica_manager.ordering.peer_port import (
+from replica_manager.protocol.version import NEWEST_VERSION
+from replica_manager.server.peers.errors import RefusalReason
+from replica_manager.server.peers.interface import (
     PeerCounters,
     PeerHandler,
     PeerRefused,
@@ -12,8 +13,7 @@ from replica_manager.ordering.peer_port import (
     QueueOverflowed,
     ResyncNeeded,
 )
-from replica_manager.ordering.send_queue import SendQueue
-from replica_manager.protocol_version import NEWEST_VERSION
+from replica_manager.server.peers.send_queue import SendQueue
 
 Pair = tuple[MemberId, MemberId]
 

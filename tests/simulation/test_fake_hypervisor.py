@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.hypervisor.hypervisor import DomainEvent, DomainSpec, DomainState, HypervisorError
-from replica_manager.identifiers import DomainId
+from replica_manager.hypervisor.interface import DomainEvent, DomainSpec, DomainState, HypervisorError
+from replica_manager.protocol.identifiers import DomainId
 from tests.simulation.fake_hypervisor import Operation, SimulatedHypervisor
 
 DOMAIN = DomainId("s0.g1")

@@ -13,13 +13,13 @@ from typing import Any
 
 from click.testing import CliRunner
 
-from replica_manager.config_addresses import parse_address
-from replica_manager.control.cli.root import spare
-from replica_manager.control.control_client import ControlClient
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.cli.root import spare
 from replica_manager.intake.port import Outcome
-from tests.control.test_cli_image_approval import FILE, Desk
+from replica_manager.protocol.addresses import parse_address
 from tests.operations.live_cell import COMMAND_S, LiveCell
 from tests.operations.poisonous_service import POISON
+from tests.replica_manager.cli.test_cli_image_approval import FILE, Desk
 from tests.upgrade.stored_files import add_image
 from tests.upgrade.vocabulary import metric_names
 

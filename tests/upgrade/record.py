@@ -20,9 +20,9 @@ from typing import Any
 import msgspec
 
 from agreement.changes import Batch, Entry, encode_batch
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import decode_entry
-from replica_manager.peer_messages import PeerMessage
+from replica_manager.core.cell.entries import decode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.peer_messages import PeerMessage
 from tests.fuzz import corpus
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, draw_options
 from tests.simulation.cell.run import Run

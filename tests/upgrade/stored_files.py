@@ -21,16 +21,16 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from benchmarks.loopback_ports import free_port
+from benchmarks.harness.loopback_ports import free_port
 from exec_wrapper.examples.key_value_commands import OK, encode_append, encode_field, encode_get
 from images.build import build
 from images.catalog import Catalog
-from replica_manager.cell_checkpoints import read_checkpoint
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config_check import load
-from replica_manager.ordering.stable_log import SqliteStableStorage
-from tests.control.test_cli_image_approval import FILE, Desk
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.server.storage.snapshots import read_checkpoint
+from replica_manager.server.storage.stable_log import SqliteStableStorage
 from tests.operations.live_cell import LiveCell, SteadyClient
+from tests.replica_manager.cli.test_cli_image_approval import FILE, Desk
 from tests.upgrade.python_names import ROOT
 
 CONFIGURATION = """\

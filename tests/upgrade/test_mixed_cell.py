@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from replica_manager.cell_paths import MemberKind
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.member_process import member_command, start_member
-from replica_manager.protocol_version import NEWEST_VERSION, VersionRange
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.config.paths import MemberKind
+from replica_manager.lab.member_process import member_command, start_member
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.protocol.version import NEWEST_VERSION, VersionRange
 from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
 from tests.upgrade.recordings import VERSIONS, unpack_program
 

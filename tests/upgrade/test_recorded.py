@@ -12,12 +12,11 @@ import pytest
 
 from agreement.changes import Batch, decode_batch, encode_batch
 from agreement.identifiers import Identity, MemberId
-from agreement.node import Node
-from agreement.records import PREFIX, PREFIX_END, StoredState, read_storage
-from agreement.settings import AgreementSettings
-from agreement.witness import Witness
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import (
+from agreement.paxos.node import Node
+from agreement.paxos.records import PREFIX, PREFIX_END, StoredState, read_storage
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.witness import Witness
+from replica_manager.core.cell.entries import (
     NEWEST_TAG_OF_VERSION,
     CellEntry,
     EntryError,
@@ -25,11 +24,12 @@ from replica_manager.cell.entries import (
     decode_entry,
     encode_entry,
 )
-from replica_manager.cell_checkpoints import require_readable
-from replica_manager.memory import recall
-from replica_manager.peer_messages import PeerMessage
-from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION
-from replica_manager.standing import Standing
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import PeerMessage
+from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
+from replica_manager.server.storage.snapshots import require_readable
+from replica_manager.server.storage.stored_state import recall
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX
 from tests.simulation.fake_storage import FakeStableStorage, Put
 from tests.upgrade.recordings import VERSIONS, content

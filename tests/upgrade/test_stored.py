@@ -10,18 +10,18 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from benchmarks.harness.single_domain import ProcessSource
 from benchmarks.replay import replay
-from benchmarks.replay_domain import ProcessSource
 from images.catalog import Catalog
 from images.manifest import encode_manifest
-from replica_manager.boot_image import boot_image
-from replica_manager.cell_checkpoints import read_checkpoint
-from replica_manager.config_check import load
-from replica_manager.control.cli.root import spare
-from replica_manager.event_loop import run as run_event_loop
-from replica_manager.ordering.stable_log import SqliteStableStorage
-from replica_manager.protocol_version import NEWEST_VERSION
-from replica_manager.recording.recording_file import Recording
+from replica_manager.cli.root import spare
+from replica_manager.config.loader import load
+from replica_manager.hypervisor.boot_image import boot_image
+from replica_manager.protocol.version import NEWEST_VERSION
+from replica_manager.records.recording.file import Recording
+from replica_manager.server.storage.snapshots import read_checkpoint
+from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.system.event_loop import run as run_event_loop
 from tests.operations.live_cell import SERVICE, LiveCell
 from tests.upgrade.json_keys import KeyCollector
 from tests.upgrade.recordings import RELEASES, content, unpack_stored

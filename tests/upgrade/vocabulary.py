@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 import click
 
-from replica_manager.config_decode import describe_type
-from replica_manager.control.alarms import ALARM_KINDS
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.root import spare
-from replica_manager.control.metrics import new_registry, render
-from tests.config.test_configuration_document import sections
-from tests.control.test_metrics import STATUS
-from tests.control.test_operations_document import section
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.root import spare
+from replica_manager.config.decode import describe_type
+from replica_manager.records.events.alarms import ALARM_KINDS
+from replica_manager.server.control.metrics import new_registry, render
+from tests.replica_manager.cli.test_operations_document import section
+from tests.replica_manager.config.test_configuration_document import sections
+from tests.replica_manager.server.control.test_metrics import STATUS
 from tests.upgrade.python_names import ROOT
 
 

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from decimal import Decimal
 from http.client import HTTPConnection
 
-from replica_manager.config_addresses import parse_address
-from replica_manager.network import namespaces
+from replica_manager.lab.network import namespaces
+from replica_manager.protocol.addresses import parse_address
 from rubis_adapter.auction.addresses import SERVLETS
 from tests.vm.vm_cell import VmCell
 from tests.vm.waiting import PATIENCE_S

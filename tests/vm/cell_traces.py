@@ -1,6 +1,6 @@
 """What this machine has of processes, networks, mounts, loop devices and control groups: before and after."""
 
-from benchmarks.machine_traces import left_behind, machine_traces
+from benchmarks.harness.machine_traces import left_behind, machine_traces
 from tests.vm.vm_cell import OperatedCell
 from tests.vm.waiting import until
 

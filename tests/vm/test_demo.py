@@ -9,8 +9,8 @@ from typing import Any, Literal
 
 import pytest
 
-from benchmarks.machine_traces import left_behind, machine_traces
-from benchmarks.rubis_demo import DemoSettings, run_demo
+from benchmarks.demo.run import DemoSettings, run_demo
+from benchmarks.harness.machine_traces import left_behind, machine_traces
 from images.catalog import Catalog, Image
 from rubis_adapter.client_emulator.interactions import Interaction
 from tests.vm.cell_traces import Traces, require_nothing_left, traces_of

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from images.catalog import Catalog, Image
-from replica_manager.control.leftovers import find_domains
-from replica_manager.control.orders import order
-from replica_manager.control.processes import send
+from replica_manager.admin.commands import order
+from replica_manager.lab.cleanup import find_domains
+from replica_manager.system.processes import send
 from tests.vm.framed_users import framed_users
 from tests.vm.ledger import Ledger
 from tests.vm.vm_cell import VmCell, kill, running

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.live_recording import LiveSettings
+from benchmarks.harness.machine_traces import left_behind, machine_traces
 from benchmarks.heterogeneous import IMAGES, HeterogeneousSettings, run_heterogeneous
-from benchmarks.live_recording import LiveSettings
-from benchmarks.machine_traces import left_behind, machine_traces
 from images.catalog import Catalog
-from replica_manager.recording.recording_file import Recording
+from replica_manager.records.recording.file import Recording
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 

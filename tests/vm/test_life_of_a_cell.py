@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from benchmarks.machine_traces import left_behind
+from benchmarks.harness.machine_traces import left_behind
 from images.catalog import Catalog, Image
-from replica_manager.control.processes import is_alive
+from replica_manager.system.processes import is_alive
 from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
 from tests.vm.framed_users import FramedUsers, framed_users
 from tests.vm.ledger import Ledger

@@ -15,10 +15,10 @@ from benchmarks.sites.article import Article
 from benchmarks.sites.client import Client, FlowFailed, send_to
 from benchmarks.sites.flows import Django, run_flow
 from images.catalog import Catalog, Image
-from replica_manager.config_check import load
-from replica_manager.services.instance import Instance
-from replica_manager.services.new_site import create_site
-from replica_manager.services.site import open_site
+from replica_manager.admin.services.instance import Instance
+from replica_manager.admin.services.new_site import create_site
+from replica_manager.admin.services.site import open_site
+from replica_manager.config.loader import load
 from tests.exec_wrapper.database_servers import database_server
 from tests.vm.vm_cell import spare_command
 from tests.vm.waiting import until

@@ -8,8 +8,8 @@ import pytest
 
 from benchmarks.sites.flows import FLOWS, STEPS
 from images.catalog import Catalog
-from replica_manager.services.instance import Instance
-from replica_manager.services.site import open_site
+from replica_manager.admin.services.instance import Instance
+from replica_manager.admin.services.site import open_site
 from tests.vm.vm_cell import spare_command
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]

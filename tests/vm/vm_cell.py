@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from images.overlay import PROJECT_ROOT
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config_check import load
-from replica_manager.control.cell_up import stored_config
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.errors import ControlError
-from replica_manager.control.leftovers import find_domains, find_marked, kill_at_once
-from replica_manager.control.process_records import ProcessRecords
-from replica_manager.control.processes import ProcessIdentity, wait_until_ended
-from replica_manager.network.address_plan import namespace_name
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.config.address_plan import namespace_name
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.cleanup import find_domains, find_marked, kill_at_once
+from replica_manager.lab.up import stored_config
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.processes import ProcessRecords
+from replica_manager.system.processes import ProcessIdentity, wait_until_ended
 from tests.vm.waiting import BOOT_PATIENCE_S
 
 CellT = TypeVar("CellT", bound="OperatedCell")

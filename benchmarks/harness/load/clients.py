@@ -8,11 +8,11 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self, TypeVar
 
-from benchmarks.fault_cell import FaultCell
+from benchmarks.harness.fault_cell import FaultCell
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
-from replica_manager.config_addresses import Address
-from replica_manager.identifiers import ClientId
 from replica_manager.intake.port import Outcome
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.identifiers import ClientId
 
 PATIENCE_S = 120.0
 ResultT = TypeVar("ResultT")

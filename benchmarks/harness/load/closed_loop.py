@@ -1,6 +1,6 @@
 """A closed loop of clients over the framed protocol: each sends its next request when the reply has come.
 
-Run as `python -m benchmarks.null_load`; prints one JSON document.
+Run as `python -m benchmarks.harness.load.closed_loop`; prints one JSON document.
 """
 
 import argparse
@@ -15,8 +15,8 @@ from typing import Any
 
 from exec_wrapper.examples import key_value_commands
 from replica_manager.client.framed_client import FramedClient
-from replica_manager.identifiers import ClientId
 from replica_manager.intake.port import Outcome
+from replica_manager.protocol.identifiers import ClientId
 
 
 @dataclass(frozen=True)

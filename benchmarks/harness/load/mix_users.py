@@ -3,7 +3,7 @@
 import random
 from collections.abc import Callable
 
-from exec_wrapper.wire import Executed
+from exec_wrapper.protocol.wire import Executed
 from rubis_adapter.client_emulator.replies import Reply
 from rubis_adapter.client_emulator.transitions import load_mix
 from rubis_adapter.client_emulator.visitor import Visitor

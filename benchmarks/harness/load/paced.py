@@ -1,6 +1,6 @@
 """Clients that write to a cell at a given rate, or as fast as they get replies, and fail over when a server dies.
 
-A process of its own, on the clients' network.  Run as `python -m benchmarks.fault_load`; ends with
+A process of its own, on the clients' network.  Run as `python -m benchmarks.harness.load.paced`; ends with
 its time and prints one JSON document: when each reply came and how long it took.
 
 At a given rate a request is due at its time whether or not earlier ones are answered, and its latency counts from then.
@@ -13,13 +13,13 @@ import json
 import random
 import sys
 
-from benchmarks.load_record import Record
-from benchmarks.open_loop import Pace
+from benchmarks.harness.load.open_loop import Pace
+from benchmarks.harness.load.record import Record
 from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.client.errors import CellUnreachable, ClientError
 from replica_manager.client.failover_client import ClientSession, FailoverClient
-from replica_manager.config_addresses import parse_address
 from replica_manager.intake.port import Outcome
+from replica_manager.protocol.addresses import parse_address
 
 KEYS = 1000
 VALUE_BYTES = 100

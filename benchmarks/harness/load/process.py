@@ -1,4 +1,4 @@
-"""A running `benchmarks.fault_load`, and what its replies say.  The second half is pure."""
+"""A running `benchmarks.harness.load.paced`, and what its replies say.  The second half is pure."""
 
 import json
 import select
@@ -10,14 +10,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from benchmarks.fault_cell import FaultCell
+from benchmarks.harness.fault_cell import FaultCell
 
 READY_TIMEOUT_S = 120.0
 """For clients to get their ids; whoever waits for a reply that is lost waits for ever."""
 SECOND_US = 1_000_000
 WINDOW_STEP_US = 100_000
 SILENCE_MAX_MS = 200.0
-PROJECT = Path(__file__).resolve().parent.parent
+PROJECT = Path(__file__).resolve().parents[3]
 
 
 class LoadFailed(Exception):
@@ -46,7 +46,7 @@ class LoadResult(NamedTuple):
 
     @classmethod
     def of(cls, replies: Iterable[Sequence[Any]], failed: Iterable[Sequence[Any]], unsent: int = 0) -> Self:
-        """Return what `benchmarks.load_record.Record` holds, in the order of time."""
+        """Return what `benchmarks.harness.load.record.Record` holds, in the order of time."""
         ordered = sorted(map(tuple, replies))
         return cls(
             [int(at) for at, _ in ordered], [ms for _, ms in ordered], [str(reason) for _, reason in failed], unsent
@@ -57,8 +57,8 @@ class LoadProcess:
     """Clients at work; a context manager that leaves nothing behind."""
 
     def __init__(self, cell: FaultCell, clients: int, rate_rps: float, session_s: float) -> None:
-        """See `benchmarks.fault_load`."""
-        self._command = [sys.executable, "-m", "benchmarks.fault_load", *cell.addresses]
+        """See `benchmarks.harness.load.paced`."""
+        self._command = [sys.executable, "-m", "benchmarks.harness.load.paced", *cell.addresses]
         self._command += ["--clients", str(clients), "--rate-rps", str(rate_rps), "--session-s", str(session_s)]
         self._cell = cell
 

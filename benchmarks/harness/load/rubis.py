@@ -8,10 +8,10 @@ import asyncio
 from collections.abc import Sequence
 from typing import Self
 
-from benchmarks.chaos.load_thread import LoadThread, Phases
-from benchmarks.load_process import LoadResult
-from benchmarks.load_record import Record
-from benchmarks.open_loop import Pace
+from benchmarks.harness.load.open_loop import Pace
+from benchmarks.harness.load.process import LoadResult
+from benchmarks.harness.load.record import Record
+from benchmarks.harness.load.thread import LoadThread, Phases
 from rubis_adapter.client_emulator.emulation import require_descriptors
 from rubis_adapter.client_emulator.http_client import HttpClient
 from rubis_adapter.client_emulator.replies import FailedRequest, Reply, judge

@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
-from benchmarks.chaos.tally import Tally
-from benchmarks.chaos.tokens import Ledger
+from benchmarks.harness.load.tally import Tally
+from benchmarks.harness.load.tokens import Ledger
 from images.fault_orders import FaultOrder
-from replica_manager.network import namespaces
+from replica_manager.lab.network import namespaces
 
 ResultT = TypeVar("ResultT")
 

@@ -7,9 +7,10 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from replica_manager.audit.chain import Chain
-from replica_manager.audit.comparison import lives_of
-from replica_manager.audit.record import (
+from replica_manager.admin.audit.comparison import lives_of
+from replica_manager.protocol.identifiers import DomainId, generation_of, server_of
+from replica_manager.records.audit.chain import Chain
+from replica_manager.records.audit.record import (
     CHANGES_DROPPED,
     LINE_TORN,
     NOTED_KINDS,
@@ -18,7 +19,6 @@ from replica_manager.audit.record import (
     ROLL_OUT_KINDS,
     AuditRecord,
 )
-from replica_manager.identifiers import DomainId, generation_of, server_of
 
 _DOMAIN = re.compile(r"s\d+\.g\d+", re.ASCII)
 _OF_THE_LOG = frozenset((RECORDS_LOST, CHANGES_DROPPED, LINE_TORN))

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from replica_manager.audit.chain import Chain
-from replica_manager.audit.record import AGREED_KINDS, CHANGES_DROPPED, LOG_OPENED, ROLES_READ, AuditRecord
+from replica_manager.records.audit.chain import Chain
+from replica_manager.records.audit.record import AGREED_KINDS, CHANGES_DROPPED, LOG_OPENED, ROLES_READ, AuditRecord
 
 GRACE_US = 10_000_000
 """A server that lives records a change this long after another one at the latest."""

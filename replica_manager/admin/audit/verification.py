@@ -4,10 +4,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from replica_manager.audit.chain import Chain, check_head, decode_head, read_chain
-from replica_manager.audit.comparison import compare
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
+from replica_manager.admin.audit.comparison import compare
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.records.audit.chain import Chain, check_head, decode_head, read_chain
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from replica_manager.config import Config, ServerSection, WitnessSection
+from replica_manager.config.schema import Config, ServerSection, WitnessSection
 
 OTHER_VERSION_SHARE: Final = 0.5
 """How much of a common package another version of it counts: many a defect is in several versions of a program."""

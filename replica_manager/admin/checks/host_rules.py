@@ -3,12 +3,12 @@
 import os
 from collections.abc import Sequence
 
-from replica_manager.config import Config, ServerSection
-from replica_manager.config_findings import Report
-from replica_manager.config_positions import KeyPath
-from replica_manager.hypervisor.confinement import Privileges, choose_account, exposure, is_system_daemon
+from replica_manager.config.findings import Report
+from replica_manager.config.positions import KeyPath
+from replica_manager.config.schema import Config, ServerSection
 from replica_manager.hypervisor.cpu_share import PRIORITY_IS_FINAL, can_raise_priority
-from replica_manager.hypervisor.hypervisor import DomainRefused
+from replica_manager.hypervisor.interface import DomainRefused
+from replica_manager.hypervisor.qemu.confinement import Privileges, choose_account, exposure, is_system_daemon
 
 _USER: KeyPath = ("hypervisor", "qemu_user")
 _DRIVER: KeyPath = ("hypervisor", "driver")

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from replica_manager.config import Config, ServerSection
-from replica_manager.config_findings import Report
-from replica_manager.config_hints import command_hint
-from replica_manager.config_host_rules import check_host
-from replica_manager.config_positions import KeyPath
-from replica_manager.hypervisor.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
+from replica_manager.admin.checks.host_rules import check_host
+from replica_manager.config.findings import Report
+from replica_manager.config.hints import command_hint
+from replica_manager.config.positions import KeyPath
+from replica_manager.config.schema import Config, ServerSection
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
 
 ImageProblem = Callable[[Config, ServerSection], tuple[str, str] | None]
 """Complete configuration and server → why its image cannot be used and what to do about it; `None`: it can."""

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from agreement.identifiers import MemberId
-from replica_manager.network.key_files import identity_uri, member_name
+from replica_manager.config.key_files import identity_uri, member_name
 
 AUTHORITY_DAYS = 3650
 CLOCK_SKEW = datetime.timedelta(minutes=5)

@@ -17,8 +17,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from agreement.identifiers import MemberId
-from replica_manager.durable_files import replace_file
-from replica_manager.network.certificates import (
+from replica_manager.admin.pki.certificates import (
     addresses_of,
     authority_certificate,
     identity_of,
@@ -27,8 +26,9 @@ from replica_manager.network.certificates import (
     names_of,
     subject_names,
 )
-from replica_manager.network.errors import KeysError
-from replica_manager.network.key_files import MemberFiles, identity_uri, member_files
+from replica_manager.admin.pki.errors import KeysError
+from replica_manager.config.key_files import MemberFiles, identity_uri, member_files
+from replica_manager.system.durable_files import replace_file
 
 AUTHORITY = "authority"
 MEMBER_DAYS = 90

@@ -16,11 +16,11 @@ from images.services.compiler import database_server, source_files, split_refusa
 from images.services.schema import DESCRIPTION_FILE, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from images.typed_text import decode_text
-from replica_manager.config_check import read_text
-from replica_manager.config_decode import decode_as
-from replica_manager.config_findings import ConfigError, Finding, Report, did_you_mean
-from replica_manager.config_positions import KeyPath, find_positions
-from replica_manager.config_syntax import parse
+from replica_manager.config.decode import decode_as
+from replica_manager.config.findings import ConfigError, Finding, Report, did_you_mean
+from replica_manager.config.loader import read_text
+from replica_manager.config.positions import KeyPath, find_positions
+from replica_manager.config.syntax import parse
 
 CELL_FILE: Final = "spare.toml"
 _DIGEST: Final = "[0-9a-f]{6,64}"

@@ -23,11 +23,11 @@ from typing import Any, Final, Self
 
 from images.catalog import Catalog, Image
 from images.container_root import sandbox_root
-from replica_manager.hypervisor.container_disk import UPPER, WORK, create_container_disk
+from replica_manager.admin.services.errors import InstanceFailed
+from replica_manager.admin.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
+from replica_manager.hypervisor.lxc.container_disk import UPPER, WORK, create_container_disk
 from replica_manager.hypervisor.process_tree import read_children, signal_all
 from replica_manager.hypervisor.sandbox import GUEST_ENVIRONMENT, INIT, listen_on, sandbox_command
-from replica_manager.services.errors import InstanceFailed
-from replica_manager.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
 
 TIMEOUT_S: Final = 300.0
 _SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large

@@ -15,12 +15,12 @@ from typing import Final, NamedTuple
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, StoreSpec, parse_description
 from exec_wrapper.adapters.http_messages import encode_request
 from images.catalog import Catalog, Image
-from replica_manager.services.errors import ServiceError
-from replica_manager.services.instance import Instance
-from replica_manager.services.wrapper_client import WrapperClient
-from replica_manager.state_files.fitting import require_service
-from replica_manager.state_files.state_disk import OpenStateFile, StateFileWriter
-from replica_manager.state_files.state_file import IMPORT_POINT, StateHead
+from replica_manager.admin.services.errors import ServiceError
+from replica_manager.admin.services.instance import Instance
+from replica_manager.admin.services.wrapper_client import WrapperClient
+from replica_manager.records.state_files.fitting import require_service
+from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
+from replica_manager.records.state_files.state_file import IMPORT_POINT, StateHead
 
 DEFAULT_MIGRATION: Final = "migrate"
 _MOUNT: Final = "/run/spare-moving"

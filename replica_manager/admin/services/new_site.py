@@ -11,8 +11,8 @@ from images.services.compiler import source_files
 from images.services.schema import DESCRIPTION_FILE
 from images.services.secrets import SECRETS_DIRECTORY_NAME, ensure_secrets
 from images.services.templates import TEMPLATES
-from replica_manager.services.description_check import CELL_FILE, load_description
-from replica_manager.services.errors import ServiceError
+from replica_manager.admin.services.description_check import CELL_FILE, load_description
+from replica_manager.admin.services.errors import ServiceError
 
 _CELL_NAME_CHARACTERS_MAX: Final = 24
 

@@ -10,7 +10,7 @@ from images.services.compiler import define_service
 from images.services.schema import DESCRIPTION_FILE, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
 from images.services.templates import TEMPLATES, template_names
-from replica_manager.services.description_check import load_description
+from replica_manager.admin.services.description_check import load_description
 
 
 @dataclass(frozen=True, slots=True)

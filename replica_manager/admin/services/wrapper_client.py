@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
-from exec_wrapper import wire
 from exec_wrapper.adapters.errors import StartFailed
-from exec_wrapper.framing import decode_from_wrapper, encode_frame
-from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
+from exec_wrapper.protocol import wire
+from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
+from replica_manager.admin.services.errors import InstanceFailed, InstanceStartFailed
 
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
 PART_BYTES_MAX: Final = 256 * 1024

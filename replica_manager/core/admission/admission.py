@@ -5,15 +5,15 @@ Source: design "Client table"; SPARE §4.3.1.
 
 from collections import OrderedDict, deque
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RequestRepeated
-from replica_manager.cell.entries import OpenClient, Request, decode_entry, encode_entry
-from replica_manager.core_output import ClientOpening, ClientReply, CoreOutput
-from replica_manager.execution.request_log import RequestRecord
-from replica_manager.identifiers import CLIENT_ID_BYTES, ClientId, issued_at
+from replica_manager.core.admission.reply_cache import ReplyCache, Waiting
+from replica_manager.core.cell.effects import RequestRepeated
+from replica_manager.core.cell.entries import OpenClient, Request, decode_entry, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.output import ClientOpening, ClientReply, CoreOutput
 from replica_manager.intake.port import Outcome, ReplySink, Submission
-from replica_manager.intake.reply_cache import ReplyCache, Waiting
-from replica_manager.large_values import is_equal
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId, issued_at
+from replica_manager.system.large_values import is_equal
 
 NUMBER_MAX = 2**63 - 1
 SKIPPED_KEPT = 1_000

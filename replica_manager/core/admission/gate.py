@@ -5,12 +5,12 @@ Source: design "Operator's view" ("the request was surely not executed"), "Fault
 
 from dataclasses import dataclass
 
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.request_log import RequestLog
-from replica_manager.intake.admission import Admission
-from replica_manager.intake.large_requests import LargeRequests
+from replica_manager.core.admission.admission import Admission
+from replica_manager.core.admission.large_requests import LargeRequests
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput
 from replica_manager.intake.port import Outcome, ReplySink, Submission
-from replica_manager.updates.update_buffer import UpdateBuffer
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,13 +7,13 @@ and the other servers, and small requests pass between them.
 from collections import OrderedDict
 from typing import NamedTuple
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import FRAGMENTS_SINCE, Request
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.identifiers import ClientId
-from replica_manager.intake.admission import Admission
+from replica_manager.core.admission.admission import Admission
+from replica_manager.core.cell.entries import FRAGMENTS_SINCE, Request
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.fragmentation import UNFRAGMENTED_BYTES_MAX, Fragmenting, propose
+from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.intake.port import Outcome, ReplySink, Submission
-from replica_manager.ordering.fragmenting import UNFRAGMENTED_BYTES_MAX, Fragmenting, propose
+from replica_manager.protocol.identifiers import ClientId
 
 
 class _Turn(NamedTuple):

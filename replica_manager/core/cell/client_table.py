@@ -13,7 +13,7 @@ from hashlib import sha256
 from itertools import islice
 from typing import NamedTuple
 
-from replica_manager.identifiers import CLIENT_ID_BYTES, ClientId
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 
 PAYLOAD_DIGEST_BYTES = 16
 

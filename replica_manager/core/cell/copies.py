@@ -11,10 +11,10 @@ Source: `docs/decisions/0030-keeping-state.md`.
 
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.roles import DomainRecord, Role
+from replica_manager.protocol.roles import DomainRecord, Role
 
 if TYPE_CHECKING:
-    from replica_manager.cell.cell_state import CellState
+    from replica_manager.core.cell.state import CellState
 
 
 def copies(cell: "CellState") -> tuple[DomainRecord, ...]:

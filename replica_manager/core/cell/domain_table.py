@@ -7,9 +7,9 @@ Source: design "The replicated cell state", "Back to normal", "Repair".
 
 from collections.abc import Container, Iterable, Iterator, Sequence
 
-from replica_manager.cell.effects import DomainSuspected, RoleChanged
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.identifiers import DomainId, domain_id, generation_of, server_of
+from replica_manager.core.cell.effects import DomainSuspected, RoleChanged
+from replica_manager.protocol.identifiers import DomainId, domain_id, generation_of, server_of
+from replica_manager.protocol.roles import DomainRecord, Role
 
 RETIRED_KEPT = 6
 """Retired domains per server that an operator can still ask for; their names are never used again in any case."""

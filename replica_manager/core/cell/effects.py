@@ -2,11 +2,11 @@
 
 from typing import NamedTuple
 
-from replica_manager.cell.entries import Settle, Void
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import StatePoint
-from replica_manager.identifiers import ClientId, DomainId
+from replica_manager.core.cell.entries import Settle, Void
+from replica_manager.core.cell.state_points import StatePoint
 from replica_manager.intake.port import Outcome
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.roles import Role
 
 
 class ClientIssued(NamedTuple):

@@ -6,8 +6,8 @@ Digest and compare the received bytes, never a re-encoding.
 
 import msgspec
 
-from agreement.messages import Change, Entry
-from replica_manager.large_values import LARGE_BYTES, decode_in_place
+from agreement.paxos.messages import Change, Entry
+from replica_manager.system.large_values import LARGE_BYTES, decode_in_place
 
 
 class _Entry(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):

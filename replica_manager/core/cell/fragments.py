@@ -9,8 +9,8 @@ Source: `docs/decisions/0031-front-door.md`.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from replica_manager.cell.entries import Fragment
-from replica_manager.large_values import LARGE_BYTES, MemoryBuffer, NewBuffer, ValueBuffer
+from replica_manager.core.cell.entries import Fragment
+from replica_manager.system.large_values import LARGE_BYTES, MemoryBuffer, NewBuffer, ValueBuffer
 
 
 @dataclass(slots=True)

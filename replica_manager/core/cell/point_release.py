@@ -2,11 +2,11 @@
 
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.effects import Effect, StateEnded
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.effects import Effect, StateEnded
+from replica_manager.protocol.identifiers import DomainId
 
 if TYPE_CHECKING:
-    from replica_manager.cell.cell_state import CellState
+    from replica_manager.core.cell.state import CellState
 
 
 def release_point(cell: "CellState", domain: DomainId) -> tuple[Effect, ...]:

@@ -9,8 +9,8 @@ Source: SPARE §4.5; design "Proactive recovery".
 
 from dataclasses import astuple, dataclass, field
 
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 LIGHTWEIGHT = "lightweight"
 """Only sleepers give their state: no client waits for it."""

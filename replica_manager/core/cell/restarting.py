@@ -9,7 +9,7 @@ Source: design "Cell restart" (`L4` of its list of traps).
 
 from collections.abc import Iterable
 
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
 
 
 class Restarting:

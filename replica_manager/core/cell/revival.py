@@ -14,14 +14,14 @@ Source: `docs/decisions/0030-keeping-state.md`.
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from replica_manager.cell.copies import copies, copies_needed, has_enough_copies, threshold_after_departure
-from replica_manager.cell.effects import Effect
-from replica_manager.cell.entries import Ended, Paused, RebootWanted, Stopped
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.identifiers import DomainId, generation_of
+from replica_manager.core.cell.copies import copies, copies_needed, has_enough_copies, threshold_after_departure
+from replica_manager.core.cell.effects import Effect
+from replica_manager.core.cell.entries import Ended, Paused, RebootWanted, Stopped
+from replica_manager.protocol.identifiers import DomainId, generation_of
+from replica_manager.protocol.roles import DomainRecord, Role
 
 if TYPE_CHECKING:
-    from replica_manager.cell.cell_state import CellState
+    from replica_manager.core.cell.state import CellState
 
 FIRST_VERSION_OF_REVIVAL = 3
 SKIPS_KEPT = 1024

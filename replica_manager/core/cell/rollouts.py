@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from replica_manager.cell.roles import DomainRecord, Role
+from replica_manager.protocol.roles import DomainRecord, Role
 
 FIRST_STATE_FORMAT = 1
 """In which domains give their state until all of a new cell's servers have told what their images read."""

@@ -9,7 +9,7 @@ is no function of the agreed order, so only positions decide here).
 
 from dataclasses import astuple, dataclass
 
-from replica_manager.cell.entries import Stalled
+from replica_manager.core.cell.entries import Stalled
 
 
 @dataclass(slots=True)

@@ -9,9 +9,9 @@ Source: `docs/best-effort.md`, rules 1 and 3.
 
 from dataclasses import dataclass
 
-from replica_manager.cell.domain_table import DomainTable
-from replica_manager.cell.effects import Effect, RequestDecided
-from replica_manager.cell.entries import Dissented, Settle, Void
+from replica_manager.core.cell.domain_table import DomainTable
+from replica_manager.core.cell.effects import Effect, RequestDecided
+from replica_manager.core.cell.entries import Dissented, Settle, Void
 
 FIRST_VERSION_OF_SETTLEMENT = 3
 DISSENT = "its results differ from the agreed ones"

@@ -12,10 +12,10 @@ from hashlib import sha256
 
 import msgspec
 
-from agreement.messages import Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
-from replica_manager.cell.client_table import ClientTable
-from replica_manager.cell.domain_table import DomainTable
-from replica_manager.cell.effects import (
+from agreement.paxos.messages import Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
+from replica_manager.core.cell.client_table import ClientTable
+from replica_manager.core.cell.domain_table import DomainTable
+from replica_manager.core.cell.effects import (
     ClientIssued,
     Effect,
     MembershipChanged,
@@ -26,7 +26,7 @@ from replica_manager.cell.effects import (
     RequestResolved,
     RoleChanged,
 )
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     DIGEST_INTERVAL,
     CellEntry,
     Consent,
@@ -65,7 +65,17 @@ from replica_manager.cell.entries import (
     Void,
     decode_entry,
 )
-from replica_manager.cell.fault_entries import (
+from replica_manager.core.cell.fragments import PartialEntries
+from replica_manager.core.cell.point_release import release_point
+from replica_manager.core.cell.poison import Poison
+from replica_manager.core.cell.recoveries import Recoveries
+from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.revival import Revival, apply_reboot, is_reviving, release_ended
+from replica_manager.core.cell.rollouts import RollOuts
+from replica_manager.core.cell.rounds import Round, Rounds
+from replica_manager.core.cell.settlement import FIRST_VERSION_OF_SETTLEMENT, VOIDED_AUTOMATICALLY, Settlement
+from replica_manager.core.cell.state_points import StatePoint
+from replica_manager.core.cell.transitions.faults import (
     apply_convicted,
     apply_demote,
     apply_offer,
@@ -76,38 +86,34 @@ from replica_manager.cell.fault_entries import (
     give_up_skips,
     maybe_open_round,
 )
-from replica_manager.cell.fragments import PartialEntries
-from replica_manager.cell.modes import Determinism, ModeName, mode_of
-from replica_manager.cell.point_entries import (
-    apply_closed,
-    apply_point,
-    apply_ready,
-    apply_repair,
-    end_export,
-)
-from replica_manager.cell.point_release import release_point
-from replica_manager.cell.poison import Poison
-from replica_manager.cell.recoveries import Recoveries
-from replica_manager.cell.recovery_entries import (
+from replica_manager.core.cell.transitions.recovery import (
     apply_aborted,
     apply_begun,
     apply_booted,
     apply_switch,
     follow,
 )
-from replica_manager.cell.restart_entries import apply_restart, conclude_restart
-from replica_manager.cell.restarting import Restarting
-from replica_manager.cell.revival import Revival, apply_reboot, is_reviving, release_ended
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.cell.roll_out_entries import apply_halt, apply_proof, apply_roll_out, apply_settled, note_left
-from replica_manager.cell.roll_outs import RollOuts
-from replica_manager.cell.rounds import Round, Rounds
-from replica_manager.cell.settlement import FIRST_VERSION_OF_SETTLEMENT, VOIDED_AUTOMATICALLY, Settlement
-from replica_manager.cell.state_points import StatePoint
-from replica_manager.cell.version_entries import apply_raised
-from replica_manager.identifiers import ClientId, DomainId
+from replica_manager.core.cell.transitions.restart import apply_restart, conclude_restart
+from replica_manager.core.cell.transitions.rollout import (
+    apply_halt,
+    apply_proof,
+    apply_roll_out,
+    apply_settled,
+    note_left,
+)
+from replica_manager.core.cell.transitions.state_points import (
+    apply_closed,
+    apply_point,
+    apply_ready,
+    apply_repair,
+    end_export,
+)
+from replica_manager.core.cell.transitions.version import apply_raised
 from replica_manager.intake.port import Outcome
-from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION, require_known
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.modes import Determinism, ModeName, mode_of
+from replica_manager.protocol.roles import DomainRecord, Role
+from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, require_known
 
 _SEQUENCE = struct.Struct(">Q")
 

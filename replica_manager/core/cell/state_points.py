@@ -8,9 +8,9 @@ Source: design "Repair", "Proactive recovery" (`M12` of its list of traps: not e
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.cell.roll_outs import FIRST_STATE_FORMAT
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.rollouts import FIRST_STATE_FORMAT
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import DomainRecord, Role
 
 CHECKPOINT = "checkpoint"
 REPAIR = "repair"

@@ -15,13 +15,13 @@ import enum
 from collections import deque
 from dataclasses import dataclass
 
-from exec_wrapper.wire import ApplyUpdates, Execute, OmitUpdates, Sync, TakeState, ToWrapper
-from replica_manager.cell.roles import Role
-from replica_manager.execution.errors import FeedMisuse
-from replica_manager.execution.open_answers import OpenAnswers
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import DomainId
-from replica_manager.updates.update_buffer import UpdateBuffer
+from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Sync, TakeState, ToWrapper
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.open_answers import OpenAnswers
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 EXECUTES_IN_FLIGHT_MAX = 256
 """Requests handed to a domain and not answered: enough to hide a round trip, few enough to bound its queue."""

@@ -6,15 +6,15 @@ Source: design "What may be dropped, and catching up" (`L12` of its list of trap
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import ProgressMade
-from replica_manager.cell.entries import DIGEST_INTERVAL, Progress
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import REPAIR
-from replica_manager.execution.feed import Feed
-from replica_manager.execution.request_log import RequestLog
-from replica_manager.identifiers import DomainId
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.effects import ProgressMade
+from replica_manager.core.cell.entries import DIGEST_INTERVAL, Progress
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import REPAIR
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 DIGESTS_KEPT = 64
 """Digests of the cell state that reports of slower servers are compared with."""

@@ -13,13 +13,13 @@ Source: `docs/best-effort.md`, rule 4.
 from collections import deque
 from dataclasses import dataclass
 
-from exec_wrapper.wire import Executed, Rewind, SyncBefore, ToWrapper
-from replica_manager.cell.roles import Role
-from replica_manager.execution.errors import FeedMisuse
-from replica_manager.execution.feed import Feed, FeedSettings
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import DomainId
-from replica_manager.updates.update_buffer import UpdateBuffer
+from exec_wrapper.protocol.wire import Executed, Rewind, SyncBefore, ToWrapper
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 TENTATIVE_MAX = 4
 """Requests handed to a domain and not confirmed: enough to hide the ordering of a `Settle`, few enough that a rewind

@@ -8,15 +8,15 @@ Source: `docs/decisions/0030-keeping-state.md`.
 
 from itertools import islice
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.copies import copies
-from replica_manager.cell.effects import RequestResolved
-from replica_manager.cell.entries import AutoResolve, encode_entry
-from replica_manager.cell.revival import is_reviving
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.faults.resolving import Resolving, held_data
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.copies import copies
+from replica_manager.core.cell.effects import RequestResolved
+from replica_manager.core.cell.entries import AutoResolve, encode_entry
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.faults.resolution import Resolving, held_data
+from replica_manager.core.output import CoreOutput, NamedEvent
 
 TURN_MS = 500
 """Each live server waits so much longer than the one before it, so that usually only the first one orders."""

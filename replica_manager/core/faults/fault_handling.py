@@ -7,23 +7,23 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RoundOpened
-from replica_manager.cell.entries import Convicted, Demote, Offer, Promote, Stalled, encode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.faults.overload import Overload
-from replica_manager.faults.resolving import held_data
-from replica_manager.faults.role_plan import plan_roles
-from replica_manager.faults.stall_clock import StallClock
-from replica_manager.faults.state_rest import StateRest
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import StableNotice, Votes
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.vote_count import Diverged, Exceeded, Stable
-from replica_manager.voting.voter import Contradiction, Voter
+from replica_manager.core.cell.effects import RoundOpened
+from replica_manager.core.cell.entries import Convicted, Demote, Offer, Promote, Stalled, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.faults.overload import Overload
+from replica_manager.core.faults.resolution import held_data
+from replica_manager.core.faults.role_plan import plan_roles
+from replica_manager.core.faults.stall_clock import StallClock
+from replica_manager.core.faults.state_rest import StateRest
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable
+from replica_manager.core.voting.voter import Contradiction, Voter
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import StableNotice, Votes
+from replica_manager.protocol.roles import Role
 
 ALERT_SHARE = 0.5
 """Share of the stall limit after which sleepers are woken ahead: resuming them runs in parallel with ordering."""

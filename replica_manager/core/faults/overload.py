@@ -7,10 +7,10 @@ add a boot to the load.  The measurements are the host's; all that a faulty doma
 
 from collections.abc import Iterable, Mapping
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.identifiers import DomainId, server_of
-from replica_manager.peer_messages import Overloaded
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.peer_messages import Overloaded
 
 FIRST_VERSION_THAT_TELLS = 3
 SLOWDOWN_MIN = 3.0

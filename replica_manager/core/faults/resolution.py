@@ -5,16 +5,16 @@ Source: design "More rounds, and more than f faults" (`L13` of its list of traps
 
 from collections.abc import Mapping
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RequestHeld, RequestKilled, RequestResolved
-from replica_manager.cell.entries import Consent, SkipConsent, Stopped, encode_entry
-from replica_manager.cell.fault_entries import FIRST_VERSION_OF_CONSENTS, NOT_OPEN
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import DomainId, server_of
-from replica_manager.voting.vote_count import Exceeded
-from replica_manager.voting.voter import Voter
+from replica_manager.core.cell.effects import RequestHeld, RequestKilled, RequestResolved
+from replica_manager.core.cell.entries import Consent, SkipConsent, Stopped, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.faults import FIRST_VERSION_OF_CONSENTS, NOT_OPEN
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.voting.vote_count import Exceeded
+from replica_manager.core.voting.voter import Voter
+from replica_manager.protocol.identifiers import DomainId, server_of
 
 
 def held_data(requests: RequestLog, sequence: int) -> dict[str, int]:

@@ -13,8 +13,8 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from replica_manager.cell.roles import DomainRecord
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import DomainRecord
 
 
 class Step(NamedTuple):

@@ -11,7 +11,7 @@ is the lowest again.
 Source: design "Noticing" (`M1` of its list of traps).
 """
 
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
 
 LAG_FACTOR = 2
 HALVING_MS = 300_000

@@ -5,8 +5,8 @@ A low CPU weight is meant to protect the serving domains, but it also yields to 
 
 from collections.abc import Mapping
 
-from replica_manager.faults.overload import SLOWDOWN_MIN
-from replica_manager.identifiers import DomainId
+from replica_manager.core.faults.overload import SLOWDOWN_MIN
+from replica_manager.protocol.identifiers import DomainId
 
 WINDOW_S = 10.0
 SHARE_MIN = 0.05

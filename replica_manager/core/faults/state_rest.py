@@ -15,8 +15,8 @@ Source: design "Resilient" ("whose stall clocks rest meanwhile").
 
 from collections.abc import Collection
 
-from replica_manager.cell.state_points import StatePoint
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.state_points import StatePoint
+from replica_manager.protocol.identifiers import DomainId
 
 PATIENCE_FACTOR = 2
 """A domain may take this many times as long for its state as `T` others."""

@@ -11,14 +11,14 @@ Source: design "Noticing", "Passive replicas" (a passive domain that does not co
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import Suspected, encode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.execution.request_log import RequestLog
-from replica_manager.faults.overload import Overload
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.entries import Suspected, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.faults.overload import Overload
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 EXTRA_FACTOR = 4
 """An active domain whose vote nobody waits for may be this many times later than one that is waited for."""

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from agreement.identifiers import MemberId
-from replica_manager.cell.modes import Mode
-from replica_manager.health.verdict import Condition, Effect, Health, Kind
-from replica_manager.protocol_version import NEWEST_VERSION
-from replica_manager.standing import Standing
+from replica_manager.protocol.health import Condition, Effect, Health, Kind
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.modes import Mode
+from replica_manager.protocol.version import NEWEST_VERSION
 
 VERSION_1_DEFECTS = (
     "protocol version 1 has known defects: one faulty domain can disrupt a restart, the departure of a server can stop"

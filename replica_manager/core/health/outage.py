@@ -7,9 +7,9 @@ Out:    one sentence with the cause, and one with the command; `docs/runbook.md`
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from agreement.configuration import Configuration
 from agreement.identifiers import MemberId
-from replica_manager.peer_messages import LogReport
+from agreement.paxos.configuration import Configuration
+from replica_manager.protocol.peer_messages import LogReport
 
 NOT_SYNCED = "the log is not synced"
 """It is there, and its end may be missing."""

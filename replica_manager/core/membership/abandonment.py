@@ -9,12 +9,12 @@ Source: design "Repair", "Server crash, leave, join".
 
 from collections.abc import Collection
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import Stopped, encode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import REPAIR
-from replica_manager.core_output import CoreOutput
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.entries import Stopped, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import REPAIR
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 
 class Abandonment:

@@ -9,20 +9,20 @@ Source: design "Cell restart" (`L4` of its list of traps).
 
 from collections.abc import Callable, Mapping, Sequence
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import CellRestarted
-from replica_manager.cell.entries import RestartBegun, Restarted, Stopped, encode_entry
-from replica_manager.cell.revival import end_entry, is_reviving
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.feed import Feed
-from replica_manager.execution.request_log import RequestLog
-from replica_manager.faults.resolving import held_data
-from replica_manager.identifiers import DomainId, server_of
-from replica_manager.peer_messages import Returned
-from replica_manager.recovery.lost_domains import LostDomains
-from replica_manager.standing import Standing
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.effects import CellRestarted
+from replica_manager.core.cell.entries import RestartBegun, Restarted, Stopped, encode_entry
+from replica_manager.core.cell.revival import end_entry, is_reviving
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.faults.resolution import held_data
+from replica_manager.core.membership.lost_domains import LostDomains
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import Returned
+from replica_manager.protocol.roles import DomainRecord, Role
 
 ORDER_AGAIN_MS = 2_000
 """An entry that was not delivered in this time is ordered again: who leads may have changed, or may be unknown yet."""

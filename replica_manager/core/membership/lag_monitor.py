@@ -13,10 +13,10 @@ Source: design 8.1 ("a server more than `max_lag` behind is declared crashed"; `
 
 from dataclasses import dataclass
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.request_log import RequestLog
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.protocol.roles import Role
 
 
 @dataclass(frozen=True, slots=True)

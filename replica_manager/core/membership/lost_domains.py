@@ -15,11 +15,11 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.revival import is_reviving
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import Returned
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import Returned
+from replica_manager.protocol.roles import Role
 
 FIRST_VERSION_THAT_TELLS = 2
 SETTLE_MS = 3_000

@@ -5,19 +5,19 @@ Source: design "Cell restart", "Server crash, leave, join"; `L3`, `L9` of its li
 
 from collections.abc import Callable, Iterable
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import CellRestarted
-from replica_manager.cell.entries import Convicted, DomainReady, RepairPoint, Stopped, Suspected, decode_entry
-from replica_manager.cell.revival import is_reviving
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.peer_messages import Presence, Relay
-from replica_manager.recovery.abandonment import Abandonment
-from replica_manager.recovery.cell_restart import CellRestart
-from replica_manager.recovery.fresh_need import FreshNeed
-from replica_manager.recovery.lost_domains import FIRST_VERSION_THAT_TELLS
-from replica_manager.recovery.rebooting import Rebooting
-from replica_manager.standing import Standing
+from replica_manager.core.cell.effects import CellRestarted
+from replica_manager.core.cell.entries import Convicted, DomainReady, RepairPoint, Stopped, Suspected, decode_entry
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.membership.abandonment import Abandonment
+from replica_manager.core.membership.cell_restart import CellRestart
+from replica_manager.core.membership.lost_domains import FIRST_VERSION_THAT_TELLS
+from replica_manager.core.membership.reboot import Rebooting
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import Presence, Relay
+from replica_manager.protocol.roles import Role
 
 JOIN_AGAIN_MS = RELAY_AGAIN_MS = 1_000
 ASK_AGAIN_MS = 1_000

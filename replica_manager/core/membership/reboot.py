@@ -8,15 +8,15 @@ Source: `docs/decisions/0030-keeping-state.md`; the agreed part is `cell/revival
 
 from collections.abc import Callable
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.copies import copies, threshold_after_departure
-from replica_manager.cell.entries import Paused, RebootWanted, encode_entry
-from replica_manager.cell.revival import departure_helps, is_reviving, revivable, stays_without_domains
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.recovery.cell_restart import CellRestart
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.copies import copies, threshold_after_departure
+from replica_manager.core.cell.entries import Paused, RebootWanted, encode_entry
+from replica_manager.core.cell.revival import departure_helps, is_reviving, revivable, stays_without_domains
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.membership.cell_restart import CellRestart
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.protocol.roles import Role
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 500, 30_000
 """From the moment that too few domains are left to the restart; doubles with every restart that did not help."""

@@ -8,9 +8,9 @@ Source: `docs/decisions/0026-manager-upgrade.md`.
 """
 
 from agreement.identifiers import MemberId
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import VersionRaised, encode_entry
-from replica_manager.core_output import CoreOutput
+from replica_manager.core.cell.entries import VersionRaised, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.output import CoreOutput
 
 RAISE_AGAIN_MS = 1_000
 

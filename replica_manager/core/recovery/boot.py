@@ -3,18 +3,18 @@
 Source: design "Repair", "Proactive recovery".
 """
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import NextBooted, RepairPoint, Stopped, encode_entry
-from replica_manager.cell.revival import is_reviving
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import REPAIR
-from replica_manager.core_output import CoreOutput, FreshBoot, NamedEvent
-from replica_manager.execution.feed import Feed, PowerAction
-from replica_manager.execution.tentative_feed import TentativeFeed
-from replica_manager.identifiers import DomainId, domain_id
-from replica_manager.recovery.fresh_domain import FreshDomain
-from replica_manager.recovery.fresh_need import FreshNeed
-from replica_manager.recovery.repair_settings import RepairSettings
+from replica_manager.core.cell.entries import NextBooted, RepairPoint, Stopped, encode_entry
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import REPAIR
+from replica_manager.core.execution.feed import Feed, PowerAction
+from replica_manager.core.execution.tentative_feed import TentativeFeed
+from replica_manager.core.output import CoreOutput, FreshBoot, NamedEvent
+from replica_manager.core.recovery.fresh_domain import FreshDomain
+from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.protocol.identifiers import DomainId, domain_id
+from replica_manager.protocol.roles import Role
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
 """Between a failed attempt to boot or fill a domain and the next one."""

@@ -8,11 +8,11 @@ Source: `docs/decisions/0030-keeping-state.md`.
 
 from collections.abc import Callable, Mapping
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.copies import copies, copies_needed, has_enough_copies
-from replica_manager.cell.revival import FIRST_VERSION_OF_REVIVAL
-from replica_manager.execution.feed import Feed
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.copies import copies, copies_needed, has_enough_copies
+from replica_manager.core.cell.revival import FIRST_VERSION_OF_REVIVAL
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed
+from replica_manager.protocol.identifiers import DomainId
 
 
 class DeletionRule:

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.filling import Filling
-from replica_manager.recovery.giving_pace import GivingPace
-from replica_manager.recovery.state_vote import StateVote
+from replica_manager.core.transfer.deadlines import GivingPace
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.protocol.identifiers import DomainId
 
 
 @dataclass(slots=True)

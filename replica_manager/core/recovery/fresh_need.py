@@ -5,16 +5,16 @@ Source: design "Repair", "Proactive recovery", "Server crash, leave, join".
 
 from collections.abc import Mapping
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.recoveries import Renewal
-from replica_manager.cell.recovery_entries import in_order_of_renewal
-from replica_manager.cell.revival import stays_without_domains
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.fresh_domain import FreshDomain
-from replica_manager.recovery.repair_settings import RepairSettings
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.recoveries import Renewal
+from replica_manager.core.cell.revival import stays_without_domains
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.recovery import in_order_of_renewal
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.recovery.fresh_domain import FreshDomain
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import DomainRecord, Role
 
 
 class FreshNeed:

@@ -5,14 +5,14 @@ A server in no quorum has others order what it wants, over links that lose messa
 Source: design "Server crash, leave, join".
 """
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import Stopped, encode_entry
-from replica_manager.cell.revival import is_reviving
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.fresh_need import FreshNeed
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.entries import Stopped, encode_entry
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 
 class LearnerWatch:

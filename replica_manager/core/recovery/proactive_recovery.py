@@ -14,9 +14,8 @@ Source: SPARE §4.5; design "Proactive recovery".
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RecoveryBegan, RecoveryEnded
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.effects import RecoveryBegan, RecoveryEnded
+from replica_manager.core.cell.entries import (
     RecoveryAborted,
     RecoveryBegun,
     RecoveryPoint,
@@ -24,12 +23,13 @@ from replica_manager.cell.entries import (
     Switch,
     encode_entry,
 )
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery, Renewal
-from replica_manager.cell.roll_out_entries import may_recover
-from replica_manager.cell.state_points import RECOVERY
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery, Renewal
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import RECOVERY
+from replica_manager.core.cell.transitions.rollout import may_recover
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.protocol.identifiers import DomainId
 
 ORDER_AGAIN_MS = 2_000
 """An entry that had no effect is ordered again after this long: it may have been overtaken, or lost."""

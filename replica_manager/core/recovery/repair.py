@@ -21,24 +21,26 @@ Source: design "Repair" (Deviates: the thesis waits for the next recovery), "Pro
 
 from collections.abc import Mapping, Sequence
 
-from exec_wrapper.wire import Pong, SetPart, StateSet
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import (
+from exec_wrapper.protocol.wire import Pong, SetPart, StateSet
+from replica_manager.core.cell.entries import (
     DomainReady,
     RecoveryAborted,
     Stopped,
     Suspected,
     encode_entry,
 )
-from replica_manager.cell.revival import is_reviving
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import RECOVERY, REPAIR, StatePoint
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.errors import FeedMisuse
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import Part, StateDigests
-from replica_manager.recovery.agreed_parts import (
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.recovery.boot import Booting
+from replica_manager.core.recovery.fresh_domain import FreshDomain
+from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.recovery.learner_watch import LearnerWatch
+from replica_manager.core.transfer.agreed_parts import (
     EXCEEDED,
     ask_for_parts,
     convict,
@@ -47,16 +49,14 @@ from replica_manager.recovery.agreed_parts import (
     may_still_give,
     take_part,
 )
-from replica_manager.recovery.booting import Booting
-from replica_manager.recovery.filling import Filling
-from replica_manager.recovery.fresh_domain import FreshDomain
-from replica_manager.recovery.fresh_need import FreshNeed
-from replica_manager.recovery.giving_pace import FILL_FACTOR, GivingPace
-from replica_manager.recovery.learner_watch import LearnerWatch
-from replica_manager.recovery.repair_settings import RepairSettings
-from replica_manager.recovery.state_vote import StateVote
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.vote_count import Diverged, Exceeded
+from replica_manager.core.transfer.deadlines import FILL_FACTOR, GivingPace
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.core.voting.vote_count import Diverged, Exceeded
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import Part, StateDigests
+from replica_manager.protocol.roles import Role
 
 ATTEMPTS_MAX = 3
 """Points ordered for one fresh domain before another one is tried."""

@@ -13,8 +13,7 @@ Source: SPARE §4.5.4; design "Choice and evolution".
 from collections.abc import Container, Mapping
 from typing import Any
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import (
+from replica_manager.core.cell.effects import (
     ImageProved,
     ImageSettled,
     RollOutBegan,
@@ -23,7 +22,7 @@ from replica_manager.cell.effects import (
     RollOutRefused,
     StateFormatRaised,
 )
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     HaltRollOut,
     ProveImage,
     RecoveryBegun,
@@ -31,15 +30,16 @@ from replica_manager.cell.entries import (
     SettleImage,
     encode_entry,
 )
-from replica_manager.cell.recoveries import RESILIENT
-from replica_manager.cell.roles import Role
-from replica_manager.cell.roll_out_entries import plan_of
-from replica_manager.cell.roll_outs import COMPLETE, ROLLED_BACK, Proving, RollOut, RollStep, Waiting
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.feed import Feed
-from replica_manager.execution.request_log import RequestLog
-from replica_manager.identifiers import DomainId
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.recoveries import RESILIENT
+from replica_manager.core.cell.rollouts import COMPLETE, ROLLED_BACK, Proving, RollOut, RollStep, Waiting
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.rollout import plan_of
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 ORDER_AGAIN_MS = 2_000
 """An entry that had no effect is ordered again after this long: it may have been overtaken, or lost."""

@@ -7,13 +7,13 @@ liars, so nobody is convicted, and a person is told.
 Source: design "Lightweight", step 3; "Repair" (`L10` of its list of traps).
 """
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import Convicted, encode_entry
-from replica_manager.core_output import CoreOutput, NamedEvent, PartWanted
-from replica_manager.identifiers import DomainId, server_of
-from replica_manager.peer_messages import FetchPart, Part
-from replica_manager.recovery.filling import Filling
-from replica_manager.recovery.state_vote import StateVote
+from replica_manager.core.cell.entries import Convicted, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.output import CoreOutput, NamedEvent, PartWanted
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.peer_messages import FetchPart, Part
 
 EXCEEDED = "more states differ than the bound allows"
 """Why nothing is done with the states at a point."""

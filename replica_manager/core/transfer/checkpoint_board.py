@@ -10,8 +10,8 @@ from collections import OrderedDict
 from hashlib import sha256
 from struct import Struct
 
-from exec_wrapper.wire import StatePart
-from replica_manager.identifiers import DomainId
+from exec_wrapper.protocol.wire import StatePart
+from replica_manager.protocol.identifiers import DomainId
 
 _PART_HEAD = Struct(">QIB")
 PARTS_MAX = 400_000

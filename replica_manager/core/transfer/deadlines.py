@@ -7,8 +7,8 @@ and others still have more to give; but what has more to give may never end, and
 domain that takes the agreed state in has some times as long: it is as much to be believed as its image.
 """
 
-from replica_manager.recovery.filling import Filling
-from replica_manager.recovery.state_vote import StateVote
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.transfer.state_vote import StateVote
 
 PATIENCE_FACTOR = 2
 """A domain may take this many times as long for its state as the first one that is whole."""

@@ -13,15 +13,13 @@ takes the point away, and then the export has failed: it serves an operator, who
 Source: design "Lightweight", steps 2 and 3.
 """
 
-from exec_wrapper.wire import Pong, StateSet
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import PointClosed, RecoveryPoint, encode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import EXPORT, StatePoint
-from replica_manager.core_output import CoreOutput, ExportFailed, NamedEvent
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import Part, StateDigests
-from replica_manager.recovery.agreed_parts import (
+from exec_wrapper.protocol.wire import Pong, StateSet
+from replica_manager.core.cell.entries import PointClosed, RecoveryPoint, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import EXPORT, StatePoint
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput, ExportFailed, NamedEvent
+from replica_manager.core.transfer.agreed_parts import (
     EXCEEDED,
     ask_for_parts,
     convict,
@@ -29,12 +27,14 @@ from replica_manager.recovery.agreed_parts import (
     is_exceeded,
     take_part,
 )
-from replica_manager.recovery.filling import Filling
-from replica_manager.recovery.giving_pace import GivingPace
-from replica_manager.recovery.repair_settings import RepairSettings
-from replica_manager.recovery.state_vote import StateVote
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.vote_count import Diverged, Exceeded
+from replica_manager.core.transfer.deadlines import GivingPace
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.core.voting.vote_count import Diverged, Exceeded
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import Part, StateDigests
+from replica_manager.protocol.roles import Role
 
 FILE = DomainId("file")
 """Takes the place of the fresh domain of a repair."""

@@ -9,11 +9,11 @@ Source: `docs/decisions/0031-front-door.md`.
 from collections import deque
 from dataclasses import dataclass
 
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.request_log import RequestLog
-from replica_manager.large_values import MemoryBuffer, NewBuffer, ValueBuffer, compact
-from replica_manager.ordering.fragmenting import FragmentSettings
-from replica_manager.peer_messages import Result, ResultPart, ResultReceived
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.fragmentation import FragmentSettings
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.peer_messages import Result, ResultPart, ResultReceived
+from replica_manager.system.large_values import MemoryBuffer, NewBuffer, ValueBuffer, compact
 
 QUEUED_MAX = 64
 """Results that wait for one peer."""

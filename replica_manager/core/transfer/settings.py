@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from replica_manager.execution.feed import FeedSettings
+from replica_manager.core.execution.feed import FeedSettings
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 
-from replica_manager.cell.state_points import StatePoint
-from replica_manager.identifiers import DomainId, server_of
-from replica_manager.voting.vote_count import Stable, VoteOutcome, count_votes
+from replica_manager.core.cell.state_points import StatePoint
+from replica_manager.core.voting.vote_count import Stable, VoteOutcome, count_votes
+from replica_manager.protocol.identifiers import DomainId, server_of
 
 _END = sha256(b"end of a state").digest()
 

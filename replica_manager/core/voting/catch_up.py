@@ -6,12 +6,12 @@ Source: design "What may be dropped, and catching up" (`L12`: without it one los
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed
-from replica_manager.execution.request_log import RequestLog
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import StableNotice, Votes
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import StableNotice, Votes
 
 RESENT_MAX = 512
 """Numbers that one resending covers; the next tick covers more."""

@@ -18,20 +18,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import Settle, Void
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.execution.tentative_feed import Tentative, TentativeFeed
-from replica_manager.identifiers import DomainId, server_of
-from replica_manager.intake.port import Outcome
-from replica_manager.ordering.fragmenting import propose
-from replica_manager.peer_messages import FetchResult, Result, Votes
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.disputes import Disputes, DisputeSettings
-from replica_manager.voting.split_votes import (
+from replica_manager.core.cell.entries import Settle, Void
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.tentative_feed import Tentative, TentativeFeed
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.fragmentation import propose
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.voting.disputes import Disputes, DisputeSettings
+from replica_manager.core.voting.split_votes import (
     DISPUTED_REPLY,
     VOID,
     is_disputed,
@@ -40,8 +36,12 @@ from replica_manager.voting.split_votes import (
     split_digest,
     update_of,
 )
-from replica_manager.voting.vote_count import Diverged, Exceeded, Stable, VoteOutcome
-from replica_manager.voting.voter import Contradiction, Verdict, Voter
+from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable, VoteOutcome
+from replica_manager.core.voting.voter import Contradiction, Verdict, Voter
+from replica_manager.intake.port import Outcome
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.peer_messages import FetchResult, Result, Votes
+from replica_manager.protocol.roles import Role
 
 PROPOSAL_DELAY_MS = 500
 """One server proposes a decision at once, the others after this time: it may carry many megabytes."""

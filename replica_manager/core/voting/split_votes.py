@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable
 from hashlib import sha256
 
-from replica_manager.voting.vote_count import DIGEST_BYTES, Diverged, Exceeded, Pending, Stable, VoteOutcome
+from replica_manager.core.voting.vote_count import DIGEST_BYTES, Diverged, Exceeded, Pending, Stable, VoteOutcome
 
 NO_UPDATE = sha256(b"").digest()
 DISPUTED_REPLY = bytes(DIGEST_BYTES)

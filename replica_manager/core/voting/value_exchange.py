@@ -11,16 +11,16 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import FRAGMENTS_SINCE
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.feed import Feed
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import DomainId, server_of
-from replica_manager.peer_messages import FetchResult, Result
-from replica_manager.voting.vote_count import vote_digest
-from replica_manager.voting.voter import Voter
+from replica_manager.core.cell.entries import FRAGMENTS_SINCE
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.voting.vote_count import vote_digest
+from replica_manager.core.voting.voter import Voter
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.peer_messages import FetchResult, Result
+from replica_manager.protocol.roles import Role
 
 MISSING_MAX = 256
 """Values that are asked for at a time, the oldest numbers first."""

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from hashlib import sha256
 from typing import NamedTuple
 
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
 
 DIGEST_BYTES = 32
 COPIED_BYTES_MAX = 64 * 1024

@@ -6,14 +6,14 @@ Source: SPARE §4.3.2; design "Execution and voting".
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.copies import copies
-from replica_manager.cell.revival import is_reviving
-from replica_manager.cell.roles import Role
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import DomainId
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.vote_count import Diverged, Exceeded, Stable, VoteOutcome, count_votes, vote_digest
+from replica_manager.core.cell.copies import copies
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable, VoteOutcome, count_votes, vote_digest
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 EARLY_VOTES_MAX = 100_000
 """Votes on numbers not delivered here yet; above that they are dropped, and peers send theirs again."""

@@ -15,8 +15,8 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from replica_manager.durable_files import replace_file, sync_directory
-from replica_manager.hypervisor.hypervisor import DomainRefused, HypervisorError
+from replica_manager.hypervisor.interface import DomainRefused, HypervisorError
+from replica_manager.system.durable_files import replace_file, sync_directory
 
 BASE_FILE: Final = "base"
 UPPER: Final = "upper"

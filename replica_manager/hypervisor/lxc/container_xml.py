@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
-from replica_manager.hypervisor.hypervisor import DomainSpec
+from replica_manager.hypervisor.interface import DomainSpec
 
 INIT: Final = "/usr/sbin/spare-init"
 """The image's first program."""

@@ -10,18 +10,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from replica_manager.hypervisor.container_daemon import ROOTS, ContainerDaemon
-from replica_manager.hypervisor.container_disk import (
+from replica_manager.hypervisor.domain_form import Belongings
+from replica_manager.hypervisor.domain_process import ProcessUsage, written_bytes
+from replica_manager.hypervisor.interface import DomainRefused, DomainSpec, DomainState, HypervisorError
+from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
+from replica_manager.hypervisor.lxc.container_daemon import ROOTS, ContainerDaemon
+from replica_manager.hypervisor.lxc.container_disk import (
     UNUSABLE_CHARACTERS,
     create_container_disk,
     delete_container_disk,
 )
-from replica_manager.hypervisor.container_xml import ContainerSettings, container_xml, noted_paths
-from replica_manager.hypervisor.domain_form import Belongings
-from replica_manager.hypervisor.domain_process import ProcessUsage, written_bytes
-from replica_manager.hypervisor.domain_xml import check_channel_path
-from replica_manager.hypervisor.hypervisor import DomainRefused, DomainSpec, DomainState, HypervisorError
-from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
+from replica_manager.hypervisor.lxc.container_xml import ContainerSettings, container_xml, noted_paths
+from replica_manager.hypervisor.qemu.domain_xml import check_channel_path
 
 MEMORY_MIB_MIN: Final = 8
 """With less not even the first program starts."""

@@ -15,16 +15,16 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from replica_manager.hypervisor.cgroup_hierarchies import (
+from replica_manager.hypervisor.domain_process import namespace_pids
+from replica_manager.hypervisor.interface import HypervisorError, HypervisorUnavailable
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import (
     MOUNT_TABLE,
     Hierarchy,
     missing_controllers,
     read_hierarchies,
     used_hierarchies,
 )
-from replica_manager.hypervisor.domain_process import namespace_pids
-from replica_manager.hypervisor.freezer import freezer_of, text_of
-from replica_manager.hypervisor.hypervisor import HypervisorError, HypervisorUnavailable
+from replica_manager.hypervisor.lxc.freezer import freezer_of, text_of
 
 PIDS_MAX: Final = 4096
 """Processes and threads of one container: one that forks for ever must stop neither the host nor its neighbours."""

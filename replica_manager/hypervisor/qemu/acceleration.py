@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from replica_manager.hypervisor.probe_guest import PROBE_MARK, stopping_guest
+from replica_manager.hypervisor.qemu.probe_guest import PROBE_MARK, stopping_guest
 
 Acceleration = Literal["kvm", "qemu"]
 """libvirt's words: hardware, or QEMU's own translation (TCG)."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from replica_manager.hypervisor.hypervisor import DomainRefused
+from replica_manager.hypervisor.interface import DomainRefused
 
 AUTO: Final = "auto"
 """`qemu_user`: a user id of its own for every machine, where the host allows it."""

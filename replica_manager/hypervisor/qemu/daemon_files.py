@@ -13,9 +13,14 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from replica_manager.hypervisor.domain_xml import BASE_GROUP, OVERLAY_GROUP, with_boot_files, with_descriptor_groups
-from replica_manager.hypervisor.hypervisor import DomainSpec, HypervisorError
+from replica_manager.hypervisor.interface import DomainSpec, HypervisorError
 from replica_manager.hypervisor.libvirt_driver import DescriptorGroup, LibvirtConnection
+from replica_manager.hypervisor.qemu.domain_xml import (
+    BASE_GROUP,
+    OVERLAY_GROUP,
+    with_boot_files,
+    with_descriptor_groups,
+)
 
 _COPIES_BELOW: Final = "/dev/shm"  # noqa: S108 - below it is a directory with a random name
 """Every user may enter it, and it has room when the disks are full."""

@@ -10,8 +10,8 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from replica_manager.durable_files import PRIVATE
-from replica_manager.hypervisor.hypervisor import DomainRefused, HypervisorError, HypervisorUnavailable
+from replica_manager.hypervisor.interface import DomainRefused, HypervisorError, HypervisorUnavailable
+from replica_manager.system.durable_files import PRIVATE
 
 _HEADER: Final = struct.Struct(">4sIQI")
 """Magic, version, offset and length of the backing file's name."""

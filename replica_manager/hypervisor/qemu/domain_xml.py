@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, Literal
 from xml.etree import ElementTree
 
-from replica_manager.hypervisor.hypervisor import DomainRefused, DomainSpec
+from replica_manager.hypervisor.interface import DomainRefused, DomainSpec
 
 CHANNEL_NAME: Final = "org.spare.0"
 """The name of the virtio-serial port by which the wrapper finds it in the guest."""

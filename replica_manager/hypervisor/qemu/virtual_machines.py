@@ -4,7 +4,12 @@ import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from replica_manager.hypervisor.confinement import (
+from replica_manager.hypervisor.domain_form import Belongings
+from replica_manager.hypervisor.domain_process import ProcessUsage
+from replica_manager.hypervisor.embedded_root import empty_directory
+from replica_manager.hypervisor.interface import DomainRefused, DomainSpec
+from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
+from replica_manager.hypervisor.qemu.confinement import (
     AUTO,
     Privileges,
     choose_account,
@@ -13,11 +18,9 @@ from replica_manager.hypervisor.confinement import (
     is_system_daemon,
     user_of,
 )
-from replica_manager.hypervisor.daemon_files import start_in_daemon
-from replica_manager.hypervisor.disk_overlay import create_overlay, require_self_contained
-from replica_manager.hypervisor.domain_form import Belongings
-from replica_manager.hypervisor.domain_process import ProcessUsage
-from replica_manager.hypervisor.domain_xml import (
+from replica_manager.hypervisor.qemu.daemon_files import start_in_daemon
+from replica_manager.hypervisor.qemu.disk_overlay import create_overlay, require_self_contained
+from replica_manager.hypervisor.qemu.domain_xml import (
     DiskCache,
     DomainType,
     MachineSettings,
@@ -27,9 +30,6 @@ from replica_manager.hypervisor.domain_xml import (
     domain_xml,
     with_arguments,
 )
-from replica_manager.hypervisor.embedded_root import empty_directory
-from replica_manager.hypervisor.hypervisor import DomainRefused, DomainSpec
-from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
 
 
 class VirtualMachines:

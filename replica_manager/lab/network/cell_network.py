@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from agreement.identifiers import MemberId
-from replica_manager.cell_paths import MemberKind
-from replica_manager.config import Config
-from replica_manager.config_addresses import parse_address
-from replica_manager.control.errors import ProcessError
-from replica_manager.control.processes import ProcessIdentity, identify, variable_of
+from replica_manager.config.paths import MemberKind
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.system.processes import ProcessIdentity, identify, variable_of
 
 Reporter = Callable[[str], None]
 """Takes one line for the operator."""
@@ -74,7 +74,7 @@ class NamespaceNetwork:
 
     def __init__(self, config: Config) -> None:
         # pyroute2 takes a tenth of a second to import: only where it is used.
-        from replica_manager.network import local_cell
+        from replica_manager.lab.network import topology as local_cell
 
         self._config = config
         self._local_cell = local_cell
@@ -106,8 +106,8 @@ class NamespaceNetwork:
 
     def inside(self, kind: MemberKind, member: int, action: Callable[[], ResultT]) -> ResultT:
         """See `CellNetwork.inside`."""
-        from replica_manager.network import namespaces
-        from replica_manager.network.address_plan import member_namespace
+        from replica_manager.config.address_plan import member_namespace
+        from replica_manager.lab.network import namespaces
 
         name = member_namespace(self._config.cell.name, member_id(kind, member))
         return namespaces.call_in(name, action)

@@ -3,7 +3,7 @@
 A filter, not a link that is down: the other end notices nothing, as with a switch that lost its way.
 """
 
-from replica_manager.network.bridges import install_filter
+from replica_manager.lab.network.bridges import install_filter
 
 CUT_TABLE = "spare_cut"
 _HOOKS = {"in": ("input", "iifname"), "out": ("output", "oifname")}

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.network.errors import KeysError
+from replica_manager.admin.pki.errors import KeysError
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
 
 RENEWAL_INTERVAL_S: Final = 24 * 3600.0
 """A certificate is due a month before it runs out."""
@@ -33,6 +33,6 @@ async def keep_renewed(config: Config, report: Callable[[str, Mapping[str, Any]]
 
 
 def _renew(config: Config) -> Sequence[str]:
-    from replica_manager.control.cell_up import issue_keys
+    from replica_manager.lab.up import issue_keys
 
     return issue_keys(config, CellPaths.of(config).keys)

@@ -7,15 +7,15 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.alarm_hook import AlarmHook
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.event_file import EventFile
-from replica_manager.control.event_log import EventLog
-from replica_manager.control.keeper import Keeper, Report
-from replica_manager.control.key_renewal import keep_renewed
-from replica_manager.end_signals import end_signals
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.supervisor.key_renewal import keep_renewed
+from replica_manager.lab.supervisor.supervisor import Keeper, Report
+from replica_manager.records.events.alarm_hook import AlarmHook
+from replica_manager.records.events.file import EventFile
+from replica_manager.records.events.log import EventLog
+from replica_manager.system.signals import end_signals
 
 KEEPER = -1
 """Stands where an event names its server: the keeper is none."""

@@ -7,13 +7,13 @@ from contextlib import suppress
 
 import msgspec
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.cell_network import CELL_MARK, Reporter
-from replica_manager.control.member_process import start_detached
-from replica_manager.control.process_records import ProcessRecords
-from replica_manager.control.processes import ProcessIdentity, end_all, is_alive
-from replica_manager.release import release
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.member_process import start_detached
+from replica_manager.lab.network.cell_network import CELL_MARK, Reporter
+from replica_manager.records.processes import ProcessRecords
+from replica_manager.system.processes import ProcessIdentity, end_all, is_alive
+from replica_manager.system.release import release
 
 PATIENCE_S = 5.0
 """The keeper has nothing to finish."""

@@ -13,13 +13,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from replica_manager.cell_paths import CellPaths, MemberKind
-from replica_manager.config import Config
-from replica_manager.control.cell_network import CellNetwork
-from replica_manager.control.errors import ControlError
-from replica_manager.control.member_process import MemberCommand, member_command, start_member
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
+from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.config.schema import Config
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
+from replica_manager.lab.member_process import MemberCommand, member_command, start_member
+from replica_manager.lab.network.cell_network import CellNetwork
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
 
 DELAY_S_MIN, DELAY_S_MAX = 1.0, 30.0
 """Before a member is started again: doubled each time it ends soon."""

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from replica_manager.audit.record import (
+from replica_manager.records.audit.record import (
     CHANGES_DROPPED,
     GENESIS,
     LINE_TORN,

@@ -7,9 +7,9 @@ bytes each.  A cell that replaced all its domains every hour would write 30 MiB 
 import os
 from pathlib import Path
 
-from replica_manager.audit.chain import HEAD_BYTES, Head, decode_head
-from replica_manager.audit.record import GENESIS
-from replica_manager.durable_files import sync_directory
+from replica_manager.records.audit.chain import HEAD_BYTES, Head, decode_head
+from replica_manager.records.audit.record import GENESIS
+from replica_manager.system.durable_files import sync_directory
 
 
 class AuditFile:

@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
-from replica_manager.config import AlarmSection
-from replica_manager.control.alarms import AlarmRate, alarm_of
-from replica_manager.control.command_run import run_command
-from replica_manager.control.event_log import Event, EventLog
+from replica_manager.config.schema import AlarmSection
+from replica_manager.records.events.alarms import AlarmRate, alarm_of
+from replica_manager.records.events.log import Event, EventLog
+from replica_manager.system.command_run import run_command
 
 WAITING_MAX = 50
 """Alarms that wait for the command; there are fewer kinds, so only a hanging command lets so many come together."""

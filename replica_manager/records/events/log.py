@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from replica_manager.control.event_file import EventFile
-from replica_manager.control.event_rate import EventRate
+from replica_manager.records.events.file import EventFile
+from replica_manager.records.events.rate import EventRate
 
 RING_EVENTS_MAX = 10_000
 """Events kept in memory; older ones are in the file."""

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from replica_manager.recording.recording_format import (
+from replica_manager.records.recording.format import (
     ENTRY_HEAD_BYTES,
     HEAD_BYTES,
     MalformedRecording,

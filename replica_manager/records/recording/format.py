@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from struct import Struct, error
 from typing import Final, NamedTuple
 
-from exec_wrapper.wire import SEED_BYTES
+from exec_wrapper.protocol.wire import SEED_BYTES
 
 MAGIC: Final = b"SPARE recording\n"
 VERSION: Final = 1

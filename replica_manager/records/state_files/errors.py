@@ -1,6 +1,6 @@
 """Errors of state files."""
 
-from replica_manager.errors import ManagerError
+from replica_manager.system.errors import ManagerError
 
 
 class StateFileError(ManagerError):

@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from replica_manager.config import Config
-from replica_manager.state_files.errors import StateUnfit
-from replica_manager.state_files.state_file import StateFile
+from replica_manager.config.schema import Config
+from replica_manager.records.state_files.errors import StateUnfit
+from replica_manager.records.state_files.state_file import StateFile
 
 
 class ImportedState(NamedTuple):

@@ -7,11 +7,10 @@ import os
 from pathlib import Path
 from types import TracebackType
 
-from exec_wrapper.wire import StatePart
-from replica_manager.durable_files import sync_directory
-from replica_manager.recovery.state_digests import StateReader
-from replica_manager.state_files.errors import StateFileExists
-from replica_manager.state_files.state_file import (
+from exec_wrapper.protocol.wire import StatePart
+from replica_manager.core.transfer.checkpoint_board import StateReader
+from replica_manager.records.state_files.errors import StateFileExists
+from replica_manager.records.state_files.state_file import (
     IMPORT_POINT,
     StateFile,
     StateHead,
@@ -20,6 +19,7 @@ from replica_manager.state_files.state_file import (
     encode_part_head,
     read_state_file,
 )
+from replica_manager.system.durable_files import sync_directory
 
 SUFFIX = ".partial"
 """Of a file that is not whole yet."""

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from exec_wrapper.wire import StatePart
-from replica_manager.recovery.state_digests import StateOrderError, StateReader
-from replica_manager.state_files.errors import NotAStateFile, StateFileDamaged
+from exec_wrapper.protocol.wire import StatePart
+from replica_manager.core.transfer.checkpoint_board import StateOrderError, StateReader
+from replica_manager.records.state_files.errors import NotAStateFile, StateFileDamaged
 
 MAGIC: Final = b"\xf5SPST\r\n\x1a"
 """No text, and changed by whatever changes the ends of lines."""

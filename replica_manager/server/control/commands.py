@@ -7,14 +7,14 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from replica_manager.cell.copies import copies, has_enough_without
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.control.control_socket import Handler
-from replica_manager.control.errors import RequestRefused
-from replica_manager.identifiers import DomainId
-from replica_manager.replica_server import ReplicaServer
-from replica_manager.standing import Standing
+from replica_manager.core.cell.copies import copies, has_enough_without
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.roles import DomainRecord, Role
+from replica_manager.server.control.control_socket import Handler
+from replica_manager.server.replica import ReplicaServer
 
 ImageName = Annotated[str, Meta(min_length=1, max_length=200)]
 LOOK_S = 0.05

@@ -12,7 +12,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from pathlib import Path
 from typing import Any
 
-from replica_manager.control.control_messages import (
+from replica_manager.protocol.control_errors import AlreadyRuns, RequestRefused
+from replica_manager.protocol.control_messages import (
     REQUEST_BYTES_MAX,
     RESPONSE_BYTES_MAX,
     Failure,
@@ -22,7 +23,6 @@ from replica_manager.control.control_messages import (
     decode_request,
     encode,
 )
-from replica_manager.control.errors import AlreadyRuns, RequestRefused
 
 Handler = Callable[[dict[str, Any]], Any | Awaitable[Any] | AsyncIterator[Any]]
 """Parameters → the result, at once or awaited, or an asynchronous iterator of a stream's items."""

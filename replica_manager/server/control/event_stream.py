@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from replica_manager.control.control_socket import Handler
-from replica_manager.control.errors import RequestRefused
-from replica_manager.control.event_log import EventLog
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.control.control_socket import Handler
 
 EVENTS_AT_ONCE_MAX = 1000
 

@@ -4,14 +4,14 @@ from typing import Any, Literal
 
 import msgspec
 
-from replica_manager.clock import OffsetClock
-from replica_manager.config import Config
-from replica_manager.control.errors import RequestRefused
-from replica_manager.control.event_log import EventLog
-from replica_manager.domain_specs import DomainSpecs
-from replica_manager.execution.local_domains import LocalDomains
-from replica_manager.hypervisor.hypervisor import HypervisorError
-from replica_manager.identifiers import DomainId
+from replica_manager.config.schema import Config
+from replica_manager.hypervisor.interface import HypervisorError
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.system.clock import OffsetClock
 
 
 class StepClock(msgspec.Struct, tag_field="action", tag="step-clock", forbid_unknown_fields=True):

@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
-from replica_manager.config_addresses import Address
-from replica_manager.control.errors import ProcessError
-from replica_manager.control.metrics import Snapshot, new_registry, render
-from replica_manager.health.verdict import SERVES
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.protocol.health import SERVES
+from replica_manager.server.control.metrics import Snapshot, new_registry, render
 
 REQUEST_HEAD_BYTES_MAX = 8 * 1024
 CONNECTIONS_MAX = 32

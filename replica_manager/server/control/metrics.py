@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from replica_manager.health.verdict import Kind
+from replica_manager.protocol.health import Kind
 
 SERVER_STATES = ("starting", "serving", "degraded", "not_serving", "returning", "restarting", "learning")
 ROLES = ("starting", "passive", "active", "retired")

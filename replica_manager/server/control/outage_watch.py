@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from typing import Any
 
-from replica_manager.outage import Diagnosis, Outage
-from replica_manager.peer_messages import LogReport
-from replica_manager.progress_exchange import ProgressExchange
-from replica_manager.replica_server import ReplicaServer
+from replica_manager.core.health.outage import Diagnosis, Outage
+from replica_manager.protocol.peer_messages import LogReport
+from replica_manager.server.ordering.progress_exchange import ProgressExchange
+from replica_manager.server.replica import ReplicaServer
 
 LOOK_S = 0.5
 LOOKS_MIN = 5

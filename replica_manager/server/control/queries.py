@@ -8,19 +8,19 @@ from pathlib import Path
 from typing import Any
 
 from agreement.identifiers import MemberId
-from replica_manager.cell_paths import CellPaths
-from replica_manager.certificate_watch import certificate_report
-from replica_manager.config import Config
-from replica_manager.control.control_socket import Handler
-from replica_manager.control.errors import RequestRefused
-from replica_manager.control.event_stream import events_handler
-from replica_manager.network.key_files import member_files
-from replica_manager.ordering.peer_port import PeerTransport
-from replica_manager.ordering.stable_log import SqliteStableStorage
-from replica_manager.release import release
-from replica_manager.replica_server import ReplicaServer
-from replica_manager.server_report import cell_report, domain_reports, explanation
-from replica_manager.standing import Standing
+from replica_manager.config.key_files import member_files
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.member_state import Standing
+from replica_manager.server.control.control_socket import Handler
+from replica_manager.server.control.event_stream import events_handler
+from replica_manager.server.control.status import cell_report, domain_reports, explanation
+from replica_manager.server.peers.certificate_watch import certificate_report
+from replica_manager.server.peers.interface import PeerTransport
+from replica_manager.server.replica import ReplicaServer
+from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.system.release import release
 
 
 class ServerHandlers:

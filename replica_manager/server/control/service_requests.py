@@ -14,12 +14,12 @@ import msgspec
 from exec_wrapper.adapters.http_messages import ERROR_HEADER, header_value
 from exec_wrapper.adapters.operator_requests import COMMAND, EXIT_STATUS_HEADER, JOB, SCHEDULE, OperatorRequest
 from images.errors import ImageError
-from replica_manager.boot_image import open_catalog
-from replica_manager.config import Config
-from replica_manager.control.errors import RequestRefused
-from replica_manager.identifiers import ClientId
+from replica_manager.config.schema import Config
+from replica_manager.hypervisor.boot_image import open_catalog
 from replica_manager.intake.port import IntakePort, Outcome, Submission
-from replica_manager.replica_server import ReplicaServer
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.server.replica import ReplicaServer
 
 PERIODIC_TICK_S = 0.5
 OPEN_TIMEOUT_S = 30.0

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Protocol
 
-from replica_manager.health.verdict import Condition, Effect, Health, Kind
+from replica_manager.protocol.health import Condition, Effect, Health, Kind
 
 BELOW_LOOKS = 4
 """Looks in a row: between a fault and the promotion that follows it, a few milliseconds below are no news."""

@@ -6,17 +6,17 @@ The keys are the JSON of `spare status -o json` and `spare explain -o json`.
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from replica_manager.cell.recoveries import Recovery, Renewal
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.cell.roll_outs import RollOut
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.execution.request_log import RequestRecord
-from replica_manager.hypervisor.hypervisor import DomainObservation
-from replica_manager.identifiers import DomainId
-from replica_manager.manager_core import ManagerCore
-from replica_manager.standing import Standing
-from replica_manager.voting.split_votes import VOID, is_disputed
-from replica_manager.voting.voter import Contradiction
+from replica_manager.core.cell.recoveries import Recovery, Renewal
+from replica_manager.core.cell.rollouts import RollOut
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.voting.split_votes import VOID, is_disputed
+from replica_manager.core.voting.voter import Contradiction
+from replica_manager.hypervisor.interface import DomainObservation
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.roles import DomainRecord, Role
 
 COMING_BACK = (Standing.RETURNING, Standing.RESTARTING)
 

@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 
-from replica_manager import storage_marks
-from replica_manager.cell.domain_table import RETIRED_KEPT
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.identifiers import DomainId, domain_id, generation_of
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.core.cell.domain_table import RETIRED_KEPT
+from replica_manager.protocol.identifiers import DomainId, domain_id, generation_of
+from replica_manager.server.storage import storage_marks
 
 DISK_SUFFIX = ".qcow2"
 _OF_A_DOMAIN = re.compile(r"(s\d+\.g\d+)(?:\.qcow2(?:\.new)?|\.console)?")

@@ -1,9 +1,9 @@
 """Frames of the wrapper protocol that carry a large value, without a copy of it in memory.  Pure."""
 
-from exec_wrapper.framing import FrameDecoder, encode_frame
-from exec_wrapper.layout import KIND_EXECUTED, LENGTH_BYTES, UPDATE_LAYOUT
-from exec_wrapper.wire import ApplyUpdates, Execute, Executed, FromWrapper, ToWrapper, WireError
-from replica_manager.large_values import LARGE_BYTES, NewBuffer, ValueBuffer, compact
+from exec_wrapper.protocol.framing import FrameDecoder, encode_frame
+from exec_wrapper.protocol.layout import KIND_EXECUTED, LENGTH_BYTES, UPDATE_LAYOUT
+from exec_wrapper.protocol.wire import ApplyUpdates, Execute, Executed, FromWrapper, ToWrapper, WireError
+from replica_manager.system.large_values import LARGE_BYTES, NewBuffer, ValueBuffer, compact
 
 
 def frame_parts(message: ToWrapper) -> list[bytes]:

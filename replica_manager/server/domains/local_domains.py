@@ -12,12 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
-from exec_wrapper.wire import FromWrapper, ToWrapper, WrapperHello
-from replica_manager.execution.errors import LinkError
-from replica_manager.execution.feed import PowerAction
-from replica_manager.faults.starvation import Starvation
-from replica_manager.host_load import load_timeout, slowdown
-from replica_manager.hypervisor.hypervisor import (
+from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
+from replica_manager.core.execution.errors import LinkError
+from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.faults.starvation import Starvation
+from replica_manager.hypervisor.interface import (
     DiskLeft,
     DomainEvent,
     DomainObservation,
@@ -28,8 +27,9 @@ from replica_manager.hypervisor.hypervisor import (
     HypervisorUnavailable,
     UnknownDomain,
 )
-from replica_manager.identifiers import DomainId
-from replica_manager.loop_failures import raise_failure
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.system.host_load import load_timeout, slowdown
+from replica_manager.system.loop_failures import raise_failure
 
 HYPERVISOR_TIMEOUT_S = 60.0
 """A hypervisor that is silent for so long has lost the domain, as far as this server can know."""

@@ -21,13 +21,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.domain_storage import DomainStorage, delete_disks
-from replica_manager.identifiers import DomainId
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.server.domains.disks import DomainStorage, delete_disks
 
 if TYPE_CHECKING:
-    from replica_manager.manager_core import ManagerCore
+    from replica_manager.core.manager import ManagerCore
 
 ASIDE, FORMER_CELL, DAMAGED_LOG = "aside", "former-cell", "damaged"
 SWEEPS_PER_MEASUREMENT = 60

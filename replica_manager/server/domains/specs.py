@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import exec_wrapper
-from replica_manager.boot_image import boot_image, image_of_disk, open_catalog, program_image, runs_command
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config, ServerSection
-from replica_manager.domain_storage import disk_name
-from replica_manager.hypervisor.hypervisor import DomainSpec
-from replica_manager.identifiers import DomainId, server_of
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config, ServerSection
+from replica_manager.hypervisor.boot_image import boot_image, image_of_disk, open_catalog, program_image, runs_command
+from replica_manager.hypervisor.interface import DomainSpec
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.server.domains.disks import disk_name
 
 if TYPE_CHECKING:
     from images.programs import Program

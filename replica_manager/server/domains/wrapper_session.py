@@ -11,9 +11,9 @@ import enum
 from dataclasses import dataclass
 from typing import Final
 
-from exec_wrapper.framing import decode_from_wrapper, encode_frame
-from exec_wrapper.layout import KIND_WRAPPER_HELLO, LENGTH_BYTES, WRAPPER_HELLO_BYTES_MAX
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
+from exec_wrapper.protocol.layout import KIND_WRAPPER_HELLO, LENGTH_BYTES, WRAPPER_HELLO_BYTES_MAX
+from exec_wrapper.protocol.wire import (
     EPOCH_BYTES,
     PROTOCOL_VERSION,
     Executed,
@@ -24,8 +24,8 @@ from exec_wrapper.wire import (
     WireError,
     WrapperHello,
 )
-from replica_manager.execution.large_frames import LargeFrameDecoder
-from replica_manager.large_values import MemoryBuffer, NewBuffer
+from replica_manager.server.domains.large_frames import LargeFrameDecoder
+from replica_manager.system.large_values import MemoryBuffer, NewBuffer
 
 NO_EPOCH: Final = bytes(EPOCH_BYTES)
 STALE_BYTES_MAX: Final = 64 * 1024 * 1024

@@ -1,4 +1,4 @@
-"""The I/O half of agreement: time, disk and wire around the pure `agreement.node.Node`.
+"""The I/O half of agreement: time, disk and wire around the pure `agreement.paxos.node.Node`.
 
 In:     entries to be ordered (from intake, faults, recovery), frames of other members.
 Out:    deliveries in the agreed order, frames to other members, named events.

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from agreement.changes import Change
 from agreement.identifiers import MemberId
-from agreement.node import Node
+from agreement.paxos.node import Node
 from agreement.storage import Write
-from replica_manager.ordering.member_driver import MemberDriver
+from replica_manager.server.ordering.member_driver import MemberDriver
 
 
 class AgreementDriver(MemberDriver[Node]):

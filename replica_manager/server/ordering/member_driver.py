@@ -20,11 +20,11 @@ from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 from agreement.identifiers import MemberId
-from agreement.messages import Accept, Message
 from agreement.output import NOTHING, Delivery, Event, Output, SnapshotInstalled
+from agreement.paxos.messages import Accept, Message
 from agreement.storage import StableStorage
-from replica_manager.ordering.histogram import DurationHistogram
-from replica_manager.ordering.storage_worker import StorageWorker
+from replica_manager.server.storage.storage_worker import StorageWorker
+from replica_manager.system.histogram import DurationHistogram
 
 OUTPUTS_PER_PASS_MAX = 16
 """Outputs taken before other callbacks of the event loop get their turn."""

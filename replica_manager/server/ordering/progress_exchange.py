@@ -1,4 +1,4 @@
-"""Members tell each other how far their logs are, and remember it; `agreement/progress.py` has the rule.
+"""Members tell each other how far their logs are, and remember it; `agreement/paxos/progress.py` has the rule.
 
 A `LogReport` is the first message on every link of version 3, so a member learns that it is an older copy before it
 hears anything else from the member that knows.  Later reports follow once a second while the log grows.
@@ -14,12 +14,12 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
-from agreement.progress import Seen
-from replica_manager.clean_stop import OLDER_COPY
-from replica_manager.durable_files import replace_file
-from replica_manager.ordering.peer_channel import ChannelHandler, PeerChannel
-from replica_manager.outage import member_name
-from replica_manager.peer_messages import LOG_REPORT_SINCE, LogReport
+from agreement.paxos.progress import Seen
+from replica_manager.core.health.outage import member_name
+from replica_manager.protocol.peer_messages import LOG_REPORT_SINCE, LogReport
+from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.storage.clean_stop import OLDER_COPY
+from replica_manager.system.durable_files import replace_file
 
 SEEN_FILE = "peer-progress.json"
 """Not in the log: it outlives a log that is set aside, and writing it is no progress to report."""

@@ -1,7 +1,7 @@
 """Snapshots of the cell state wait for a gap between large entries, whose fragments they would have to hold.  Pure."""
 
 from agreement.identifiers import MemberId
-from replica_manager.cell.cell_state import CellState
+from replica_manager.core.cell.state import CellState
 
 GAP_WAIT_MS_MAX = 30_000
 

@@ -3,11 +3,11 @@
 import asyncio
 
 from agreement.identifiers import MemberId
-from replica_manager.config import Config
-from replica_manager.config_addresses import Address
-from replica_manager.config_check import load
-from replica_manager.config_findings import ConfigError
-from replica_manager.member_addresses import private_addresses
+from replica_manager.config.findings import ConfigError
+from replica_manager.config.loader import load
+from replica_manager.config.member_addresses import private_addresses
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import Address
 
 
 class AddressLookup:

@@ -9,8 +9,8 @@ import datetime
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from replica_manager.network.expiry import expiry_of
-from replica_manager.network.key_files import MemberFiles
+from replica_manager.config.key_files import MemberFiles
+from replica_manager.server.peers.expiry import expiry_of
 
 WARNING_DAYS: Final = 21
 """Certificates are renewed when a third of their 90 days is left: who is warned has nobody who does it."""

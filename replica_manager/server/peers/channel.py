@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from agreement.identifiers import MemberId
-from replica_manager.ordering.errors import LinkRefused
-from replica_manager.ordering.peer_codec import PeerCodec
-from replica_manager.ordering.peer_port import PeerEvent, PeerHandler, PeerTransport
-from replica_manager.ordering.peer_transport import FRAME_BYTES_MAX
+from replica_manager.server.peers.codec import PeerCodec
+from replica_manager.server.peers.errors import LinkRefused
+from replica_manager.server.peers.interface import PeerEvent, PeerHandler, PeerTransport
+from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 
 MessageT = TypeVar("MessageT")
 

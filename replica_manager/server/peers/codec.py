@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from replica_manager.ordering.errors import LinkRefused, MessageTooLarge, RefusalReason
+from replica_manager.server.peers.errors import LinkRefused, MessageTooLarge, RefusalReason
 
 MessageT = TypeVar("MessageT")
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import ParamSpec, Protocol, cast
 
 from agreement.identifiers import MemberId
-from replica_manager.ordering.errors import LinkRefused, RefusalReason
-from replica_manager.ordering.peer_link import PeerLink
-from replica_manager.ordering.peer_port import PeerVersion
+from replica_manager.server.peers.errors import LinkRefused, RefusalReason
+from replica_manager.server.peers.interface import PeerVersion
+from replica_manager.server.peers.link import PeerLink
 
 READ_BUFFER_BYTES = 64 * 1024
 WRITE_BUFFER_BYTES = 1024 * 1024

@@ -5,11 +5,11 @@ import shlex
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.command_run import run_command
-from replica_manager.faults.fencing import Fencing
-from replica_manager.loop_failures import raise_failure
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.core.membership.fencing import Fencing
+from replica_manager.system.command_run import run_command
+from replica_manager.system.loop_failures import raise_failure
 
 Fence = Callable[[int], Awaitable[str]]
 """Ends a server for ever; returns why that failed, or an empty text."""
@@ -78,7 +78,7 @@ async def _assume_stopped(_server: int) -> str:
 
 
 async def _fence_here(paths: CellPaths, server: int) -> str:
-    from replica_manager.control.local_fence import fence_local
+    from replica_manager.lab.fence import fence_local
 
     return await asyncio.to_thread(fence_local, paths, server)
 

@@ -9,8 +9,8 @@ Source: RFC 7301 (application-layer protocol negotiation); `docs/decisions/0026-
 
 import msgspec
 
-from replica_manager.ordering.errors import LinkRefused, RefusalReason
-from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION, VersionRange
+from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, VersionRange
+from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 
 HELLO_PROTOCOL = "spare-hello"
 HELLO_SINCE = 2

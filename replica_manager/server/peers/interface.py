@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from agreement.identifiers import MemberId
-from replica_manager.ordering.errors import RefusalReason
+from replica_manager.server.peers.errors import RefusalReason
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ import struct
 from collections.abc import Callable, Sequence
 
 from agreement.identifiers import MemberId
-from replica_manager.ordering.errors import LinkRefused, RefusalReason
-from replica_manager.ordering.peer_hello import (
+from replica_manager.server.peers.errors import LinkRefused, RefusalReason
+from replica_manager.server.peers.hello import (
     DEFAULT_HELLO,
     GREETING_BYTES_MAX,
     HELLO_PROTOCOL,
@@ -21,7 +21,7 @@ from replica_manager.ordering.peer_hello import (
     greeting_of,
     read_greeting,
 )
-from replica_manager.ordering.peer_tls import peer_identity
+from replica_manager.server.peers.tls import peer_identity
 
 LENGTH = struct.Struct(">I")
 READ_BYTES = 64 * 1024

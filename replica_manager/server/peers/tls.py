@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import cast
 
 from agreement.identifiers import MemberId
-from replica_manager.ordering.errors import LinkRefused, RefusalReason, TransportError
-from replica_manager.ordering.peer_hello import HELLO_PROTOCOL
+from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
+from replica_manager.server.peers.hello import HELLO_PROTOCOL
 
 
 @dataclass(frozen=True, slots=True)

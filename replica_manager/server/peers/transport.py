@@ -15,12 +15,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from agreement.identifiers import MemberId
-from replica_manager.loop_failures import raise_failure
-from replica_manager.ordering.errors import LinkRefused, RefusalReason, TransportError
-from replica_manager.ordering.peer_connection import WRITE_BUFFER_BYTES, PeerConnection, address_text
-from replica_manager.ordering.peer_hello import DEFAULT_HELLO, Hello
-from replica_manager.ordering.peer_link import PeerLink
-from replica_manager.ordering.peer_port import (
+from replica_manager.server.peers.connection import WRITE_BUFFER_BYTES, PeerConnection, address_text
+from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
+from replica_manager.server.peers.hello import DEFAULT_HELLO, Hello
+from replica_manager.server.peers.interface import (
     PeerCounters,
     PeerEvent,
     PeerHandler,
@@ -30,8 +28,10 @@ from replica_manager.ordering.peer_port import (
     QueueOverflowed,
     ResyncNeeded,
 )
-from replica_manager.ordering.peer_tls import PeerTls
-from replica_manager.ordering.send_queue import Backoff, SendQueue
+from replica_manager.server.peers.link import PeerLink
+from replica_manager.server.peers.send_queue import Backoff, SendQueue
+from replica_manager.server.peers.tls import PeerTls
+from replica_manager.system.loop_failures import raise_failure
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 QUEUE_BYTES_MAX = 64 * 1024 * 1024

@@ -10,9 +10,9 @@ not say them: one server alone that reads it with other values ends up in anothe
 from pathlib import Path
 from typing import Final
 
-from replica_manager.config import Config
-from replica_manager.durable_files import replace_file
-from replica_manager.errors import OtherSettings
+from replica_manager.config.schema import Config
+from replica_manager.system.durable_files import replace_file
+from replica_manager.system.errors import OtherSettings
 
 MODE_FILE: Final = "mode"
 """Apart from the others, as programs of version 1 know it."""

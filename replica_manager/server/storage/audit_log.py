@@ -12,9 +12,10 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from replica_manager.audit.audit_file import AuditFile
-from replica_manager.audit.chain import End, Head, read_chain
-from replica_manager.audit.record import (
+from replica_manager.core.cell.state import CellState
+from replica_manager.records.audit.chain import End, Head, read_chain
+from replica_manager.records.audit.file import AuditFile
+from replica_manager.records.audit.record import (
     AGREED_KINDS,
     BORN,
     CHANGES_DROPPED,
@@ -28,8 +29,7 @@ from replica_manager.audit.record import (
     content_of,
     encode,
 )
-from replica_manager.cell.cell_state import CellState
-from replica_manager.control.event_log import plain
+from replica_manager.records.events.log import plain
 
 SYNC_INTERVAL_S = 1.0
 """How often what was written is brought to the disk, at most."""

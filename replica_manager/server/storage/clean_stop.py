@@ -14,9 +14,9 @@ Source: design "Agreement stage", Identity and A4 (`S4` of its list of traps).
 import os
 from pathlib import Path
 
-from replica_manager.durable_files import make_mark, remove_mark, replace_file, sync_directory
-from replica_manager.outage import NOT_SYNCED
-from replica_manager.set_aside import ASIDE, DAMAGED_LOG, aside_path
+from replica_manager.core.health.outage import NOT_SYNCED
+from replica_manager.server.domains.set_aside import ASIDE, DAMAGED_LOG, aside_path
+from replica_manager.system.durable_files import make_mark, remove_mark, replace_file, sync_directory
 
 CLEAN = "clean-stop"
 """The last process has ended in good order, and everything that it wrote is on the disk."""

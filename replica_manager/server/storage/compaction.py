@@ -9,9 +9,9 @@ Source: design "Log and checkpoints" (A4; `L4` of its list of traps).
 from typing import NamedTuple
 
 from agreement.storage import Write
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell_checkpoints import delete_checkpoints_before, put_checkpoint
-from replica_manager.standing import Standing
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.member_state import Standing
+from replica_manager.server.storage.snapshots import delete_checkpoints_before, put_checkpoint
 
 
 class LogStep(NamedTuple):

@@ -15,7 +15,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from replica_manager.durable_files import PRIVATE, sync_directory
+from replica_manager.system.durable_files import PRIVATE, sync_directory
 
 _SERIAL = struct.Struct(">qq")
 """The number and its complement: a damaged file says nothing."""

@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from replica_manager.clean_stop import CUT_SHORT, DAMAGED, LOG, LogMarks
-from replica_manager.control.errors import AlreadyRuns
-from replica_manager.ordering.stable_log import Durability, LogCutShort, LogDamaged, LogInUse, SqliteStableStorage
-from replica_manager.outage import NOT_SYNCED
+from replica_manager.core.health.outage import NOT_SYNCED
+from replica_manager.protocol.control_errors import AlreadyRuns
+from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, LogMarks
+from replica_manager.server.storage.stable_log import Durability, LogCutShort, LogDamaged, LogInUse, SqliteStableStorage
 
 
 def open_log(directory: Path, durability: Durability, *, accepts_loss: bool = False) -> SqliteStableStorage | str:

@@ -10,10 +10,9 @@ from io import BufferedWriter, FileIO
 from pathlib import Path
 from typing import Any, Final
 
-from replica_manager.errors import CannotRecord
-from replica_manager.execution.request_log import RequestRecord
+from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.intake.port import Outcome
-from replica_manager.recording.recording_format import (
+from replica_manager.records.recording.format import (
     RecordedCheckpoint,
     RecordedRequest,
     RecordingHead,
@@ -21,6 +20,7 @@ from replica_manager.recording.recording_format import (
     encode_head,
     encode_request,
 )
+from replica_manager.system.errors import CannotRecord
 
 BUFFER_BYTES: Final = 256 * 1024
 FORMER_SUFFIX: Final = ".former"

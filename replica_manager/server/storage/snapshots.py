@@ -7,10 +7,10 @@ import struct
 
 import msgspec
 
-from agreement.records import read_head
+from agreement.paxos.records import read_head
 from agreement.storage import DeleteRange, Put, StableStorage, Write
-from replica_manager.cell.cell_state import CellState
-from replica_manager.protocol_version import require_known
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.version import require_known
 
 _KEY = b"m/cell-state/"
 _KEY_END = b"m/cell-state0"

@@ -34,11 +34,11 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import sqlite as sqlite_dialect
 
 from agreement.errors import StorageError
-from agreement.progress import Run, with_run
+from agreement.paxos.progress import Run, with_run
 from agreement.storage import DeleteRange, Discard, Put, Write
-from replica_manager.durable_files import sync_directory
-from replica_manager.ordering.histogram import DurationHistogram
-from replica_manager.ordering.log_tail import TailWriter, missing_end, read_tail
+from replica_manager.server.storage.log_tail import TailWriter, missing_end, read_tail
+from replica_manager.system.durable_files import sync_directory
+from replica_manager.system.histogram import DurationHistogram
 
 Durability = Literal["sync", "async", "none"]
 

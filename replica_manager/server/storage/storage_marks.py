@@ -9,9 +9,9 @@ import contextlib
 import os
 from pathlib import Path
 
-from replica_manager.config import Config
-from replica_manager.control.errors import ForeignDirectory
-from replica_manager.durable_files import replace_file, sync_directory
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ForeignDirectory
+from replica_manager.system.durable_files import replace_file, sync_directory
 
 MARK = ".spare-cell-s"
 """With the number of a server, for hosts may share a directory: each deletes its own domains' disks."""

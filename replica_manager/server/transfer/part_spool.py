@@ -12,8 +12,8 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from replica_manager.durable_files import PRIVATE
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.system.durable_files import PRIVATE
 
 RESERVE_SHARE, RESERVE_BYTES_MAX = 0.05, 1 << 30
 """Of the file system so much stays free.  The agreement log is on the same disk, and a faulty domain may give parts

@@ -3,12 +3,12 @@
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
-from exec_wrapper.wire import StatePart
-from replica_manager.core_output import CoreOutput, FreshBoot, PartWanted
-from replica_manager.identifiers import DomainId
-from replica_manager.manager_core import ManagerCore
-from replica_manager.part_spool import PartSpool
-from replica_manager.peer_messages import Part
+from exec_wrapper.protocol.wire import StatePart
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput, FreshBoot, PartWanted
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import Part
+from replica_manager.server.transfer.part_spool import PartSpool
 
 BootDomain = Callable[[DomainId, str, bool], Coroutine[Any, Any, str | None]]
 """`(domain, image, is_fresh)`: boots a domain from a clean image, or from its own disk, which stands on that image;

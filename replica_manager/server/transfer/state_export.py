@@ -10,15 +10,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from exec_wrapper.wire import Ping, Pong, SetPart, SetState, StateSet, ToWrapper
-from replica_manager.cell.cell_state import CellState
-from replica_manager.control.errors import RequestRefused
-from replica_manager.core_output import ExportFailed
-from replica_manager.manager_core import ManagerCore
-from replica_manager.standing import Standing
-from replica_manager.state_files.errors import StateFileError
-from replica_manager.state_files.state_disk import StateFileWriter
-from replica_manager.state_files.state_file import StateHead
+from exec_wrapper.protocol.wire import Ping, Pong, SetPart, SetState, StateSet, ToWrapper
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import ExportFailed
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.member_state import Standing
+from replica_manager.records.state_files.errors import StateFileError
+from replica_manager.records.state_files.state_disk import StateFileWriter
+from replica_manager.records.state_files.state_file import StateHead
 
 TURN_S = 0.1
 PROGRESS_S = 0.2

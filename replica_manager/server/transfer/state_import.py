@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.wire import (
     Failed,
     FromWrapper,
     NextPart,
@@ -21,15 +21,15 @@ from exec_wrapper.wire import (
     TakeState,
     WrapperHello,
 )
-from replica_manager.execution.domain_answers import STATE_CREDIT
-from replica_manager.execution.local_domains import ConnectLink, DomainLink
-from replica_manager.hypervisor.hypervisor import DomainSpec
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.filling import Filling
-from replica_manager.recovery.state_digests import StateOrderError, StateReader
-from replica_manager.state_files.errors import StateFileDamaged, StateNotTaken
-from replica_manager.state_files.fitting import require_service
-from replica_manager.state_files.state_file import IMPORT_POINT, StateFile
+from replica_manager.core.domain_answers import STATE_CREDIT
+from replica_manager.core.transfer.checkpoint_board import StateOrderError, StateReader
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.hypervisor.interface import DomainSpec
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.records.state_files.errors import StateFileDamaged, StateNotTaken
+from replica_manager.records.state_files.fitting import require_service
+from replica_manager.records.state_files.state_file import IMPORT_POINT, StateFile
+from replica_manager.server.domains.local_domains import ConnectLink, DomainLink
 
 
 class StateImport:

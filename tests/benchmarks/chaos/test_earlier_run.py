@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.chaos.earlier_run import passed_report, schedule_digest
 from benchmarks.chaos.schedule_check import find_schedule, load_schedule
-from benchmarks.environment import UNKNOWN
+from benchmarks.harness.environment import UNKNOWN
 
 SCHEDULE = load_schedule(find_schedule("quick"))
 SHORTER = msgspec.structs.replace(SCHEDULE, step=SCHEDULE.step[:1])

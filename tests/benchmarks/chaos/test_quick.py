@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.processes import find_processes
-from replica_manager.network import namespaces
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.lab.network import namespaces
+from replica_manager.system.processes import find_processes
 
 pytestmark = [pytest.mark.netns, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.chaos.fault_kinds import KINDS, FaultName, Means
 from benchmarks.chaos.schedule_check import SHIPPED, examine, find_schedule, load_schedule
-from replica_manager.config_findings import ConfigError
+from replica_manager.config.findings import ConfigError
 
 HEAD = """[cell]
 service = "key-value"

@@ -15,7 +15,7 @@ from benchmarks.evaluation.profile import QUICK, Load
 from benchmarks.evaluation.services import Service, prepared
 from benchmarks.evaluation.systems import Place, running
 from benchmarks.evaluation.update_cost import update_cost
-from benchmarks.native_rubis import NativeRubis, native_rubis
+from benchmarks.harness.native_rubis import NativeRubis, native_rubis
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 pytestmark = [pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(600)]

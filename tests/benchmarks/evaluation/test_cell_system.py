@@ -6,10 +6,10 @@ from typing import Any
 
 from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.matrix import SystemKey
-from benchmarks.fault_cell import FaultCell
-from benchmarks.null_cell import MeasuredPlan, cell_text
-from replica_manager.config_check import load
-from replica_manager.control.processes import ProcessIdentity, identify
+from benchmarks.harness.cell import MeasuredPlan, cell_text
+from benchmarks.harness.fault_cell import FaultCell
+from replica_manager.config.loader import load
+from replica_manager.system.processes import ProcessIdentity, identify
 
 
 class CellInDisorder(FaultCell):

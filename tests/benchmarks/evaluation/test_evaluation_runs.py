@@ -18,8 +18,8 @@ from benchmarks.evaluation.profile import MODES, Mode
 from benchmarks.evaluation.services import KeyValueService
 from benchmarks.evaluation.system import System
 from benchmarks.evaluation.systems import Place, running
-from replica_manager.cell.modes import mode_of
-from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.protocol.modes import mode_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 ROOT = Path(__file__).parents[3]

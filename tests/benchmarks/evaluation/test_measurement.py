@@ -10,13 +10,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from benchmarks.cell_clients import RequestFailed
 from benchmarks.evaluation.figures import figures
 from benchmarks.evaluation.matrix import LoadWork, Point, Stage, plan
 from benchmarks.evaluation.measurement import ATTEMPTS, Measurement
 from benchmarks.evaluation.profile import QUICK
-from benchmarks.fault_cell import NotInTime
-from benchmarks.journal import Journal
+from benchmarks.harness.fault_cell import NotInTime
+from benchmarks.harness.journal import Journal
+from benchmarks.harness.load.clients import RequestFailed
 from rubis_adapter.errors import MissingProgram
 from tests.benchmarks.evaluation.made_samples import sample_of
 

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.environment import PROJECT
 from benchmarks.evaluation.native_speed import driver_after, native_driver
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.root import spare
-from replica_manager.hypervisor.acceleration import AccelerationChoice, has_virtualisation
+from benchmarks.harness.environment import PROJECT
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.root import spare
+from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice, has_virtualisation
 
 
 def test_virtual_machines_are_taken_only_where_they_are_not_emulated() -> None:

@@ -5,12 +5,12 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+from benchmarks.harness.cell import NullCell
 from benchmarks.linearizability.checker import Linearizable, check
 from benchmarks.linearizability.load import RecordingSettings, record
 from benchmarks.linearizability.model import KeyValueModel
 from benchmarks.linearizability.recorded import read_history
-from benchmarks.null_cell import NullCell
-from replica_manager.config_addresses import parse_address
+from replica_manager.protocol.addresses import parse_address
 
 REQUESTS_BEFORE = 250
 """Replies before it happens."""

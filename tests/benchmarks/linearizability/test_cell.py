@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.null_cell import NullCell, null_cell
-from tests.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
+from benchmarks.harness.cell import NullCell, null_cell
+from tests.benchmarks.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
 
 pytestmark = pytest.mark.slow
 

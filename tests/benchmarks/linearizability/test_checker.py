@@ -28,7 +28,7 @@ from exec_wrapper.examples.key_value_commands import (
     encode_set,
     encode_stamp,
 )
-from tests.linearizability.histories import (
+from tests.benchmarks.linearizability.histories import (
     MODEL,
     Service,
     is_linearizable_by_permutation,

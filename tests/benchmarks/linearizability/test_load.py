@@ -15,8 +15,8 @@ from benchmarks.linearizability.load import RecordingSettings, record
 from benchmarks.linearizability.model import KeyValueModel
 from benchmarks.linearizability.operation import Operation
 from benchmarks.linearizability.recorded import read_history
-from replica_manager.intake.framed_messages import Request
-from tests.linearizability.unreliable_server import Fault, UnreliableServers, serving
+from replica_manager.protocol.framed_messages import Request
+from tests.benchmarks.linearizability.unreliable_server import Fault, UnreliableServers, serving
 
 REQUESTS = 300
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from benchmarks.linearizability.operation import Operation
 from benchmarks.linearizability.recorded import HistoryError, HistoryWriter, read_history
 from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get, encode_set
-from tests.linearizability.histories import overlapping_history
+from tests.benchmarks.linearizability.histories import overlapping_history
 
 HEADER = '{"format":"spare-history","version":1,"service":"key-value","clock":"monotonic","unit":"ns"}\n'
 SENT = '{"event":"sent","id":1,"at":5,"client":"c","payload":"x"}\n'

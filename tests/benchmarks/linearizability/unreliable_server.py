@@ -7,7 +7,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from replica_manager.intake.framed_messages import (
+from replica_manager.intake.port import Outcome
+from replica_manager.protocol.framed_messages import (
     ClientOpened,
     FrameSplitter,
     OpenClient,
@@ -16,8 +17,7 @@ from replica_manager.intake.framed_messages import (
     decode_to_server,
     encode,
 )
-from replica_manager.intake.port import Outcome
-from tests.linearizability.histories import Service
+from tests.benchmarks.linearizability.histories import Service
 
 Fault = Callable[[int, Request], str]
 """What goes wrong with the n-th request: `""`, `lose` (executed, connection ends), `drop` (not executed, connection

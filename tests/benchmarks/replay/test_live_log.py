@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.live_recording import LiveSession, LiveSettings, native_cell, record_live
-from benchmarks.native_rubis import native_rubis
+from benchmarks.harness.live_recording import LiveSession, LiveSettings, native_cell, record_live
+from benchmarks.harness.native_rubis import native_rubis
 from images.build import build
 from images.catalog import Catalog, Image
 from images.overlay import PROJECT_ROOT
-from replica_manager.recording.recording_file import Recording
+from replica_manager.records.recording.file import Recording
 from rubis_adapter.tiers.service_processes import DatabaseKind
-from tests.replay.replay_command import ReplayCommand
+from tests.benchmarks.replay.replay_command import ReplayCommand
 
 pytestmark = [pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -10,11 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.errors import CannotRecord
-from replica_manager.identifiers import DomainId
-from replica_manager.recording.recorder import Recorder, recording_path
-from replica_manager.recording.recording_file import Recording
-from replica_manager.recording.recording_format import (
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.records.recording.file import Recording
+from replica_manager.records.recording.format import (
     ENTRY_HEAD_BYTES,
     HEAD_BYTES,
     MalformedRecording,
@@ -27,7 +25,9 @@ from replica_manager.recording.recording_format import (
     encode_head,
     encode_request,
 )
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from replica_manager.server.storage.recorder import Recorder, recording_path
+from replica_manager.system.errors import CannotRecord
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 
 HEAD = RecordingHead(1, 65536, 1 << 24)
 BYTES_MAX = 1 << 20

@@ -11,14 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.single_domain import DomainFailed, ProcessSource, fresh_domain
 from benchmarks.replay import ReplayReport, describe_difference, replay, summary_line
-from benchmarks.replay_domain import DomainFailed, ProcessSource, fresh_domain
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.examples.key_value_commands import encode_append, encode_get
+from exec_wrapper.protocol.wire import StatePart
 from exec_wrapper.service_adapter import RequestContext
-from exec_wrapper.wire import StatePart
-from replica_manager.recording.recording_file import Recording
-from replica_manager.recording.recording_format import (
+from replica_manager.core.transfer.checkpoint_board import StateReader
+from replica_manager.records.recording.file import Recording
+from replica_manager.records.recording.format import (
     RecordedCheckpoint,
     RecordedRequest,
     RecordingHead,
@@ -26,7 +27,6 @@ from replica_manager.recording.recording_format import (
     encode_head,
     encode_request,
 )
-from replica_manager.recovery.state_digests import StateReader
 
 PART_BYTES_MAX = 4096
 KEY_VALUE = ProcessSource(

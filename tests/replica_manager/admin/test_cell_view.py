@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.control.cell_view import CellView, look, servers_here
-from replica_manager.control.errors import ControlUnavailable
-from replica_manager.control.event_reader import EventQuery, read_events
-from tests.control.conftest import LoopThread
-from tests.control.fake_cell import FakeCell
+from replica_manager.admin.cell_view import CellView, look, servers_here
+from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlUnavailable
+from tests.replica_manager.conftest import LoopThread
+from tests.replica_manager.fake_cell import FakeCell
 
 
 @pytest.fixture

@@ -26,8 +26,8 @@ import click
 import benchmarks
 import images
 import replica_manager
-from replica_manager.control.cli import main
-from replica_manager.control.cli.root import spare
+from replica_manager.cli import main
+from replica_manager.cli.root import spare
 
 COMMAND_S_MAX = 120
 FILLER = Path("/run/filler")

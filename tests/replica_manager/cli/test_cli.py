@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from images.catalog import Catalog
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.root import COMMANDS
-from replica_manager.control.event_file import EventFile
-from replica_manager.control.event_log import EventLog
-from tests.control.conftest import LoopThread
-from tests.control.fake_cell import FILE, FakeCell
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.root import COMMANDS
+from replica_manager.records.events.file import EventFile
+from replica_manager.records.events.log import EventLog
 from tests.images.image_directories import put_image
+from tests.replica_manager.conftest import LoopThread
+from tests.replica_manager.fake_cell import FILE, FakeCell
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def cell(tmp_path: Path, loop_thread: LoopThread) -> Iterator[FakeCell]:
 def test_help_names_every_command_and_imports_none() -> None:
     """`spare --help` is there at once: nothing heavy is imported for it."""
     program = (
-        "import sys; from replica_manager.control.cli.root import spare\n"
+        "import sys; from replica_manager.cli.root import spare\n"
         "try: spare.main(['--help'])\n"
         "except SystemExit: pass\n"
         "print(sorted({'rich', 'msgspec', 'libvirt', 'pyroute2', 'sqlalchemy', 'cryptography', 'prometheus_client',"

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog
-from tests.control.conftest import LoopThread
-from tests.control.fake_cell import FakeCell
+from tests.replica_manager.conftest import LoopThread
+from tests.replica_manager.fake_cell import FakeCell
+from tests.replica_manager.records.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog
 
 
 @pytest.fixture

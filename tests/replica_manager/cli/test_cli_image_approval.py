@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from images.approval_files import APPROVALS
 from images.catalog import Catalog
-from replica_manager.control.cli.root import spare
+from replica_manager.cli.root import spare
 from tests.images.image_directories import put_image
 
 FILE = """\

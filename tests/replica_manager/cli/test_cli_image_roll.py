@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from images.programs import add_program
-from replica_manager.control.errors import RequestRefused
-from tests.control.conftest import LoopThread
-from tests.control.fake_cell import FILE, FakeCell
+from replica_manager.protocol.control_errors import RequestRefused
+from tests.replica_manager.conftest import LoopThread
+from tests.replica_manager.fake_cell import FILE, FakeCell
 
 WITH_IMAGE = FILE.replace('command = ["true", "{channel}"]', 'image = "shop"\ncommand = ["{program}/x", "{channel}"]')
 

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.control import cell_view, membership, orders
-from replica_manager.control.errors import RequestRefused
-from replica_manager.control.process_records import ProcessRecords
-from tests.control.conftest import LoopThread
-from tests.control.fake_cell import FakeCell
+from replica_manager.admin import cell_view
+from replica_manager.admin import commands as orders
+from replica_manager.lab import membership
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.records.processes import ProcessRecords
+from tests.replica_manager.conftest import LoopThread
+from tests.replica_manager.fake_cell import FakeCell
 
 ORDERS = [
     (("resolve", "41", "--skip"), ("resolve", {"sequence": 41, "action": "skip"})),

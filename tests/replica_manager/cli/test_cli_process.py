@@ -16,14 +16,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.loopback_ports import free_port
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config_check import load
-from replica_manager.control.control_socket import ControlSocket
-from replica_manager.control.leftovers import find_marked
-from replica_manager.control.process_records import ProcessRecords
-from tests.control.conftest import LoopThread
-from tests.control.fake_cell import FakeCell
+from benchmarks.harness.loopback_ports import free_port
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.cleanup import find_marked
+from replica_manager.records.processes import ProcessRecords
+from replica_manager.server.control.control_socket import ControlSocket
+from tests.replica_manager.conftest import LoopThread
+from tests.replica_manager.fake_cell import FakeCell
 
 SPARE = [sys.executable, "-m", "replica_manager"]
 TIMEOUT_S = 120.0

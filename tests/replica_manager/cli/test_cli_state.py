@@ -6,19 +6,19 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.config_check import load
-from replica_manager.control.cell_import import ImportFailed, confirm_import, import_words, read_import
-from replica_manager.control.cell_network import LoopbackNetwork
-from replica_manager.control.cell_up import bring_up
-from replica_manager.control.cell_wait import progress_of
-from replica_manager.control.errors import ProcessError, RequestRefused
-from replica_manager.control.leftovers import mark_served
-from replica_manager.state_files.errors import StateUnfit
-from replica_manager.state_files.fitting import ImportedState
-from replica_manager.state_files.state_file import StateHead
-from tests.control.conftest import LoopThread
-from tests.control.fake_cell import DIGEST, FakeCell
-from tests.state_files.memory_file import HEAD, content_digest, file_of
+from replica_manager.config.loader import load
+from replica_manager.lab.cleanup import mark_served
+from replica_manager.lab.import_state import ImportFailed, confirm_import, import_words, read_import
+from replica_manager.lab.network.cell_network import LoopbackNetwork
+from replica_manager.lab.readiness import progress_of
+from replica_manager.lab.up import bring_up
+from replica_manager.protocol.control_errors import ProcessError, RequestRefused
+from replica_manager.records.state_files.errors import StateUnfit
+from replica_manager.records.state_files.fitting import ImportedState
+from replica_manager.records.state_files.state_file import StateHead
+from tests.replica_manager.conftest import LoopThread
+from tests.replica_manager.fake_cell import DIGEST, FakeCell
+from tests.replica_manager.records.state_files.memory_file import HEAD, content_digest, file_of
 
 PARTS = [b"one", b"two", b"three"]
 FITS = StateHead("shop", "key-value", 1, 256 * 1024, 777, 1_700_000_000_000_000, 1_600_000_000_000_000)

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import click
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.root import spare
-from replica_manager.control.metrics import new_registry, render
-from tests.control.test_metrics import STATUS
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.root import spare
+from replica_manager.server.control.metrics import new_registry, render
+from tests.replica_manager.server.control.test_metrics import STATUS
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "operations.md").read_text()
+DOCUMENT = (Path(__file__).parents[3] / "docs" / "operations.md").read_text()
 
 
 def section(heading: str) -> str:
@@ -70,7 +70,7 @@ def kinds_in(node: ast.expr) -> set[str]:
 
 def test_every_kind_of_event_stands_in_the_document() -> None:
     """Whoever reads `spare events` at night looks here."""
-    package = Path(__file__).parents[2] / "replica_manager"
+    package = Path(__file__).parents[3] / "replica_manager"
     calls = [
         node
         for file in package.rglob("*.py")

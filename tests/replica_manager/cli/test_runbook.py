@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.control.alarms import ALARM_KINDS
-from replica_manager.control.cli.exit_codes import ExitCode
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.records.events.alarms import ALARM_KINDS
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "runbook.md").read_text()
+DOCUMENT = (Path(__file__).parents[3] / "docs" / "runbook.md").read_text()
 
 
 def entries(heading: str) -> dict[str, str]:

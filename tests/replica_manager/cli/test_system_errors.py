@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from sqlalchemy.exc import OperationalError
 
-from replica_manager.control.cli.failures import failure_of
-from tests.control.broken_machine import SITUATIONS
+from replica_manager.cli.failures import failure_of
+from tests.replica_manager.cli.broken_machine import SITUATIONS
 
 ISOLATED = """
 mount -t tmpfs -o size=8m tmpfs /run && mount -t tmpfs tmpfs /dev/shm &&
@@ -47,8 +47,8 @@ EXPECTED = {
 )
 def test_every_command_ends_with_a_sentence_and_a_documented_exit_code(situation: str) -> None:
     namespaces = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-c", ISOLATED, "sh"]
-    program = [sys.executable, "-m", "tests.control.broken_machine", situation]
-    done = subprocess.run([*namespaces, *program], cwd=Path(__file__).parents[2], stdout=subprocess.PIPE, check=True)
+    program = [sys.executable, "-m", "tests.replica_manager.cli.broken_machine", situation]
+    done = subprocess.run([*namespaces, *program], cwd=Path(__file__).parents[3], stdout=subprocess.PIPE, check=True)
     outcomes = json.loads(done.stdout)
     assert len(outcomes) > 60
     signs = ("Traceback", "internal error", "Exception ignored")

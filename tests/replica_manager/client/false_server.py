@@ -3,9 +3,9 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from replica_manager.config_addresses import Address
-from replica_manager.identifiers import CLIENT_ID_BYTES
-from replica_manager.intake.framed_messages import (
+from replica_manager.intake.port import Outcome
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.framed_messages import (
     ClientOpened,
     FrameSplitter,
     OpenClient,
@@ -14,7 +14,7 @@ from replica_manager.intake.framed_messages import (
     decode_to_server,
     encode,
 )
-from replica_manager.intake.port import Outcome
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
 
 FRAME_BYTES_MAX = 1 << 20
 Behaviour = Callable[["Peer", ToServer], Awaitable[None]]

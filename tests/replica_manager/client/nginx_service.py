@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from exec_wrapper.adapters.http_exchange import exchange
 from exec_wrapper.adapters.http_messages import MALFORMED, canonical_reply, parse_request
 from exec_wrapper.service_adapter import Outcome, RequestContext
-from tests.client.token_service import TokenAdapter
+from tests.replica_manager.client.token_service import TokenAdapter
 
 REPLY_BYTES_MAX = 8 * 1024 * 1024
 

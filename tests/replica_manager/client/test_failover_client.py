@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from benchmarks.loopback_ports import free_port
+from benchmarks.harness.loopback_ports import free_port
 from replica_manager.client.errors import CellUnreachable, ClientClosed, SessionBusy
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.client.failover_values import FailoverSettings, Noted
-from replica_manager.config_addresses import Address
-from replica_manager.intake.framed_messages import ClientOpened, OpenClient, Reply, ToServer, encode
 from replica_manager.intake.port import Outcome
-from tests.client.false_server import Behaviour, FalseServer, Honest, Peer, never
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, Reply, ToServer, encode
+from tests.replica_manager.client.false_server import Behaviour, FalseServer, Honest, Peer, never
 
 PATIENCE_S = 60.0
 QUICK = FailoverSettings(deadline_ms=20_000, attempt_ms=100, hangup_ms=300, connect_ms=500)

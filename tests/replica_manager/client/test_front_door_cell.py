@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config_addresses import Address
-from tests.client.web_cell import PATIENCE_S, WebCell, restarted_server, spare_proxy, web_cell
-from tests.intake.certificates import issue
+from replica_manager.config.paths import CellPaths
+from replica_manager.protocol.addresses import Address
+from tests.replica_manager.client.web_cell import PATIENCE_S, WebCell, restarted_server, spare_proxy, web_cell
+from tests.replica_manager.intake.certificates import issue
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,7 @@ DETERMINISMS = ["strict", "best-effort"]
 
 def upload_cell(determinism: str, sections: str = "") -> AbstractContextManager[WebCell]:
     return web_cell(
-        service="tests.client.upload_service",
+        service="tests.replica_manager.client.upload_service",
         limits=f"request_bytes_max = {LIMIT}",
         rest=f'determinism = "{determinism}"\n{sections}',
     )

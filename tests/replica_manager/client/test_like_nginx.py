@@ -20,12 +20,12 @@ from urllib.parse import unquote_to_bytes
 
 import pytest
 
-from benchmarks.loopback_ports import free_port
+from benchmarks.harness.loopback_ports import free_port
 from exec_wrapper.adapters.http_exchange import accepts_connections
-from replica_manager.config_addresses import Address
-from tests.client.request_forms import FILE_MODIFIED_S, FORMS, Form, get
-from tests.client.test_front_door_cell import until
-from tests.client.web_cell import PATIENCE_S, spare_proxy, web_cell
+from replica_manager.protocol.addresses import Address
+from tests.replica_manager.client.request_forms import FILE_MODIFIED_S, FORMS, Form, get
+from tests.replica_manager.client.test_front_door_cell import until
+from tests.replica_manager.client.web_cell import PATIENCE_S, spare_proxy, web_cell
 
 pytestmark = pytest.mark.slow
 
@@ -131,7 +131,7 @@ def test_a_server_and_the_proxy_answer_every_form_as_nginx_does(tmp_path: Path) 
     with (
         nginx(tmp_path) as reference,
         web_cell(
-            service=f"tests.client.nginx_service tcp:{reference.host}:{reference.port}",
+            service=f"tests.replica_manager.client.nginx_service tcp:{reference.host}:{reference.port}",
             limits="request_bytes_max = 2097152",
             rest=f"[http]\nhead_bytes_max = {HEAD_BYTES_MAX}\ntarget_bytes_max = {TARGET_BYTES_MAX}",
         ) as cell,

@@ -11,10 +11,18 @@ import pytest
 
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.client.framed_client import FramedClient
-from replica_manager.config_addresses import Address
-from replica_manager.control.errors import ControlError
 from replica_manager.intake.port import Outcome
-from tests.client.web_cell import PATIENCE_S, Proxy, WebCell, browse, restarted_server, spare_proxy, web_cell
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import ControlError
+from tests.replica_manager.client.web_cell import (
+    PATIENCE_S,
+    Proxy,
+    WebCell,
+    browse,
+    restarted_server,
+    spare_proxy,
+    web_cell,
+)
 
 pytestmark = pytest.mark.slow
 

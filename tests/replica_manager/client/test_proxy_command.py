@@ -9,11 +9,11 @@ from typing import TextIO
 import pytest
 from click.testing import CliRunner
 
-from replica_manager.control.cli.exit_codes import ExitCode
-from replica_manager.control.cli.failures import failure_of
-from replica_manager.control.cli.output import progress
-from replica_manager.control.cli.root import spare
-from tests.config.test_config_check import HOSTS, SMALLEST
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.failures import failure_of
+from replica_manager.cli.output import progress
+from replica_manager.cli.root import spare
+from tests.replica_manager.config.test_loader import HOSTS, SMALLEST
 
 
 def refusal(directory: Path, text: str, *options: str) -> tuple[str, int]:

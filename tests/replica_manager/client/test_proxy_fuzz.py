@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.client.failover_values import FailoverSettings
-from replica_manager.client.proxy_port import ProxyPort
-from replica_manager.config_addresses import Address
-from replica_manager.intake.framed_messages import ToServer
+from replica_manager.client.proxy.port import ProxyPort
 from replica_manager.intake.http_listener import HttpListener
-from tests.client.false_server import FalseServer, Honest, Peer
-from tests.client.web_cell import browse
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.framed_messages import ToServer
 from tests.fuzz import corpus
 from tests.fuzz.mutations import Mutator
+from tests.replica_manager.client.false_server import FalseServer, Honest, Peer
+from tests.replica_manager.client.web_cell import browse
 
 PATIENCE_S = 60.0
 REQUEST_BYTES_MAX = 10_000

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from replica_manager.network import namespaces
-from replica_manager.network.address_plan import CLIENTS_HOST, PUBLIC_NETWORK, namespace_name
-from tests.client.web_cell import browse, spare_proxy, web_cell
+from replica_manager.config.address_plan import CLIENTS_HOST, PUBLIC_NETWORK, namespace_name
+from replica_manager.lab.network import namespaces
+from tests.replica_manager.client.web_cell import browse, spare_proxy, web_cell
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 

@@ -12,16 +12,16 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
-from benchmarks.loopback_ports import free_port
-from benchmarks.null_cell import NullCell
-from replica_manager.config import Config
-from replica_manager.config_addresses import Address, parse_address
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_down, take_down
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.cell_up import bring_up
+from benchmarks.harness.cell import NullCell
+from benchmarks.harness.loopback_ports import free_port
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
+from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.up import bring_up
+from replica_manager.protocol.addresses import Address, parse_address
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PATIENCE_S = 90.0
 
 TEMPLATE = """[cell]
@@ -83,7 +83,7 @@ def web_cell(
     network_kind: str = "loopback",
     clients_max: int = 50_000,
     *,
-    service: str = "tests.client.token_service",
+    service: str = "tests.replica_manager.client.token_service",
     limits: str = "",
     rest: str = "",
 ) -> Iterator[WebCell]:

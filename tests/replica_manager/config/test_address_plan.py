@@ -4,16 +4,16 @@ import msgspec
 import pytest
 
 from agreement.identifiers import MemberId
-from replica_manager.config import CellSection, Config, ServerSection, ServiceSection, WitnessSection
-from replica_manager.network.address_plan import (
+from replica_manager.config.address_plan import (
     Endpoint,
     member_namespace,
     namespace_name,
     namespace_pattern,
     plan_addresses,
 )
-from replica_manager.network.bridges import filter_rules
-from replica_manager.network.local_cell import plan_places
+from replica_manager.config.schema import CellSection, Config, ServerSection, ServiceSection, WitnessSection
+from replica_manager.lab.network.bridges import filter_rules
+from replica_manager.lab.network.topology import plan_places
 
 
 def one_machine(f: int, name: str = "shop") -> Config:

@@ -8,11 +8,11 @@ import msgspec
 import pytest
 from msgspec.structs import FieldInfo
 
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.config_decode import describe_type, section_fields, section_type
+from replica_manager.config.decode import describe_type, section_fields, section_type
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
+DOCUMENT = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text()
 ROW = re.compile(r"\| `(?P<key>\w+)` \| (?P<values>.+?) \| (?P<default>.+?) \| (?P<meaning>.+) \|")
 EXAMPLES = re.findall(r"```toml\n(.*?)```", DOCUMENT, re.DOTALL)
 

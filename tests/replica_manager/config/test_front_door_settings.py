@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.config_check import check, load
-from tests.intake.certificates import issue
+from replica_manager.config.loader import check, load
+from tests.replica_manager.intake.certificates import issue
 
 MIB = 1024 * 1024
 CELL = """[hypervisor]

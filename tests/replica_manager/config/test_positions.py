@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.config_positions import KeyPath, find_positions, line_of
+from replica_manager.config.positions import KeyPath, find_positions, line_of
 
 SAMPLE = '''\
 top = 1            # line 1

@@ -12,16 +12,16 @@ from typing import Any
 import pytest
 
 from benchmarks.chaos.schedule_check import SHIPPED, load_schedule
-from benchmarks.loopback_ports import free_port
+from benchmarks.harness.loopback_ports import free_port
 from images.errors import RecipeInvalid
 from images.recipe import RECIPES, load_recipe
 from images.services.secrets import read_secret
-from replica_manager.config_addresses import parse_address
-from replica_manager.config_check import check, load
-from replica_manager.config_findings import ConfigError
-from replica_manager.services.description_check import load_description
-from tests.config.test_config_check import HOSTS, SMALLEST, errors_of, findings_of, with_cell
-from tests.config.test_configuration_document import EXAMPLES
+from replica_manager.admin.services.description_check import load_description
+from replica_manager.config.findings import ConfigError
+from replica_manager.config.loader import check, load
+from replica_manager.protocol.addresses import parse_address
+from tests.replica_manager.config.test_configuration_document import EXAMPLES
+from tests.replica_manager.config.test_loader import HOSTS, SMALLEST, errors_of, findings_of, with_cell
 
 DEVELOPMENT = next(example for example in EXAMPLES if 'name = "try"' in example)
 LOOPBACK = DEVELOPMENT + "[[server]]\nid = 0\npublic_address = '127.0.0.1:9000'\n[[server]]\nid = 1\n"

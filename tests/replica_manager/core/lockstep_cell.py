@@ -8,21 +8,21 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from agreement.messages import Change, Entry
-from exec_wrapper.wire import Pong, StateSet, ToWrapper
-from replica_manager.cell.entries import CellEntry, encode_entry
-from replica_manager.cell.modes import ModeName, mode_of
-from replica_manager.core_output import CoreOutput, ExportFailed
-from replica_manager.core_settings import CoreSettings
-from replica_manager.execution.feed import FeedSettings, Power, PowerAction
-from replica_manager.faults.fault_handling import FaultSettings
-from replica_manager.faults.watch import WatchSettings
-from replica_manager.identifiers import ClientId, DomainId
+from agreement.paxos.messages import Change, Entry
+from exec_wrapper.protocol.wire import Pong, StateSet, ToWrapper
+from replica_manager.core.cell.entries import CellEntry, encode_entry
+from replica_manager.core.execution.feed import FeedSettings, Power, PowerAction
+from replica_manager.core.faults.fault_handling import FaultSettings
+from replica_manager.core.faults.watch import WatchSettings
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput, ExportFailed
+from replica_manager.core.recovery.proactive_recovery import RecoverySettings
+from replica_manager.core.settings import CoreSettings
+from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.intake.port import Outcome, Submission
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import ManagerMessage, Part
-from replica_manager.recovery.proactive_recovery import RecoverySettings
-from replica_manager.recovery.repair_settings import RepairSettings
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.modes import ModeName, mode_of
+from replica_manager.protocol.peer_messages import ManagerMessage, Part
 from tests.simulation.fake_domain import DomainDied, FakeDomain
 from tests.simulation.fake_part_spool import MemorySpool
 

@@ -2,18 +2,18 @@
 
 from collections.abc import Mapping, Sequence
 
-from agreement.messages import Change, Entry
-from exec_wrapper.wire import Execute, Sync, ToWrapper
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RequestAccepted, StateCompared
-from replica_manager.cell.modes import ModeName
-from replica_manager.core_output import CoreOutput
-from replica_manager.core_settings import CoreSettings
-from replica_manager.identifiers import DomainId
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import Presence
-from replica_manager.standing import Standing
-from tests.replica_manager.lockstep_cell import LockstepCell, core_settings
+from agreement.paxos.messages import Change, Entry
+from exec_wrapper.protocol.wire import Execute, Sync, ToWrapper
+from replica_manager.core.cell.effects import RequestAccepted, StateCompared
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.settings import CoreSettings
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.modes import ModeName
+from replica_manager.protocol.peer_messages import Presence
+from tests.replica_manager.core.lockstep_cell import LockstepCell, core_settings
 from tests.simulation.fake_domain import FakeDomain
 
 CLIENTS_MAX = 1000

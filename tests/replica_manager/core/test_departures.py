@@ -6,11 +6,11 @@ Source: `docs/decisions/0027-lagging-servers.md`, "Not at the price of answers".
 import asyncio
 
 from agreement.changes import ServerLeft
-from replica_manager.core_output import CoreOutput
-from replica_manager.manager_core import ManagerCore
-from replica_manager.standing import Standing
-from tests.replica_manager.lockstep_cell import core_settings
-from tests.replica_manager.test_malformed_peers import OneServer
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.member_state import Standing
+from tests.replica_manager.core.lockstep_cell import core_settings
+from tests.replica_manager.core.test_malformed_peers import OneServer
 
 
 def test_a_departure_that_was_thought_of_before_another_one_is_thought_over() -> None:

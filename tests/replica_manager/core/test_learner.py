@@ -1,14 +1,14 @@
 """A server that comes back without its memory reads the order from the begin, and its own former lives in it."""
 
 from agreement.changes import Entry, ServerJoined, ServerLeft
-from replica_manager.cell.cell_state import encode_joiners
-from replica_manager.cell.entries import Stopped, Suspected, encode_entry
-from replica_manager.core_output import CoreOutput
-from replica_manager.identifiers import DomainId
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import Position, Presence
-from replica_manager.standing import Standing
-from tests.replica_manager.lockstep_cell import core_settings
+from replica_manager.core.cell.entries import Stopped, Suspected, encode_entry
+from replica_manager.core.cell.state import encode_joiners
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import Position, Presence
+from tests.replica_manager.core.lockstep_cell import core_settings
 
 OWN, PEER = 1, 0
 FORMER_LIFE, THIS_LIFE = 77, 78

@@ -8,25 +8,25 @@ from collections.abc import Callable
 import pytest
 
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.messages import Accept
-from agreement.node import Node
-from agreement.settings import AgreementSettings
-from exec_wrapper.wire import WrapperHello
-from replica_manager.control.event_log import EventLog
-from replica_manager.execution.errors import LinkError
-from replica_manager.execution.local_domains import DomainLink, LocalDomains
-from replica_manager.identifiers import DomainId
-from replica_manager.manager_core import ManagerCore
-from replica_manager.ordering.agreement_driver import AgreementDriver
-from replica_manager.ordering.member_driver import DriverHandler, monotonic_ms
-from replica_manager.ordering.peer_channel import ChannelHandler, PeerChannel
-from replica_manager.peer_messages import FetchResult, PeerMessage, StableNotice, Votes
-from replica_manager.protocol_version import ProgramTooOld
-from replica_manager.replica_server import ReplicaServer
-from replica_manager.standing import Standing
-from replica_manager.state_export import StateSource
-from tests.ordering.peers import S0, S1, W0, Recorder
-from tests.replica_manager.lockstep_cell import core_settings
+from agreement.paxos.messages import Accept
+from agreement.paxos.node import Node
+from agreement.paxos.settings import AgreementSettings
+from exec_wrapper.protocol.wire import WrapperHello
+from replica_manager.core.execution.errors import LinkError
+from replica_manager.core.manager import ManagerCore
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import FetchResult, PeerMessage, StableNotice, Votes
+from replica_manager.protocol.version import ProgramTooOld
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
+from replica_manager.server.ordering.agreement_driver import AgreementDriver
+from replica_manager.server.ordering.member_driver import DriverHandler, monotonic_ms
+from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.replica import ReplicaServer
+from replica_manager.server.transfer.state_export import StateSource
+from tests.replica_manager.core.lockstep_cell import core_settings
+from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder
 from tests.simulation.fake_hypervisor import FakeHypervisor
 from tests.simulation.fake_part_spool import MemorySpool
 from tests.simulation.fake_peer_transport import FakePeerNetwork

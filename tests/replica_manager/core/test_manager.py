@@ -2,17 +2,17 @@
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import ClientIssued, RequestAccepted
-from replica_manager.cell.entries import OpenClient, Request, decode_entry, encode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.execution.feed import Power, PowerAction
-from replica_manager.identifiers import ClientId, DomainId
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import ClientIssued, RequestAccepted
+from replica_manager.core.cell.entries import OpenClient, Request, decode_entry, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.manager import ManagerCore
 from replica_manager.intake.port import Outcome, Submission
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import StableNotice
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.peer_messages import StableNotice
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_domain import FakeDomain
 
 

@@ -11,8 +11,7 @@ import pytest
 
 from agreement.changes import Entry, ServerJoined, ServerLeft
 from agreement.identifiers import MemberId
-from replica_manager.cell.cell_state import CellState, encode_joiners
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     NEWEST_TAG_OF_VERSION,
     CellEntry,
     EntryError,
@@ -22,13 +21,14 @@ from replica_manager.cell.entries import (
     encode_entry,
     is_known_to,
 )
-from replica_manager.cell_checkpoints import put_checkpoint, put_version, read_checkpoint, require_readable
-from replica_manager.identifiers import DomainId
-from replica_manager.manager_core import ManagerCore
-from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION, ProgramTooOld
-from replica_manager.standing import Standing
-from replica_manager.version_raising import VersionRaising
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from replica_manager.core.cell.state import CellState, encode_joiners
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.membership.version_upgrade import VersionRaising
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, ProgramTooOld
+from replica_manager.server.storage.snapshots import put_checkpoint, put_version, read_checkpoint, require_readable
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_storage import FakeStableStorage
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)

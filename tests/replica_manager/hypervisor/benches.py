@@ -16,20 +16,20 @@ from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanag
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from replica_manager.hypervisor.container_daemon import ContainerDaemon
-from replica_manager.hypervisor.containers import Containers
-from replica_manager.hypervisor.control_groups import Partition
 from replica_manager.hypervisor.domain_process import find_process
-from replica_manager.hypervisor.domain_xml import DomainType
-from replica_manager.hypervisor.hypervisor import DomainEvent, DomainObservation, DomainSpec, DomainState, Hypervisor
+from replica_manager.hypervisor.interface import DomainEvent, DomainObservation, DomainSpec, DomainState, Hypervisor
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
+from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
+from replica_manager.hypervisor.lxc.containers import Containers
+from replica_manager.hypervisor.lxc.control_groups import Partition
+from replica_manager.hypervisor.qemu.domain_xml import DomainType
+from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
-from replica_manager.hypervisor.virtual_machines import VirtualMachines
-from replica_manager.identifiers import DomainId
-from tests.hypervisor.private_libvirtd import private_libvirtd
-from tests.hypervisor.tiny_container import container_spec
-from tests.hypervisor.tiny_guest import guest_spec, kernel
+from replica_manager.protocol.identifiers import DomainId
+from tests.replica_manager.hypervisor.private_libvirtd import private_libvirtd
+from tests.replica_manager.hypervisor.tiny_container import container_spec
+from tests.replica_manager.hypervisor.tiny_guest import guest_spec, kernel
 from tests.simulation.fake_hypervisor import FakeHypervisor
 
 WAIT_TIMEOUT_S = 60.0

@@ -7,11 +7,11 @@ import asyncio
 import sys
 from pathlib import Path
 
-from replica_manager.hypervisor.container_daemon import ContainerDaemon
-from replica_manager.hypervisor.containers import Containers
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
-from tests.hypervisor.tiny_container import container_spec
+from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
+from replica_manager.hypervisor.lxc.containers import Containers
+from tests.replica_manager.hypervisor.tiny_container import container_spec
 
 
 async def main(directory: Path) -> None:

@@ -7,12 +7,12 @@ import asyncio
 import sys
 from pathlib import Path
 
-from replica_manager.hypervisor.hypervisor import HypervisorError
+from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
-from replica_manager.hypervisor.virtual_machines import VirtualMachines
-from tests.hypervisor.benches import translated
-from tests.hypervisor.tiny_guest import guest_spec, kernel
+from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
+from tests.replica_manager.hypervisor.benches import translated
+from tests.replica_manager.hypervisor.tiny_guest import guest_spec, kernel
 
 
 async def main(directory: Path, action: str) -> None:

@@ -9,10 +9,10 @@ from images.approval_files import add_statement, read_ledger
 from images.approval_key import ApprovalKey, make_key
 from images.catalog import Catalog, Image
 from images.errors import ImageCorrupt, ImageNotApproved, ImageUnknown
-from replica_manager.config_check import load
-from replica_manager.domain_specs import DomainSpecs
-from replica_manager.domain_storage import DomainStorage
-from replica_manager.identifiers import DomainId
+from replica_manager.config.loader import load
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.server.domains.disks import DomainStorage
+from replica_manager.server.domains.specs import DomainSpecs
 from tests.images.image_directories import put_image
 
 FILE = """\

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from replica_manager.hypervisor import cpu_share
-from replica_manager.hypervisor.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
 from replica_manager.hypervisor.cpu_share import set_cpu_share, weight_file
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
 
 SCOPE = r"machine.slice/machine-qemu\x2d1\x2ds0.g1.scope"
 

@@ -13,7 +13,7 @@ from replica_manager.hypervisor.embedded_root import (
     prepare_root,
     reap_machines,
 )
-from replica_manager.hypervisor.hypervisor import DomainRefused
+from replica_manager.hypervisor.interface import DomainRefused
 
 
 def test_a_root_is_private_and_configured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

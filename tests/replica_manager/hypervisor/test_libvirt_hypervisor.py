@@ -18,7 +18,7 @@ import pytest
 from replica_manager.hypervisor.console import CONSOLE_BYTES_MAX
 from replica_manager.hypervisor.domain_process import find_process
 from replica_manager.hypervisor.embedded_root import reap_machines
-from replica_manager.hypervisor.hypervisor import (
+from replica_manager.hypervisor.interface import (
     DiskLeft,
     DomainEvent,
     DomainState,
@@ -28,12 +28,19 @@ from replica_manager.hypervisor.hypervisor import (
 from replica_manager.hypervisor.libvirt_driver import LibvirtConnection
 from replica_manager.hypervisor.libvirt_hypervisor import DISK_FULL, LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
-from replica_manager.hypervisor.probe_guest import PROBE_MARK, stopping_guest
-from replica_manager.hypervisor.virtual_machines import VirtualMachines
-from replica_manager.identifiers import DomainId
-from tests.hypervisor.benches import NAME_PREFIX, Bench, as_test, embedded_qemu, libvirt_test_driver, translated
-from tests.hypervisor.private_libvirtd import private_libvirtd
-from tests.hypervisor.tiny_guest import guest_spec, kernel
+from replica_manager.hypervisor.qemu.probe_guest import PROBE_MARK, stopping_guest
+from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
+from replica_manager.protocol.identifiers import DomainId
+from tests.replica_manager.hypervisor.benches import (
+    NAME_PREFIX,
+    Bench,
+    as_test,
+    embedded_qemu,
+    libvirt_test_driver,
+    translated,
+)
+from tests.replica_manager.hypervisor.private_libvirtd import private_libvirtd
+from tests.replica_manager.hypervisor.tiny_guest import guest_spec, kernel
 
 pytestmark = pytest.mark.vm
 

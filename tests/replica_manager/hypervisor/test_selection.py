@@ -8,15 +8,15 @@ from typing import Literal
 import msgspec
 import pytest
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config, TimeoutsSection
-from replica_manager.hypervisor.domain_xml import disk_cache_of
-from replica_manager.hypervisor.hypervisor import DomainRefused, HypervisorError
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config, TimeoutsSection
+from replica_manager.hypervisor.interface import DomainRefused, HypervisorError
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_selection import libvirt_options
+from replica_manager.hypervisor.qemu.domain_xml import disk_cache_of
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
-from tests.hypervisor.benches import child_spec
+from tests.replica_manager.hypervisor.benches import child_spec
 
 
 def config(hypervisor: dict[str, str], server_uri: str = "") -> Config:

@@ -15,9 +15,9 @@ import pytest
 
 from replica_manager.hypervisor.console import CONSOLE_BYTES_MAX
 from replica_manager.hypervisor.domain_process import find_process
-from replica_manager.hypervisor.hypervisor import DomainEvent, DomainRefused, DomainState, HypervisorError
+from replica_manager.hypervisor.interface import DomainEvent, DomainRefused, DomainState, HypervisorError
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor, is_listening
-from tests.hypervisor.benches import Bench, child_spec, subprocesses
+from tests.replica_manager.hypervisor.benches import Bench, child_spec, subprocesses
 
 WAIT_TIMEOUT_S = 60.0
 
@@ -25,7 +25,7 @@ MANAGER = """
 import asyncio, sys, time
 from pathlib import Path
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
-from tests.hypervisor.benches import child_spec
+from tests.replica_manager.hypervisor.benches import child_spec
 
 async def main():
     hypervisor = SubprocessHypervisor(isolation="none")

@@ -4,8 +4,8 @@ import os
 import shutil
 from pathlib import Path
 
-from replica_manager.hypervisor.hypervisor import DomainSpec
-from replica_manager.identifiers import DomainId
+from replica_manager.hypervisor.interface import DomainSpec
+from replica_manager.protocol.identifiers import DomainId
 
 BUSYBOX = Path("/bin/busybox")
 """Of the Debian package busybox-static."""

@@ -5,11 +5,11 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-from replica_manager.hypervisor.hypervisor import DomainSpec
-from replica_manager.hypervisor.probe_guest import busy_guest
-from replica_manager.identifiers import DomainId
+from replica_manager.hypervisor.interface import DomainSpec
+from replica_manager.hypervisor.qemu.probe_guest import busy_guest
+from replica_manager.protocol.identifiers import DomainId
 
-CACHE = Path(__file__).resolve().parents[2] / "var" / "test-guest"
+CACHE = Path(__file__).resolve().parents[3] / "var" / "test-guest"
 META_PACKAGE = "linux-image-cloud-amd64"
 GUEST_MEMORY_MIB = 128
 

@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from replica_manager.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.port import Outcome, ReplySink, Submission
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 
 PATIENCE_S = 60.0
 REQUEST_BYTES_MAX = 10_000

@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager import event_loop
-from replica_manager.errors import CertificateUnusable
 from replica_manager.intake.arrival import BYTES_PER_S_MIN, PARTIAL_MS_MAX, Arrival, HeldBytes
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected
@@ -20,10 +18,12 @@ from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.http_replies import ends_connection
 from replica_manager.intake.port import Outcome, Submission
 from replica_manager.intake.site_certificate import SiteCertificate
-from replica_manager.large_values import LARGE_BYTES, collect, is_view
-from replica_manager.value_spool import ValueSpool
-from tests.intake.certificates import issue
-from tests.intake.served_port import PATIENCE_S, Run, ServicePort, until
+from replica_manager.system import event_loop
+from replica_manager.system.errors import CertificateUnusable
+from replica_manager.system.large_values import LARGE_BYTES, collect, is_view
+from replica_manager.system.value_spool import ValueSpool
+from tests.replica_manager.intake.certificates import issue
+from tests.replica_manager.intake.served_port import PATIENCE_S, Run, ServicePort, until
 
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 PROXY_LINE = b"PROXY TCP4 192.0.2.7 10.0.0.1 4711 80\r\n"

@@ -5,8 +5,6 @@ import socket
 
 import pytest
 
-from replica_manager import event_loop
-from replica_manager.identifiers import ClientId
 from replica_manager.intake import http_framing
 from replica_manager.intake.arrival import PARTIAL_MS_MAX
 from replica_manager.intake.front_door import FrontDoor
@@ -14,7 +12,17 @@ from replica_manager.intake.http_framing import HEAD_BYTES_MAX
 from replica_manager.intake.http_listener import IDLE_MS_MAX, LINGER_MS_MAX, PIPELINED_MAX, HttpListener
 from replica_manager.intake.port import Outcome, Submission
 from replica_manager.intake.unread_replies import BACKLOG_BYTES_MAX, PAUSE_MS_MAX, STUCK, UnreadReplies
-from tests.intake.served_port import CONNECTIONS_MAX, REQUEST_BYTES_MAX, Run, Served, http_echo, serve, until
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.system import event_loop
+from tests.replica_manager.intake.served_port import (
+    CONNECTIONS_MAX,
+    REQUEST_BYTES_MAX,
+    Run,
+    Served,
+    http_echo,
+    serve,
+    until,
+)
 
 GET = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n"
 LOOPS = pytest.mark.parametrize("run", [asyncio.run, event_loop.run], ids=["asyncio", "chosen"])

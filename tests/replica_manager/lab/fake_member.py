@@ -11,7 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from replica_manager.control.control_socket import ControlSocket
+from replica_manager.server.control.control_socket import ControlSocket
 
 
 async def main(behaviour: str, socket: Path) -> None:

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.control.cell_directories import require_own
-from replica_manager.control.cell_up import bring_up, is_running
-from replica_manager.control.cli.root import spare
-from replica_manager.control.errors import ForeignDirectory
-from replica_manager.control.leftovers import OWNER_MARK, SERVED_MARK, find_marked
-from tests.control.test_cell_processes import FILE, Cell
+from replica_manager.cli.root import spare
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.cleanup import OWNER_MARK, SERVED_MARK, find_marked
+from replica_manager.lab.directories import require_own
+from replica_manager.lab.up import bring_up, is_running
+from replica_manager.protocol.control_errors import ForeignDirectory
+from tests.replica_manager.lab.test_cell_processes import FILE, Cell
 
 pytestmark = pytest.mark.slow
 

@@ -13,16 +13,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from replica_manager.cell_paths import CellPaths, MemberKind
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import discard, plan_down, plan_fresh, take_down
-from replica_manager.control.cell_network import LoopbackNetwork
-from replica_manager.control.cell_restart_plan import Restart
-from replica_manager.control.cell_up import bring_up, is_running, stored_config
-from replica_manager.control.cell_view import look
-from replica_manager.control.errors import ControlTimeout, ForeignDirectory, ProcessError
-from replica_manager.control.leftovers import (
+from replica_manager.admin.cell_view import look
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.config.schema import Config
+from replica_manager.lab.cleanup import (
     OWNER_MARK,
     SERVED_MARK,
     find_machines,
@@ -30,8 +25,13 @@ from replica_manager.control.leftovers import (
     find_mounts,
     has_leftovers,
 )
-from replica_manager.control.process_records import ProcessRecords
-from replica_manager.control.processes import identify, is_alive
+from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down
+from replica_manager.lab.network.cell_network import LoopbackNetwork
+from replica_manager.lab.restart_plan import Restart
+from replica_manager.lab.up import bring_up, is_running, stored_config
+from replica_manager.protocol.control_errors import ControlTimeout, ForeignDirectory, ProcessError
+from replica_manager.records.processes import ProcessRecords
+from replica_manager.system.processes import identify, is_alive
 
 pytestmark = pytest.mark.slow
 

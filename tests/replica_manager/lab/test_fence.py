@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.control.local_fence import fence_local, lock_holders
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
-from replica_manager.control.processes import identify
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.fence import fence_local, lock_holders
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.system.processes import identify
 
 LOG_OWNER = """
 import sys, time
 from pathlib import Path
 from agreement.storage import Put
-from replica_manager.ordering.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stable_log import SqliteStableStorage
 storage = SqliteStableStorage(Path(sys.argv[1]))
 storage.write([Put(b"k", b"v")])
 print("open", flush=True)

@@ -8,20 +8,20 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config_check import load
-from replica_manager.control.cell_directories import claim
-from replica_manager.control.cell_lock import at_work
-from replica_manager.control.cell_up import is_running
-from replica_manager.control.errors import ProcessError
-from tests.control.test_cell_processes import FILE, Cell
-from tests.control.test_cli_process import SPARE, TIMEOUT_S, cell_file, finish, run, start
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.directories import claim
+from replica_manager.lab.lock import at_work
+from replica_manager.lab.up import is_running
+from replica_manager.protocol.control_errors import ProcessError
+from tests.replica_manager.cli.test_cli_process import SPARE, TIMEOUT_S, cell_file, finish, run, start
+from tests.replica_manager.lab.test_cell_processes import FILE, Cell
 
 HOLDER = """\
 import sys
 from pathlib import Path
-from replica_manager.config_check import load
-from replica_manager.control.cell_lock import at_work
+from replica_manager.config.loader import load
+from replica_manager.lab.lock import at_work
 with at_work(load(Path(sys.argv[1])), print):
     print("at work", flush=True)
     sys.stdin.readline()

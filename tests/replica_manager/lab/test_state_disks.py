@@ -15,16 +15,16 @@ import msgspec
 import pytest
 
 from benchmarks.chaos.disk_faults import cut_off, fill, plug_in_again
-from benchmarks.loopback_ports import free_port
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_down, take_down
-from replica_manager.control.cell_network import network_of
-from replica_manager.control.errors import ProcessError
-from replica_manager.control.leftovers import OWNER_MARK
-from replica_manager.control.process_records import ProcessRecords
-from replica_manager.control.state_disks import attach_state_disks, detach_state_disks, find_state_disks
+from benchmarks.harness.loopback_ports import free_port
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.cleanup import OWNER_MARK
+from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.state_disks import attach_state_disks, detach_state_disks, find_state_disks
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.processes import ProcessRecords
 
 pytestmark = [pytest.mark.disk, pytest.mark.slow]
 

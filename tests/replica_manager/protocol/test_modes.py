@@ -5,12 +5,12 @@ Source: SPARE §4.11.1; design "Baselines in the same code base".
 
 import pytest
 
-from agreement.messages import Entry, ServerJoined, ServerLeft
-from replica_manager.cell.cell_state import CellState, encode_joiners
-from replica_manager.cell.entries import CellEntry, Demote, Promote, RecoveryBegun, encode_entry
-from replica_manager.cell.modes import ModeName, mode_of
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from agreement.paxos.messages import Entry, ServerJoined, ServerLeft
+from replica_manager.core.cell.entries import CellEntry, Demote, Promote, RecoveryBegun, encode_entry
+from replica_manager.core.cell.state import CellState, encode_joiners
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.modes import ModeName, mode_of
+from replica_manager.protocol.roles import Role
 
 MODES: tuple[ModeName, ...] = ("spare", "crash", "appbft")
 

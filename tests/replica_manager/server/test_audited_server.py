@@ -5,10 +5,10 @@ from pathlib import Path
 
 from agreement.changes import Entry
 from agreement.output import Delivery, SnapshotInstalled
-from replica_manager.cell.entries import Suspected, encode_entry
-from replica_manager.standing import Standing
-from tests.audit.logs import ServerLog, cell_at
-from tests.replica_manager.test_malformed_peers import OneServer
+from replica_manager.core.cell.entries import Suspected, encode_entry
+from replica_manager.protocol.member_state import Standing
+from tests.replica_manager.core.test_malformed_peers import OneServer
+from tests.replica_manager.records.audit.logs import ServerLog, cell_at
 
 
 def suspicion(sequence: int) -> Delivery:

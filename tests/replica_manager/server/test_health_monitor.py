@@ -4,13 +4,13 @@ import random
 from typing import cast
 
 from agreement.identifiers import Identity, MemberId
-from agreement.node import Node
-from agreement.settings import AgreementSettings
-from replica_manager.health.judgement import Facts
-from replica_manager.health.monitor import LOOK_MS, HealthMonitor
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import Links
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from agreement.paxos.node import Node
+from agreement.paxos.settings import AgreementSettings
+from replica_manager.core.health.judgement import Facts
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import Links
+from replica_manager.server.health_monitor import LOOK_MS, HealthMonitor
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
 ACTIVE = cast(tuple[DomainId, ...], ("s0.g1", "s1.g1"))

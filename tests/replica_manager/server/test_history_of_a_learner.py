@@ -1,10 +1,10 @@
 """A server that comes back reads the history, in which a former self of it lived."""
 
 from agreement.changes import ServerJoined, ServerLeft
-from replica_manager.cell.cell_state import encode_joiners
-from replica_manager.manager_core import ManagerCore
-from replica_manager.standing import Standing
-from tests.replica_manager.lockstep_cell import core_settings
+from replica_manager.core.cell.state import encode_joiners
+from replica_manager.core.manager import ManagerCore
+from replica_manager.protocol.member_state import Standing
+from tests.replica_manager.core.lockstep_cell import core_settings
 
 OWN, PEER = 1, 0
 NEW_LIFE = 1_700_000_000_000_000

@@ -11,18 +11,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agreement.changes import Entry
-from exec_wrapper.wire import Executed, FromWrapper, Pong, StateSet, Synced, ToWrapper, WrapperHello
-from replica_manager.cell.entries import RecoveryPoint, encode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.execution.errors import LinkError
-from replica_manager.execution.feed import PowerAction
-from replica_manager.execution.local_domains import DomainLink, LocalDomains
-from replica_manager.hypervisor.hypervisor import DiskLeft, DomainSpec, DomainState, HypervisorUnavailable
-from replica_manager.identifiers import DomainId
+from exec_wrapper.protocol.wire import Executed, FromWrapper, Pong, StateSet, Synced, ToWrapper, WrapperHello
+from replica_manager.core.cell.entries import RecoveryPoint, encode_entry
+from replica_manager.core.execution.errors import LinkError
+from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.manager import ManagerCore
+from replica_manager.hypervisor.interface import DiskLeft, DomainSpec, DomainState, HypervisorUnavailable
 from replica_manager.intake.port import Outcome
-from replica_manager.manager_core import ManagerCore
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
 from tests.exec_wrapper.message_strategies import from_wrapper
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_domain import FakeDomain
 from tests.simulation.fake_hypervisor import FakeHypervisor
 
@@ -411,8 +411,8 @@ def test_a_boot_that_has_used_half_its_time_gets_a_full_share(
 
 
 def test_a_background_domain_that_starves_gets_a_full_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replica_manager.execution.local_domains.slowdown", lambda: 5.0)
-    monkeypatch.setattr("replica_manager.faults.starvation.WINDOW_S", 0.01)
+    monkeypatch.setattr("replica_manager.server.domains.local_domains.slowdown", lambda: 5.0)
+    monkeypatch.setattr("replica_manager.core.faults.starvation.WINDOW_S", 0.01)
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()

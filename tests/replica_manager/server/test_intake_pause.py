@@ -2,7 +2,7 @@
 
 import asyncio
 
-from replica_manager.intake_pause import IntakePause
+from replica_manager.server.intake_pause import IntakePause
 
 
 def test_a_pause_is_reported_only_when_no_request_is_open_and_ends_with_its_last_holder() -> None:

@@ -7,14 +7,14 @@ import tracemalloc
 
 import pytest
 
-from exec_wrapper.wire import Executed, FromWrapper, ToWrapper
-from replica_manager.cell.client_table import ClientTable
-from replica_manager.execution import open_answers
-from replica_manager.execution.request_log import KEPT_FOR_EXPLANATION, RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
+from exec_wrapper.protocol.wire import Executed, FromWrapper, ToWrapper
+from replica_manager.core.cell.client_table import ClientTable
+from replica_manager.core.execution import open_answers
+from replica_manager.core.execution.request_log import KEPT_FOR_EXPLANATION, RequestLog, RequestRecord
+from replica_manager.core.manager import ManagerCore
 from replica_manager.intake.port import Outcome, Submission
-from replica_manager.manager_core import ManagerCore
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_domain import FakeDomain
 
 
@@ -195,7 +195,7 @@ def test_a_full_client_table_is_small() -> None:
 
 def test_a_manager_does_not_load_what_only_others_need() -> None:
     """libvirt and the library that makes certificates are 12 MiB each, in every manager and witness."""
-    program = "import sys, replica_manager.wiring, replica_manager.witness_server; print(*sys.modules)"
+    program = "import sys, replica_manager.server.assembly, replica_manager.server.witness; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     assert "sqlalchemy" in loaded
     assert not {"libvirt", "cryptography", "pyroute2", "rich"} & set(loaded)

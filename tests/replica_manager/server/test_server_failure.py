@@ -14,14 +14,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from benchmarks.loopback_ports import free_port
-from replica_manager import event_loop
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.control.cell_up import issue_keys
-from replica_manager.control.member_process import PUBLISH_VARIABLE
-from replica_manager.wiring import run_server
+from benchmarks.harness.loopback_ports import free_port
+from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.lab.member_process import PUBLISH_VARIABLE
+from replica_manager.lab.up import issue_keys
+from replica_manager.server.assembly import run_server
+from replica_manager.system import event_loop
 
 pytestmark = pytest.mark.slow
 PATIENCE_S = 60.0

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.loopback_ports import free_port
-from benchmarks.null_cell import NullCell
+from benchmarks.harness.cell import NullCell
+from benchmarks.harness.loopback_ports import free_port
 from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get, encode_set
 from images.fault_orders import FaultKind, FaultOrder, key_value_read, key_value_write, treacherous_command
 from replica_manager.client.framed_client import FramedClient
-from replica_manager.config_addresses import parse_address
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_down, take_down
-from replica_manager.control.cell_network import LoopbackNetwork
-from replica_manager.control.cell_up import bring_up
+from replica_manager.config.loader import load
 from replica_manager.intake.port import Outcome
+from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.network.cell_network import LoopbackNetwork
+from replica_manager.lab.up import bring_up
+from replica_manager.protocol.addresses import parse_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -14,15 +14,15 @@ import msgspec
 import pytest
 
 from agreement.identifiers import Identity, MemberId
-from agreement.records import PREFIX, PREFIX_END, read_storage
-from replica_manager.cell_paths import CellPaths
-from replica_manager.config import CellSection, Config, ServerSection, ServiceSection, WitnessSection
-from replica_manager.control.errors import AlreadyRuns
-from replica_manager.errors import CellHasServed
-from replica_manager.ordering.errors import RefusalReason, TransportError
-from replica_manager.ordering.peer_port import PeerRefused
-from replica_manager.witness_server import WitnessServer, named
-from tests.ordering.peers import S0, S1, W0, Recorder, addresses, make_keys, make_transport, until
+from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import CellSection, Config, ServerSection, ServiceSection, WitnessSection
+from replica_manager.protocol.control_errors import AlreadyRuns
+from replica_manager.server.peers.errors import RefusalReason, TransportError
+from replica_manager.server.peers.interface import PeerRefused
+from replica_manager.server.witness import WitnessServer, named
+from replica_manager.system.errors import CellHasServed
+from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, make_transport, until
 
 Durability = Literal["sync", "async", "none"]
 
@@ -184,8 +184,8 @@ PROCESS = """
 import asyncio, sys
 import msgspec
 from pathlib import Path
-from replica_manager.config import Config
-from replica_manager.witness_server import run_witness
+from replica_manager.config.schema import Config
+from replica_manager.server.witness import run_witness
 config = msgspec.json.decode(sys.argv[1], type=Config, dec_hook=lambda wanted, value: wanted(value))
 sys.exit(asyncio.run(run_witness(config, 0, lambda kind, data: print(kind, flush=True), is_born=True)))
 """

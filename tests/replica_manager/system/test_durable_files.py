@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.durable_files import make_mark, replace_file
+from replica_manager.system.durable_files import make_mark, replace_file
 
 
 def test_a_file_is_private_and_has_the_new_content_alone(tmp_path: Path) -> None:

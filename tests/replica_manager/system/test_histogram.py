@@ -2,7 +2,7 @@
 
 import pytest
 
-from replica_manager.ordering.histogram import BUCKET_COUNT, DurationHistogram
+from replica_manager.system.histogram import BUCKET_COUNT, DurationHistogram
 
 
 @pytest.mark.parametrize("index", range(BUCKET_COUNT - 1))

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from replica_manager import host_load
-from replica_manager.host_load import LoadTimer, load_timeout
+from replica_manager.system import host_load
+from replica_manager.system.host_load import LoadTimer, load_timeout
 
 
 @pytest.mark.parametrize(

@@ -11,30 +11,30 @@ from pathlib import Path
 import pytest
 
 from agreement.identifiers import MemberId
-from exec_wrapper.framing import WireError, decode_from_wrapper, encode_frame
-from exec_wrapper.wire import ApplyUpdates, Execute, Executed, Synced, ToWrapper
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import Fragment
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.errors import FeedMisuse
-from replica_manager.execution.large_frames import LargeFrameDecoder, frame_parts
-from replica_manager.execution.open_answers import SPOOLED_BYTES_LIMIT, OpenAnswers
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.faults.stall_clock import StallClock
-from replica_manager.identifiers import ClientId
-from replica_manager.intake.admission import Admission
-from replica_manager.intake.large_requests import LargeRequests
+from exec_wrapper.protocol.framing import WireError, decode_from_wrapper, encode_frame
+from exec_wrapper.protocol.wire import ApplyUpdates, Execute, Executed, Synced, ToWrapper
+from replica_manager.core.admission.admission import Admission
+from replica_manager.core.admission.large_requests import LargeRequests
+from replica_manager.core.admission.reply_cache import ReplyCache
+from replica_manager.core.cell.entries import Fragment
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.open_answers import SPOOLED_BYTES_LIMIT, OpenAnswers
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.faults.stall_clock import StallClock
+from replica_manager.core.fragmentation import Fragmenting, FragmentSettings
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.transfer.results import ResultTransfer
 from replica_manager.intake.port import Outcome, Submission
-from replica_manager.intake.reply_cache import ReplyCache
-from replica_manager.large_values import LARGE_BYTES, MemoryBuffer, collect, is_equal, is_view, view_of
-from replica_manager.log_keeping import LogKeeping
-from replica_manager.ordering.fragmenting import Fragmenting, FragmentSettings
-from replica_manager.ordering.result_transfer import ResultTransfer
-from replica_manager.ordering.waiting_snapshots import GAP_WAIT_MS_MAX, WaitingSnapshots
-from replica_manager.peer_messages import Result, ResultPart, ResultReceived
-from replica_manager.standing import Standing
-from replica_manager.value_spool import ValueSpool
-from tests.replica_manager.lockstep_cell import RecordingSink
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import Result, ResultPart, ResultReceived
+from replica_manager.server.domains.large_frames import LargeFrameDecoder, frame_parts
+from replica_manager.server.ordering.waiting_snapshots import GAP_WAIT_MS_MAX, WaitingSnapshots
+from replica_manager.server.storage.compaction import LogKeeping
+from replica_manager.system.large_values import LARGE_BYTES, MemoryBuffer, collect, is_equal, is_view, view_of
+from replica_manager.system.value_spool import ValueSpool
+from tests.replica_manager.core.lockstep_cell import RecordingSink
 
 LARGE = random.Random(1).randbytes(3 * LARGE_BYTES + 5)
 TINY = FragmentSettings(entry_bytes_max=100, fragment_bytes=40, in_flight_max=3)

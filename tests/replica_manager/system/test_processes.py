@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from replica_manager.control.processes import (
+from replica_manager.system.processes import (
     ProcessIdentity,
     end_all,
     find_processes,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from replica_manager.random_bytes import BLOCK_BYTES, RandomBytes
+from replica_manager.system.random_bytes import BLOCK_BYTES, RandomBytes
 
 
 @pytest.mark.parametrize("count", [16, 17, BLOCK_BYTES, BLOCK_BYTES + 1])

@@ -11,7 +11,7 @@ from rubis_adapter.client_emulator.interactions import Interaction
 from rubis_adapter.client_emulator.replies import FailedRequest, Reply, found_nothing, judge
 from rubis_adapter.client_emulator.requests import HttpRequest, RequestBuilder
 from rubis_adapter.tiers.service_processes import DatabaseKind
-from tests.rubis_emulator.native_site import NativeSite
+from tests.rubis_adapter.client_emulator.native_site import NativeSite
 
 pytestmark = pytest.mark.db
 

@@ -24,7 +24,7 @@ from rubis_adapter.client_emulator import (
 from rubis_adapter.client_emulator.__main__ import main
 from rubis_adapter.client_emulator.emulation import require_descriptors
 from rubis_adapter.client_emulator.interactions import MODIFYING, Interaction
-from tests.rubis_emulator.small_site import Answer, SeenRequest, SmallSite, http, page_for
+from tests.rubis_adapter.client_emulator.small_site import Answer, SeenRequest, SmallSite, http, page_for
 
 pytestmark = pytest.mark.slow
 

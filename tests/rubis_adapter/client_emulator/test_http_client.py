@@ -8,7 +8,7 @@ import pytest
 from rubis_adapter.client_emulator.http_client import HttpClient
 from rubis_adapter.client_emulator.replies import FailedRequest, Failure, Reply
 from rubis_adapter.client_emulator.requests import HttpRequest
-from tests.rubis_emulator.small_site import Answer, SeenRequest, SmallSite, http, page_for
+from tests.rubis_adapter.client_emulator.small_site import Answer, SeenRequest, SmallSite, http, page_for
 
 PATIENT_S = 60.0
 """A time-out that no test waits for."""

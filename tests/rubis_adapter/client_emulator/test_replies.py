@@ -15,7 +15,7 @@ from rubis_adapter.client_emulator.replies import (
     found_nothing,
     judge,
 )
-from tests.rubis_emulator.small_site import http
+from tests.rubis_adapter.client_emulator.small_site import http
 
 
 def read(reader: ReplyReader, data: bytes, pieces: list[int]) -> Reply | None:

@@ -8,7 +8,7 @@ import pytest
 from rubis_adapter.client_emulator.interactions import MODIFYING, STATIC, Interaction
 from rubis_adapter.client_emulator.requests import HttpRequest, RequestBuilder, new_nickname
 from rubis_adapter.population.data_sets import CATEGORIES, REGIONS
-from tests.rubis_emulator.small_site import PAGE
+from tests.rubis_adapter.client_emulator.small_site import PAGE
 
 FULL_PAGE = PAGE.encode()
 SERVLETS = "/rubis_servlets/servlet/edu.rice.rubis.servlets."

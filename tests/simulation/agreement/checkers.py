@@ -6,9 +6,9 @@ from collections.abc import Iterable
 import msgspec
 
 from agreement.changes import Change, Entry
-from agreement.configuration import Configuration
 from agreement.identifiers import Identity, number_follows
 from agreement.output import Delivery
+from agreement.paxos.configuration import Configuration
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -5,17 +5,17 @@ import heapq
 import random
 from collections.abc import Callable
 
-from agreement.birth import Start
 from agreement.changes import decode_batch
-from agreement.configuration import Configuration
-from agreement.context import Role
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Message, ServerLeft
-from agreement.node import Node
 from agreement.output import Event, Output, ServerSuspected
-from agreement.progress import Progress, Seen
-from agreement.records import PREFIX, PREFIX_END, read_storage
-from agreement.witness import Witness
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.context import Role
+from agreement.paxos.messages import Message, ServerLeft
+from agreement.paxos.node import Node
+from agreement.paxos.progress import Progress, Seen
+from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
+from agreement.paxos.startup import Start
+from agreement.paxos.witness import Witness
 from tests.simulation.agreement.checkers import Checkers
 from tests.simulation.agreement.network import SimulatedNetwork
 from tests.simulation.agreement.options import Options

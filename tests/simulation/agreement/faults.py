@@ -2,9 +2,9 @@
 
 import random
 
-from agreement.context import Role
 from agreement.identifiers import MemberId
-from agreement.node import Node
+from agreement.paxos.context import Role
+from agreement.paxos.node import Node
 from tests.simulation.agreement.cluster import Cluster
 
 OPERATOR_INTERVAL_MS = 500

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable, Iterable
 
 from agreement.identifiers import MemberId
-from agreement.messages import Message, decode_message, encode_message
+from agreement.paxos.messages import Message, decode_message, encode_message
 from tests.simulation.agreement.options import Options
 
 

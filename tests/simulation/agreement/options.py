@@ -3,7 +3,7 @@
 import random
 from dataclasses import dataclass
 
-from agreement.settings import AgreementSettings
+from agreement.paxos.settings import AgreementSettings
 
 
 @dataclass(frozen=True, slots=True)

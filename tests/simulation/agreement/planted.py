@@ -3,14 +3,14 @@
 Each class is the correct code but for the one rule that it leaves out.
 """
 
-from agreement.configuration import Configuration, Seat
-from agreement.context import Role
-from agreement.electing import Electing
 from agreement.identifiers import Ballot
-from agreement.node import Node
-from agreement.proposer import Campaign
-from agreement.routing import Router
-from agreement.witness import Witness
+from agreement.paxos.configuration import Configuration, Seat
+from agreement.paxos.context import Role
+from agreement.paxos.election import Electing
+from agreement.paxos.node import Node
+from agreement.paxos.proposer import Campaign
+from agreement.paxos.routing import Router
+from agreement.paxos.witness import Witness
 from tests.simulation.agreement.cluster import Cluster
 
 

@@ -6,18 +6,18 @@ from typing import Protocol
 
 import msgspec
 
-from agreement.birth import Start
-from agreement.configuration import Configuration
-from agreement.context import Role
 from agreement.errors import ProposalError
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Message, ServerJoined
-from agreement.node import Node
 from agreement.output import Event, Output, RejoinNeeded, Removed, SnapshotInstalled, SnapshotWanted
-from agreement.progress import Progress, Run, with_run
-from agreement.records import PREFIX, PREFIX_END, StoredState, read_storage
-from agreement.settings import AgreementSettings
-from agreement.witness import Witness
+from agreement.paxos.configuration import Configuration
+from agreement.paxos.context import Role
+from agreement.paxos.messages import Message, ServerJoined
+from agreement.paxos.node import Node
+from agreement.paxos.progress import Progress, Run, with_run
+from agreement.paxos.records import PREFIX, PREFIX_END, StoredState, read_storage
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.startup import Start
+from agreement.paxos.witness import Witness
 from tests.simulation.agreement.checkers import Checkers, Violation
 from tests.simulation.agreement.options import Options
 from tests.simulation.fake_storage import FakeStableStorage

@@ -4,8 +4,8 @@ import random
 from dataclasses import dataclass
 
 from agreement.identifiers import MemberId
-from agreement.messages import ServerJoined, ServerLeft, WitnessReplaced
-from agreement.node import Node
+from agreement.paxos.messages import ServerJoined, ServerLeft, WitnessReplaced
+from agreement.paxos.node import Node
 from tests.simulation.agreement.checkers import Violation
 from tests.simulation.agreement.cluster import Cluster
 from tests.simulation.agreement.faults import Faults, Operator

@@ -10,8 +10,8 @@ Source: design "Fault model and promises" (`S1` of its list of traps).
 
 from collections.abc import Sequence
 
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 from tests.simulation.cell.images import runs_bad_image
 from tests.simulation.cell.rest import missing_redundancy
 from tests.simulation.cell.server import SimulatedServer

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 from agreement.changes import Entry
 from agreement.identifiers import NUMBER_MASK
 from benchmarks.linearizability.checker import check
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import Effect, RequestAccepted, RequestResolved
-from replica_manager.cell.modes import Mode
-from replica_manager.faults.laggards import LagSettings
-from replica_manager.manager_core import LAG_FACTOR
-from replica_manager.voting.vote_count import vote_digest
+from replica_manager.core.cell.effects import Effect, RequestAccepted, RequestResolved
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.manager import LAG_FACTOR
+from replica_manager.core.membership.lag_monitor import LagSettings
+from replica_manager.core.voting.vote_count import vote_digest
+from replica_manager.protocol.modes import Mode
 from tests.simulation.cell.history import History, Operation
 from tests.simulation.cell.registers import RegisterModel, as_operations
 from tests.simulation.cell.rules import require

@@ -8,9 +8,9 @@ from functools import partial
 from typing import TypeVar
 
 from agreement.changes import ServerLeft
-from replica_manager.cell.copies import copies, has_enough_without
-from replica_manager.cell.revival import is_reviving
-from replica_manager.standing import Standing
+from replica_manager.core.cell.copies import copies, has_enough_without
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.protocol.member_state import Standing
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.client import SimulatedClient
 from tests.simulation.cell.member import SimulatedWitness

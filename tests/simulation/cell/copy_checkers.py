@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.history import History
 from tests.simulation.cell.rules import require

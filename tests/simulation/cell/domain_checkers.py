@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.cell.roll_out_entries import UNPROVEN
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.execution.tentative_feed import TentativeFeed
-from replica_manager.identifiers import DomainId, server_of
+from replica_manager.core.cell.transitions.rollout import UNPROVEN
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.tentative_feed import TentativeFeed
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.roles import DomainRecord, Role
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.history import KILLED_BY_REQUEST, History
 from tests.simulation.cell.nondeterminism import RewindingDomain

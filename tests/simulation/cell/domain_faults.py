@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from functools import partial
 
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.misbehaviour import (
     FRESH_KINDS,

@@ -4,8 +4,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from exec_wrapper.wire import Pong, SetState, StateSet, ToWrapper
-from replica_manager.core_output import ExportFailed
+from exec_wrapper.protocol.wire import Pong, SetState, StateSet, ToWrapper
+from replica_manager.core.output import ExportFailed
 from tests.simulation.fake_domain import FakeDomain
 
 if TYPE_CHECKING:

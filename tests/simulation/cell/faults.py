@@ -6,9 +6,9 @@ What the bound does not allow yet waits until redundancy is whole again, so that
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT
-from replica_manager.cell.revival import is_reviving
-from replica_manager.recovery.rebooting import LEAVE_MS
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.membership.reboot import LEAVE_MS
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.client import SimulatedClient
 from tests.simulation.cell.common_causes import CommonCauses

@@ -6,11 +6,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agreement.changes import Change, Entry
-from replica_manager.cell.effects import RequestResolved
-from replica_manager.cell.entries import Request, decode_entry
-from replica_manager.cell.recoveries import RESILIENT
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.effects import RequestResolved
+from replica_manager.core.cell.entries import Request, decode_entry
+from replica_manager.core.cell.recoveries import RESILIENT
 from replica_manager.intake.port import Outcome
+from replica_manager.protocol.identifiers import DomainId
 from tests.simulation.cell.images import BAD_KINDS
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.named_events import names_of

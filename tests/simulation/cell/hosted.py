@@ -4,10 +4,10 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from exec_wrapper.wire import ApplyUpdates, Execute, SetPart, SetState, Sync, TakeState, ToWrapper
-from replica_manager.execution.domain_answers import GAVE_UP
-from replica_manager.execution.feed import PowerAction
-from replica_manager.identifiers import DomainId
+from exec_wrapper.protocol.wire import ApplyUpdates, Execute, SetPart, SetState, Sync, TakeState, ToWrapper
+from replica_manager.core.domain_answers import GAVE_UP
+from replica_manager.core.execution.feed import PowerAction
+from replica_manager.protocol.identifiers import DomainId
 from tests.simulation.cell.copy_checkers import check_copies_remain
 from tests.simulation.cell.history import KILLED_BY_REQUEST
 from tests.simulation.cell.images import check_alone, is_bad, newest_format

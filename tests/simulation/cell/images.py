@@ -10,8 +10,8 @@ Source: design "Choice and evolution" (`M5` of its list of traps).
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 from tests.simulation.cell.misbehaviour import (
     DiesOf,
     Garbage,

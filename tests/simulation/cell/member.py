@@ -4,12 +4,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from agreement.identifiers import Identity, MemberId
-from agreement.node import Node
 from agreement.output import SnapshotInstalled
-from agreement.records import PREFIX, PREFIX_END
-from agreement.settings import AgreementSettings
+from agreement.paxos.node import Node
+from agreement.paxos.records import PREFIX, PREFIX_END
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.witness import Witness
 from agreement.storage import Write
-from agreement.witness import Witness
 from tests.simulation.cell.network import Network
 from tests.simulation.cell.world import World
 from tests.simulation.fake_storage import FakeStableStorage

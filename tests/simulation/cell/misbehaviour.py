@@ -7,7 +7,7 @@ tests equivocate at the voter.)
 
 import random
 
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.wire import (
     Applied,
     Execute,
     Executed,

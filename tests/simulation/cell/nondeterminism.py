@@ -2,7 +2,17 @@
 
 import random
 
-from exec_wrapper.wire import Execute, Executed, FromWrapper, Rewind, Rewound, Sync, SyncBefore, Synced, ToWrapper
+from exec_wrapper.protocol.wire import (
+    Execute,
+    Executed,
+    FromWrapper,
+    Rewind,
+    Rewound,
+    Sync,
+    SyncBefore,
+    Synced,
+    ToWrapper,
+)
 from tests.simulation.fake_domain import FakeDisk, FakeDomain
 
 CHOICES = {b"coin": 2, b"noise": 40, b"flip": 2, b"salt": 40, b"stamp": 40, b"maybe": 2}

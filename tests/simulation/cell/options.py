@@ -5,17 +5,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from agreement.settings import AgreementSettings
-from replica_manager.cell.modes import Mode, ModeName, mode_of
-from replica_manager.core_settings import CoreSettings
-from replica_manager.execution.feed import FeedSettings
-from replica_manager.faults.fault_handling import FaultSettings
-from replica_manager.faults.laggards import LagSettings
-from replica_manager.faults.watch import WatchSettings
-from replica_manager.protocol_version import NEWEST_VERSION, OLDEST_VERSION
-from replica_manager.recovery.proactive_recovery import RecoverySettings
-from replica_manager.recovery.repair_settings import RepairSettings
-from replica_manager.voting.disputes import DisputeSettings
+from agreement.paxos.settings import AgreementSettings
+from replica_manager.core.execution.feed import FeedSettings
+from replica_manager.core.faults.fault_handling import FaultSettings
+from replica_manager.core.faults.watch import WatchSettings
+from replica_manager.core.membership.lag_monitor import LagSettings
+from replica_manager.core.recovery.proactive_recovery import RecoverySettings
+from replica_manager.core.settings import CoreSettings
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.core.voting.disputes import DisputeSettings
+from replica_manager.protocol.modes import Mode, ModeName, mode_of
+from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
 from tests.simulation.cell.misbehaviour import KINDS
 
 ALL_END, DISKS_FILL, SHUTDOWN, POISON = COMMON_CAUSES = ("all end", "disks fill", "shutdown", "repeated poison")

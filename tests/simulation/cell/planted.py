@@ -9,27 +9,27 @@ from typing import Any
 from msgspec.structs import replace
 
 from agreement.changes import Batch, Entry
-from agreement.log import Log
 from agreement.output import Delivery
-from exec_wrapper.wire import Execute, Executed, StatePart, ToWrapper
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.client_table import ClientTable, Verdict
-from replica_manager.cell.effects import Effect, RoleChanged
-from replica_manager.cell.entries import Progress
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.intake.admission import Admission
+from agreement.paxos.log import Log
+from exec_wrapper.protocol.wire import Execute, Executed, StatePart, ToWrapper
+from replica_manager.core.admission.admission import Admission
+from replica_manager.core.cell.client_table import ClientTable, Verdict
+from replica_manager.core.cell.effects import Effect, RoleChanged
+from replica_manager.core.cell.entries import Progress
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.retention import Retention
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.voting.catch_up import CatchUp
+from replica_manager.core.voting.value_exchange import ValueExchange
+from replica_manager.core.voting.voter import Voter
 from replica_manager.intake.port import ReplySink, Submission
-from replica_manager.manager_core import ManagerCore
-from replica_manager.peer_messages import StableNotice
-from replica_manager.updates.retention import Retention
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.catch_up import CatchUp
-from replica_manager.voting.value_exchange import ValueExchange
-from replica_manager.voting.voter import Voter
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.peer_messages import StableNotice
+from replica_manager.protocol.roles import Role
 from tests.simulation.cell.canary import Canary, Plant, in_part
 from tests.simulation.cell.planted_faults import FAULT_CANARIES, has
 from tests.simulation.cell.planted_restarts import RESTART_CANARIES

@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Iterator, Mapping
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.domain_table import DomainTable
-from replica_manager.cell.effects import DomainSuspected, Effect, RequestHeld, RequestKilled, RoleChanged
-from replica_manager.cell.entries import (
+from replica_manager.core.admission.gate import IntakeGate
+from replica_manager.core.cell.domain_table import DomainTable
+from replica_manager.core.cell.effects import DomainSuspected, Effect, RequestHeld, RequestKilled, RoleChanged
+from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     Demote,
@@ -14,31 +14,31 @@ from replica_manager.cell.entries import (
     Stopped,
     encode_entry,
 )
-from replica_manager.cell.poison import Death, Poison
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import StatePoint
-from replica_manager.core_output import CoreOutput, NamedEvent
-from replica_manager.execution.feed import Feed
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.faults.fault_handling import FaultHandling
-from replica_manager.faults.laggards import Laggards
-from replica_manager.faults.resolving import Resolving
-from replica_manager.faults.watch import DomainWatch
-from replica_manager.identifiers import DomainId
-from replica_manager.intake.gate import IntakeGate
-from replica_manager.manager_core import ManagerCore
-from replica_manager.membership import Membership
-from replica_manager.recovery.booting import Booting
-from replica_manager.recovery.export import Export
-from replica_manager.recovery.filling import Filling
-from replica_manager.recovery.fresh_domain import FreshDomain
-from replica_manager.recovery.repair import Repair
-from replica_manager.recovery.state_vote import StateVote
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.version_raising import VersionRaising
-from replica_manager.voting.catch_up import CatchUp
-from replica_manager.voting.vote_count import Pending, VoteOutcome
-from replica_manager.voting.voter import Contradiction
+from replica_manager.core.cell.poison import Death, Poison
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import StatePoint
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.faults.fault_handling import FaultHandling
+from replica_manager.core.faults.resolution import Resolving
+from replica_manager.core.faults.watch import DomainWatch
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.membership.lag_monitor import Laggards
+from replica_manager.core.membership.membership import Membership
+from replica_manager.core.membership.version_upgrade import VersionRaising
+from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.recovery.boot import Booting
+from replica_manager.core.recovery.fresh_domain import FreshDomain
+from replica_manager.core.recovery.repair import Repair
+from replica_manager.core.transfer.export import Export
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.core.voting.catch_up import CatchUp
+from replica_manager.core.voting.vote_count import Pending, VoteOutcome
+from replica_manager.core.voting.voter import Contradiction
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 from tests.simulation.cell.canary import Canary, Plant, in_part
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.server import SimulatedServer

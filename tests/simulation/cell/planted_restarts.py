@@ -2,26 +2,26 @@
 
 from collections.abc import Callable
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import CellRestarted
-from replica_manager.cell.entries import DomainReady, encode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed
-from replica_manager.identifiers import DomainId
-from replica_manager.log_keeping import LogKeeping, LogStep
-from replica_manager.manager_core import ManagerCore
-from replica_manager.membership import Membership
-from replica_manager.recovery.booting import Booting
-from replica_manager.recovery.cell_restart import CellRestart
-from replica_manager.recovery.deletion import DeletionRule
-from replica_manager.recovery.filling import Filling
-from replica_manager.recovery.fresh_domain import FreshDomain
-from replica_manager.recovery.fresh_need import FreshNeed
-from replica_manager.recovery.repair import Repair
-from replica_manager.recovery.state_vote import StateVote
-from replica_manager.standing import Standing
-from replica_manager.updates.retention import Retention
+from replica_manager.core.cell.effects import CellRestarted
+from replica_manager.core.cell.entries import DomainReady, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.retention import Retention
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.membership.cell_restart import CellRestart
+from replica_manager.core.membership.membership import Membership
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.recovery.boot import Booting
+from replica_manager.core.recovery.deletion import DeletionRule
+from replica_manager.core.recovery.fresh_domain import FreshDomain
+from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.recovery.repair import Repair
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.roles import Role
+from replica_manager.server.storage.compaction import LogKeeping, LogStep
 from tests.simulation.cell.canary import Canary, Plant, in_part
 from tests.simulation.cell.options import ALL_END, Options
 from tests.simulation.cell.server import SimulatedServer

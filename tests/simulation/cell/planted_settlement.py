@@ -1,14 +1,14 @@
 """The rules of best-effort determinism, taken out one at a time."""
 
-from exec_wrapper.wire import SyncBefore, ToWrapper
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.request_log import RequestRecord
-from replica_manager.execution.tentative_feed import TentativeFeed
-from replica_manager.voting.disputes import Disputes
-from replica_manager.voting.settling_voter import SettlingVoter
-from replica_manager.voting.split_votes import VOID, is_write, judge_split_votes
-from replica_manager.voting.vote_count import Stable, VoteOutcome
+from exec_wrapper.protocol.wire import SyncBefore, ToWrapper
+from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.execution.tentative_feed import TentativeFeed
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.voting.disputes import Disputes
+from replica_manager.core.voting.settling_voter import SettlingVoter
+from replica_manager.core.voting.split_votes import VOID, is_write, judge_split_votes
+from replica_manager.core.voting.vote_count import Stable, VoteOutcome
+from replica_manager.protocol.roles import Role
 from tests.simulation.cell.canary import Canary, Plant, in_part
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.server import SimulatedServer

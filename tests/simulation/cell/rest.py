@@ -4,13 +4,13 @@ from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
 from agreement.changes import Change, Entry
-from agreement.node import Node
-from replica_manager.cell.entries import Progress, Suspected, decode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.execution.feed import Feed, Power
-from replica_manager.faults.role_plan import plan_roles
-from replica_manager.manager_core import ManagerCore
-from replica_manager.standing import Standing
+from agreement.paxos.node import Node
+from replica_manager.core.cell.entries import Progress, Suspected, decode_entry
+from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.faults.role_plan import plan_roles
+from replica_manager.core.manager import ManagerCore
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.roles import Role
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.rules import require
 

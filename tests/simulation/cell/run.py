@@ -4,7 +4,7 @@ from dataclasses import asdict
 from typing import Any
 
 from agreement.identifiers import Identity, MemberId
-from replica_manager.cell.modes import ModeName
+from replica_manager.protocol.modes import ModeName
 from tests.simulation.cell import checkers, domain_checkers, rest
 from tests.simulation.cell.canary import Plant
 from tests.simulation.cell.checkers import Model

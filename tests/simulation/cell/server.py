@@ -12,25 +12,25 @@ from typing import Any
 from agreement.changes import Change, ServerJoined, ServerLeft
 from agreement.errors import ProposalError
 from agreement.identifiers import Identity, MemberId
-from agreement.node import Node
 from agreement.output import RejoinNeeded, Removed, SnapshotInstalled, SnapshotWanted
-from agreement.records import PREFIX, PREFIX_END
-from replica_manager.cell.cell_state import CellState, encode_joiners
-from replica_manager.cell.effects import RequestResolved
-from replica_manager.cell.revival import FIRST_VERSION_OF_REVIVAL
-from replica_manager.cell.settlement import DISSENT
-from replica_manager.cell_checkpoints import delete_all_checkpoints
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.request_log import RequestRecord
-from replica_manager.identifiers import DomainId
+from agreement.paxos.node import Node
+from agreement.paxos.records import PREFIX, PREFIX_END
+from replica_manager.core.cell.effects import RequestResolved
+from replica_manager.core.cell.revival import FIRST_VERSION_OF_REVIVAL
+from replica_manager.core.cell.settlement import DISSENT
+from replica_manager.core.cell.state import CellState, encode_joiners
+from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
 from replica_manager.intake.port import ReplySink, Submission
-from replica_manager.log_keeping import LogKeeping, LogStep
-from replica_manager.manager_core import ManagerCore
-from replica_manager.memory import Memory, recall
-from replica_manager.peer_messages import ManagerMessage, Part, Position, Presence
-from replica_manager.protocol_version import ProgramTooOld
-from replica_manager.server_settings import lower_timestamp
-from replica_manager.standing import Standing
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position, Presence
+from replica_manager.protocol.version import ProgramTooOld
+from replica_manager.server.settings import lower_timestamp
+from replica_manager.server.storage.compaction import LogKeeping, LogStep
+from replica_manager.server.storage.snapshots import delete_all_checkpoints
+from replica_manager.server.storage.stored_state import Memory, recall
 from tests.simulation.cell.checkers import SKEW_US
 from tests.simulation.cell.domain_checkers import check_can_go_on, check_log_is_kept
 from tests.simulation.cell.exported import ExportedFile

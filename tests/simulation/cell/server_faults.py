@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from replica_manager.standing import Standing
+from replica_manager.protocol.member_state import Standing
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.member import SimulatedWitness
 from tests.simulation.cell.options import Options

@@ -5,11 +5,11 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
-from replica_manager.cell.effects import Effect, RequestAccepted, RequestDecided
-from replica_manager.cell.entries import Settle, Void
-from replica_manager.cell.settlement import DISSENT
+from replica_manager.core.cell.effects import Effect, RequestAccepted, RequestDecided
+from replica_manager.core.cell.entries import Settle, Void
+from replica_manager.core.cell.settlement import DISSENT
+from replica_manager.core.voting.split_votes import VOID, is_disputed, split_digest, update_of
 from replica_manager.intake.port import Outcome
-from replica_manager.voting.split_votes import VOID, is_disputed, split_digest, update_of
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.history import History, Operation
 from tests.simulation.cell.nondeterminism import choices_of, resolve

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from replica_manager.cell.modes import BASELINES, ModeName
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.modes import BASELINES, ModeName
 from tests.simulation.cell.misbehaviour import WrongReply
 from tests.simulation.cell.options import Options, draw_options, quiet
 from tests.simulation.cell.rules import RuleBroken

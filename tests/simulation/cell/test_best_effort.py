@@ -6,10 +6,10 @@ from itertools import chain
 
 import pytest
 
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
-from replica_manager.server_report import explanation
-from replica_manager.standing import Standing
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.roles import Role
+from replica_manager.server.control.status import explanation
 from tests.simulation.cell.misbehaviour import Silence, WrongReply, WrongUpdate
 from tests.simulation.cell.options import draw_options, quiet
 from tests.simulation.cell.planted_settlement import SETTLEMENT_CANARIES

@@ -9,12 +9,12 @@ from dataclasses import replace
 
 import pytest
 
-from agreement.node import Node
-from agreement.records import PREFIX, PREFIX_END
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
-from replica_manager.protocol_version import NEWEST_VERSION
-from replica_manager.recovery.proactive_recovery import ProactiveRecovery
+from agreement.paxos.node import Node
+from agreement.paxos.records import PREFIX, PREFIX_END
+from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import NEWEST_VERSION
 from tests.simulation.cell import checkers
 from tests.simulation.cell.domain_checkers import check_kept_without_proof
 from tests.simulation.cell.history import Operation

@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RequestRepeated
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.identifiers import DomainId
-from replica_manager.intake.admission import Admission
+from replica_manager.core.admission.admission import Admission
+from replica_manager.core.cell.effects import RequestRepeated
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.output import CoreOutput
 from replica_manager.intake.port import Outcome, Submission
-from tests.replica_manager.lockstep_cell import RecordingSink
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import RecordingSink
 from tests.simulation.cell.options import ALL_END, COMMON_CAUSES, POISON, Options, quiet, with_common_cause
 from tests.simulation.cell.run import Run, draw_options
 

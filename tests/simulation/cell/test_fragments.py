@@ -8,9 +8,9 @@ from dataclasses import fields, replace
 import pytest
 
 from agreement.changes import Entry
-from replica_manager.cell.entries import FRAGMENT_TAG, TAG_BYTE
-from replica_manager.core_settings import CoreSettings
-from replica_manager.ordering.fragmenting import FragmentSettings
+from replica_manager.core.cell.entries import FRAGMENT_TAG, TAG_BYTE
+from replica_manager.core.fragmentation import FragmentSettings
+from replica_manager.core.settings import CoreSettings
 from tests.simulation.cell.options import Options, draw_options
 from tests.simulation.cell.run import Run
 

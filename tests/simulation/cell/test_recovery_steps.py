@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 import pytest
 
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.identifiers import DomainId, generation_of
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
+from replica_manager.protocol.identifiers import DomainId, generation_of
+from replica_manager.protocol.roles import DomainRecord, Role
 from tests.simulation.cell.misbehaviour import NeverHello
 from tests.simulation.cell.options import quiet
 from tests.simulation.cell.run import Run

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.recoveries import Recovery
-from replica_manager.cell.roles import Role
-from replica_manager.cell.roll_outs import RollOut
+from replica_manager.core.cell.recoveries import Recovery
+from replica_manager.core.cell.rollouts import RollOut
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.roles import Role
 from tests.simulation.cell.options import Options, quiet
 from tests.simulation.cell.run import Run
 from tests.simulation.cell.test_recovery_steps import FAULTS, LOOK_US

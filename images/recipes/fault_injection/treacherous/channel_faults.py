@@ -6,10 +6,10 @@ Whole frames pass: a wrapper writes nothing else.
 import random
 from typing import Iterator, List, Optional
 
-from exec_wrapper.encoding import encode_frame
-from exec_wrapper.framing import decode_from_wrapper
 from exec_wrapper.links import Channel, Link
-from exec_wrapper.wire import Applied, Executed, FromWrapper, Pong, StatePart, WrapperHello
+from exec_wrapper.protocol.encoding import encode_frame
+from exec_wrapper.protocol.framing import decode_from_wrapper
+from exec_wrapper.protocol.wire import Applied, Executed, FromWrapper, Pong, StatePart, WrapperHello
 
 from .orders import FaultKind, FaultOrder
 from .service_faults import with_flipped_bit

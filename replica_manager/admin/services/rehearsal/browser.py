@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import parse_qsl, quote, urljoin, urlsplit
 
 from exec_wrapper.adapters.description import Description
-from replica_manager.services.rehearsal.messages import Reply, encode_request, split_reply
+from replica_manager.admin.services.rehearsal.messages import Reply, encode_request, split_reply
 
 _URL_CHARACTERS: Final = "%/?:@!$&'()*+,;=[]~"
 _COOKIE_DELETED: Final = re.compile(r"max-age=(0\b|-)|expires=[^;]*1970", re.IGNORECASE)

@@ -4,8 +4,8 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from replica_manager.services.rehearsal.findings import Cause, Difference
-from replica_manager.services.rehearsal.messages import split_reply
+from replica_manager.admin.services.rehearsal.findings import Cause, Difference
+from replica_manager.admin.services.rehearsal.messages import split_reply
 
 _EPOCH: Final = re.compile(rb"(?<!\d)(\d{10})(?:\d{3}|\d{6}|\d{9}|\.\d+)?(?!\d)")
 _TIME_OF_DAY: Final = re.compile(rb"(?:\d\d:(\d\d):(\d\d)|(?<!\d)\d{8}T?\d\d(\d\d)(\d\d))(?:\.\d+)?")

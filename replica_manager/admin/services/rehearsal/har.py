@@ -16,8 +16,8 @@ from urllib.parse import quote, urlencode, urlsplit
 import msgspec
 
 from images.typed_text import decode_text
-from replica_manager.services.errors import ServiceError
-from replica_manager.services.rehearsal.browser import Browser
+from replica_manager.admin.services.errors import ServiceError
+from replica_manager.admin.services.rehearsal.browser import Browser
 
 _DROPPED_HEADERS: Final = frozenset(
     {"host", "content-length", "transfer-encoding", "connection", "accept-encoding"}

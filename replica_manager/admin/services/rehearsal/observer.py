@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.adapters.description import Description
+from replica_manager.admin.services.rehearsal.diagnosis import Observation
 from replica_manager.hypervisor.process_tree import read_children
-from replica_manager.services.rehearsal.diagnosis import Observation
 
 _ACCESS, _MODIFY, _OPEN_EXEC = 0x1, 0x2, 0x1000
 _INIT_FLAGS: Final = 0x1 | 0x2  # FAN_CLOEXEC | FAN_NONBLOCK

@@ -8,11 +8,11 @@ from typing import Final
 
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, read_description
 from exec_wrapper.adapters.stores.fields import read_fields
-from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
-from replica_manager.services.instance import Instance
-from replica_manager.services.rehearsal.findings import Difference
-from replica_manager.services.rehearsal.observer import Observer
-from replica_manager.services.rehearsal.transcript import Execution, Request, Transcript, read_parts, write_parts
+from replica_manager.admin.services.errors import InstanceFailed, InstanceStartFailed
+from replica_manager.admin.services.instance import Instance
+from replica_manager.admin.services.rehearsal.findings import Difference
+from replica_manager.admin.services.rehearsal.observer import Observer
+from replica_manager.admin.services.rehearsal.transcript import Execution, Request, Transcript, read_parts, write_parts
 
 DIFFERENCES_MAX: Final = 3
 """Rows and files that are reported for one update or state."""

@@ -4,8 +4,8 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any, Final
 
-from replica_manager.services.rehearsal.findings import Excerpt, Finding, Result
-from replica_manager.services.rehearsal.messages import printable
+from replica_manager.admin.services.rehearsal.findings import Excerpt, Finding, Result
+from replica_manager.admin.services.rehearsal.messages import printable
 
 WIDTH: Final = 80
 _LABEL_WIDTH: Final = 16

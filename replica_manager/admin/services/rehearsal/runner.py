@@ -20,20 +20,20 @@ from typing import Final, NamedTuple
 from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.http_messages import ERROR_HEADER
 from exec_wrapper.adapters.operator_requests import JOB, OperatorRequest
-from exec_wrapper.wire import SEED_BYTES
-from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
-from replica_manager.services.instance import Instance
-from replica_manager.services.rehearsal.diagnosis import (
+from exec_wrapper.protocol.wire import SEED_BYTES
+from replica_manager.admin.services.errors import InstanceFailed, InstanceStartFailed
+from replica_manager.admin.services.instance import Instance
+from replica_manager.admin.services.rehearsal.diagnosis import (
     Diagnosis,
     cause_from_evidence,
     cause_from_trials,
     compare_replies,
 )
-from replica_manager.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
-from replica_manager.services.rehearsal.messages import encode_request, printable, request_line, split_reply
-from replica_manager.services.rehearsal.replica import Replica
-from replica_manager.services.rehearsal.transcript import Execution, Request, Transcript
-from replica_manager.state_files.state_file import StateFile
+from replica_manager.admin.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
+from replica_manager.admin.services.rehearsal.messages import encode_request, printable, request_line, split_reply
+from replica_manager.admin.services.rehearsal.replica import Replica
+from replica_manager.admin.services.rehearsal.transcript import Execution, Request, Transcript
+from replica_manager.records.state_files.state_file import StateFile
 
 WARM, FILLED, WOKEN = "warm", "state-filled", "woken"
 DIVERGENCES_MAX: Final = 20

@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from replica_manager.recording.recording_file import Recording
-from replica_manager.recording.recording_format import MalformedRecording
-from replica_manager.services.errors import ServiceError
-from replica_manager.services.rehearsal.browser import Browser, crawl
-from replica_manager.services.rehearsal.findings import Cause
-from replica_manager.services.rehearsal.har import read_har, replay_har
-from replica_manager.services.rehearsal.messages import request_line, split_reply
-from replica_manager.services.rehearsal.runner import Rehearsal
+from replica_manager.admin.services.errors import ServiceError
+from replica_manager.admin.services.rehearsal.browser import Browser, crawl
+from replica_manager.admin.services.rehearsal.findings import Cause
+from replica_manager.admin.services.rehearsal.har import read_har, replay_har
+from replica_manager.admin.services.rehearsal.messages import request_line, split_reply
+from replica_manager.admin.services.rehearsal.runner import Rehearsal
+from replica_manager.records.recording.file import Recording
+from replica_manager.records.recording.format import MalformedRecording
 
 
 class Traffic:

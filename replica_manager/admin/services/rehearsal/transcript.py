@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from replica_manager.services.rehearsal.diagnosis import Observation
-from replica_manager.services.wrapper_client import PART_BYTES_MAX
+from replica_manager.admin.services.rehearsal.diagnosis import Observation
+from replica_manager.admin.services.wrapper_client import PART_BYTES_MAX
 
 
 class Request(NamedTuple):

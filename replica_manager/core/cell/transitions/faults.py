@@ -6,9 +6,16 @@ Source: design "The replicated cell state", "Fault handling" (`L2`, `L5`, `L13` 
 from collections.abc import Container
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.copies import copies
-from replica_manager.cell.effects import ConsentWanted, Effect, RequestHeld, RequestKilled, RequestResolved, RoundOpened
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.copies import copies
+from replica_manager.core.cell.effects import (
+    ConsentWanted,
+    Effect,
+    RequestHeld,
+    RequestKilled,
+    RequestResolved,
+    RoundOpened,
+)
+from replica_manager.core.cell.entries import (
     AutoResolve,
     Consent,
     Convicted,
@@ -22,15 +29,15 @@ from replica_manager.cell.entries import (
     Stalled,
     Stopped,
 )
-from replica_manager.cell.point_release import release_point
-from replica_manager.cell.poison import Death
-from replica_manager.cell.restart_entries import conclude_restart
-from replica_manager.cell.revival import is_reviving, note_ended
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.point_release import release_point
+from replica_manager.core.cell.poison import Death
+from replica_manager.core.cell.revival import is_reviving, note_ended
+from replica_manager.core.cell.transitions.restart import conclude_restart
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 if TYPE_CHECKING:
-    from replica_manager.cell.cell_state import CellState
+    from replica_manager.core.cell.state import CellState
 
 FIRST_VERSION_OF_CONSENTS = 2
 """Of the protocol, with `SkipConsent`, and with deaths of one cause that count once."""

@@ -6,7 +6,7 @@ Source: SPARE §4.5; design "Proactive recovery" (`L6`, `L10` of its list of tra
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.effects import (
+from replica_manager.core.cell.effects import (
     DomainFilled,
     Effect,
     RecoveryBegan,
@@ -17,16 +17,16 @@ from replica_manager.cell.effects import (
     StateRefused,
     StateWanted,
 )
-from replica_manager.cell.entries import NextBooted, RecoveryAborted, RecoveryBegun, Switch
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery, Renewal
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.cell.roll_out_entries import judge, may_recover, maybe_end, note_step_ended, plan_of
-from replica_manager.cell.roll_outs import RollStep
-from replica_manager.cell.state_points import RECOVERY, StatePoint
-from replica_manager.identifiers import DomainId, server_of
+from replica_manager.core.cell.entries import NextBooted, RecoveryAborted, RecoveryBegun, Switch
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery, Renewal
+from replica_manager.core.cell.rollouts import RollStep
+from replica_manager.core.cell.state_points import RECOVERY, StatePoint
+from replica_manager.core.cell.transitions.rollout import judge, may_recover, maybe_end, note_step_ended, plan_of
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.roles import DomainRecord, Role
 
 if TYPE_CHECKING:
-    from replica_manager.cell.cell_state import CellState
+    from replica_manager.core.cell.state import CellState
 
 
 def apply_begun(cell: "CellState", sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:

@@ -6,15 +6,15 @@ Source: design "Cell restart".
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.effects import CellRestarted, Effect, RestartWanted, StateEnded
-from replica_manager.cell.entries import RestartBegun, Restarted
-from replica_manager.cell.point_release import release_point
-from replica_manager.cell.restarting import Restarting
-from replica_manager.cell.revival import End, is_reviving, release_ended, revive
-from replica_manager.cell.roles import DomainRecord, Role
+from replica_manager.core.cell.effects import CellRestarted, Effect, RestartWanted, StateEnded
+from replica_manager.core.cell.entries import RestartBegun, Restarted
+from replica_manager.core.cell.point_release import release_point
+from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.revival import End, is_reviving, release_ended, revive
+from replica_manager.protocol.roles import DomainRecord, Role
 
 if TYPE_CHECKING:
-    from replica_manager.cell.cell_state import CellState
+    from replica_manager.core.cell.state import CellState
 
 FIRST_VERSION_IN_DOUBT = 2
 """Of the protocol: programs of version 1 believe whatever number a domain says, and begin a restart whenever they are

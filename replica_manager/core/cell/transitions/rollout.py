@@ -5,7 +5,7 @@ Source: SPARE §4.5.4; design "Choice and evolution".
 
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.effects import (
+from replica_manager.core.cell.effects import (
     DomainSuspected,
     Effect,
     ImageProved,
@@ -17,17 +17,25 @@ from replica_manager.cell.effects import (
     RollOutRefused,
     StateFormatRaised,
 )
-from replica_manager.cell.entries import HaltRollOut, ProveImage, RollOutBegun, SettleImage
-from replica_manager.cell.point_release import release_point
-from replica_manager.cell.recoveries import Recovery
-from replica_manager.cell.restart_entries import conclude_restart
-from replica_manager.cell.revival import is_reviving
-from replica_manager.cell.roles import Role
-from replica_manager.cell.roll_outs import ATTEMPTS_BACK_MAX, COMPLETE, Done, RollOut, RollPlan, Waiting, plan_roll_out
-from replica_manager.identifiers import DomainId, server_of
+from replica_manager.core.cell.entries import HaltRollOut, ProveImage, RollOutBegun, SettleImage
+from replica_manager.core.cell.point_release import release_point
+from replica_manager.core.cell.recoveries import Recovery
+from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.rollouts import (
+    ATTEMPTS_BACK_MAX,
+    COMPLETE,
+    Done,
+    RollOut,
+    RollPlan,
+    Waiting,
+    plan_roll_out,
+)
+from replica_manager.core.cell.transitions.restart import conclude_restart
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.roles import Role
 
 if TYPE_CHECKING:
-    from replica_manager.cell.cell_state import CellState
+    from replica_manager.core.cell.state import CellState
 
 
 UNPROVEN = "its image has proven nothing, and no fault is tolerated"

@@ -5,7 +5,7 @@ Source: design "Repair", "Proactive recovery".
 
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.effects import (
+from replica_manager.core.cell.effects import (
     DomainFilled,
     Effect,
     RepairRefused,
@@ -14,15 +14,15 @@ from replica_manager.cell.effects import (
     StateRefused,
     StateWanted,
 )
-from replica_manager.cell.entries import DomainReady, RecoveryPoint, RepairPoint
-from replica_manager.cell.point_release import release_point
-from replica_manager.cell.recovery_entries import apply_recovery_point, note_filled
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import CHECKPOINT, EXPORT, RECOVERY, REPAIR, StatePoint, choose_donors
-from replica_manager.identifiers import DomainId, server_of
+from replica_manager.core.cell.entries import DomainReady, RecoveryPoint, RepairPoint
+from replica_manager.core.cell.point_release import release_point
+from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, RECOVERY, REPAIR, StatePoint, choose_donors
+from replica_manager.core.cell.transitions.recovery import apply_recovery_point, note_filled
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.roles import Role
 
 if TYPE_CHECKING:
-    from replica_manager.cell.cell_state import CellState
+    from replica_manager.core.cell.state import CellState
 
 
 def apply_point(cell: "CellState", sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:

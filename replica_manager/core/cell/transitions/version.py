@@ -5,13 +5,13 @@ Source: `docs/decisions/0026-manager-upgrade.md`.
 
 from typing import TYPE_CHECKING
 
-from replica_manager.cell.effects import Effect, VersionRaisedTo
-from replica_manager.cell.entries import VersionRaised
-from replica_manager.cell.fault_entries import give_up_skips
-from replica_manager.cell.revival import FIRST_VERSION_OF_REVIVAL
+from replica_manager.core.cell.effects import Effect, VersionRaisedTo
+from replica_manager.core.cell.entries import VersionRaised
+from replica_manager.core.cell.revival import FIRST_VERSION_OF_REVIVAL
+from replica_manager.core.cell.transitions.faults import give_up_skips
 
 if TYPE_CHECKING:
-    from replica_manager.cell.cell_state import CellState
+    from replica_manager.core.cell.state import CellState
 
 
 def apply_raised(cell: "CellState", entry: VersionRaised) -> tuple[Effect, ...]:

@@ -17,7 +17,7 @@ from benchmarks.chaos.disk_faults import cut_off
 from exec_wrapper.adapters.stores.service_state import ServiceState
 from exec_wrapper.adapters.stores.store import Store, StoreError, StrayChange, UnsupportedChange
 from exec_wrapper.service_adapter import SequencedUpdate
-from replica_manager.control.state_disks import STATE_DISK_SUFFIX, mount_state_disk, unmount_state_disk
+from replica_manager.lab.state_disks import STATE_DISK_SUFFIX, mount_state_disk, unmount_state_disk
 
 PART_BYTES = 4096
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.audit.changes import changes_of, generations_of
-from tests.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog, cell_at
+from replica_manager.admin.audit.changes import changes_of, generations_of
+from tests.replica_manager.records.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog, cell_at
 
 
 @pytest.fixture

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from replica_manager.audit.chain import read_chain
-from replica_manager.audit.changes import changes_of, generations_of
-from replica_manager.audit.comparison import compare
-from replica_manager.audit.record import (
+from replica_manager.admin.audit.changes import changes_of, generations_of
+from replica_manager.admin.audit.comparison import compare
+from replica_manager.records.audit.chain import read_chain
+from replica_manager.records.audit.record import (
     CHANGES_DROPPED,
     GENESIS,
     LINE_TORN,
@@ -21,7 +21,7 @@ from replica_manager.audit.record import (
     AuditRecord,
     encode,
 )
-from tests.audit.logs import FILLED, RETIRED, STARTING, Change, ServerLog, cell_at
+from tests.replica_manager.records.audit.logs import FILLED, RETIRED, STARTING, Change, ServerLog, cell_at
 
 SECOND_US = 1_000_000
 LATER_US = 1_700_000_000_000_000 + 3600 * SECOND_US

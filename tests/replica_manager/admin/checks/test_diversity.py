@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.diversity import CommonPackage, Diversity, Part, Software, Verdict, assess, family_of
-from replica_manager.diversity import upstream_version as upstream
+from replica_manager.admin.checks.diversity import CommonPackage, Diversity, Part, Software, Verdict, assess, family_of
+from replica_manager.admin.checks.diversity import upstream_version as upstream
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
 
 BOOKWORM = Software(
     "site-a-0123", {"libc6": "2.36-9+deb12u13", "libicu72": "72.1-3", "nginx": "1.22.1-9", "adapter": "ab12"}

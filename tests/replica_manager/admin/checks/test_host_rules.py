@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.hypervisor.confinement import Privileges
-from tests.config.test_config_check import SMALLEST, findings_of
-from tests.hypervisor.test_confinement import ROOT
+from replica_manager.hypervisor.qemu.confinement import Privileges
+from tests.replica_manager.config.test_loader import SMALLEST, findings_of
+from tests.replica_manager.hypervisor.qemu.test_confinement import ROOT
 
 USER = Privileges(1000, 0, ROOT.user_ids, ROOT.group_ids)
 

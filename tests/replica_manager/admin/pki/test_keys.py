@@ -9,9 +9,9 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from agreement.identifiers import MemberId
-from replica_manager.network import keys
-from replica_manager.network.errors import KeysError
-from replica_manager.network.key_files import member_files
+from replica_manager.admin.pki import keys
+from replica_manager.admin.pki.errors import KeysError
+from replica_manager.config.key_files import member_files
 
 NOW = datetime.datetime(2030, 1, 1, tzinfo=datetime.UTC)
 SERVER, WITNESS = MemberId.server(0), MemberId.witness(1)

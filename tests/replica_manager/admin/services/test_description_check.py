@@ -8,13 +8,13 @@ import pytest
 
 from images.services.schema import ServiceDescription
 from images.services.templates import TEMPLATES, template_names
-from replica_manager.config_decode import section_type
-from replica_manager.config_findings import ConfigError
-from replica_manager.services.description_check import check_description, load_description
+from replica_manager.admin.services.description_check import check_description, load_description
+from replica_manager.config.decode import section_type
+from replica_manager.config.findings import ConfigError
 
 TOP = 'name = "shop"\nstate = ["/var/lib/shop"]\n'
 PHP = '[php]\nroot = "/srv/shop"\n'
-GUIDE = Path(__file__).parents[2] / "docs" / "wrap-your-service.md"
+GUIDE = Path(__file__).parents[4] / "docs" / "wrap-your-service.md"
 
 
 def written(directory: Path, text: str) -> Path:

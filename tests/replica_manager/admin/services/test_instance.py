@@ -12,13 +12,13 @@ from images.build import build
 from images.catalog import Catalog, Image
 from images.container_root import sandbox_root
 from images.overlay import PROJECT_ROOT
+from replica_manager.admin.services.errors import InstanceFailed
+from replica_manager.admin.services.instance import TIMEOUT_S, Instance
+from replica_manager.admin.services.wrapper_client import WrapperClient
 from replica_manager.hypervisor.domain_process import find_process, process_usage
 from replica_manager.hypervisor.process_tree import has_ended, read_children, tree_of
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
-from replica_manager.services.errors import InstanceFailed
-from replica_manager.services.instance import TIMEOUT_S, Instance
-from replica_manager.services.wrapper_client import WrapperClient
-from tests.hypervisor.benches import child_spec
+from tests.replica_manager.hypervisor.benches import child_spec
 
 pytestmark = pytest.mark.netns
 

@@ -15,11 +15,11 @@ from images.recipe import ImageDefinition, canonical_recipe
 from images.services.compiler import compile_description, define_service
 from images.services.secrets import ensure_secrets
 from images.services.templates import TEMPLATES, template_names
-from replica_manager.config_check import load
-from replica_manager.control.cli.service import service
-from replica_manager.services.errors import ServiceError
-from replica_manager.services.new_site import create_site
-from replica_manager.services.site import Site, open_site
+from replica_manager.admin.services.errors import ServiceError
+from replica_manager.admin.services.new_site import create_site
+from replica_manager.admin.services.site import Site, open_site
+from replica_manager.cli.service import service
+from replica_manager.config.loader import load
 
 
 def new_site(directory: Path, template: str = "php") -> Site:

@@ -12,12 +12,12 @@ import pytest
 from images.catalog import Catalog, Image
 from images.errors import BuildFailed
 from images.overlay import PROJECT_ROOT
-from replica_manager.config_check import load
-from replica_manager.config_findings import ConfigError
-from replica_manager.services.instance import Instance
-from replica_manager.services.new_site import create_site
-from replica_manager.services.site import Site, open_site
-from replica_manager.services.wrapper_client import WrapperClient
+from replica_manager.admin.services.instance import Instance
+from replica_manager.admin.services.new_site import create_site
+from replica_manager.admin.services.site import Site, open_site
+from replica_manager.admin.services.wrapper_client import WrapperClient
+from replica_manager.config.findings import ConfigError
+from replica_manager.config.loader import load
 from tests.vm.vm_cell import OperatedCell, spare_command
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1800)]

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from replica_manager.client import proxy_port
-from replica_manager.client.proxy_port import ProxyPort
-from replica_manager.identifiers import CLIENT_ID_BYTES, ClientId
+from replica_manager.client.proxy import port as proxy_port
+from replica_manager.client.proxy.port import ProxyPort
 from replica_manager.intake.port import Outcome, Submission
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 
 
 class Sender:

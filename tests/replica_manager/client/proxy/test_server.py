@@ -5,13 +5,13 @@ import socket
 
 import pytest
 
-from replica_manager import event_loop
-from replica_manager.client import proxy_server
-from replica_manager.client.proxy_server import FailoverProxy, ProxySettings
-from replica_manager.identifiers import CLIENT_ID_BYTES
-from replica_manager.intake.framed_messages import ClientOpened, OpenClient, Reply, ToServer, encode
+from replica_manager.client.proxy import server as proxy_server
+from replica_manager.client.proxy.server import FailoverProxy, ProxySettings
 from replica_manager.intake.port import Outcome
-from tests.client.false_server import FalseServer, Peer
+from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, Reply, ToServer, encode
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
+from replica_manager.system import event_loop
+from tests.replica_manager.client.false_server import FalseServer, Peer
 
 PATIENCE_S = 60.0
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"

@@ -3,8 +3,8 @@
 Source: design "Client table".
 """
 
-from replica_manager.cell.client_table import PAYLOAD_DIGEST_BYTES, ClientTable, Verdict
-from replica_manager.identifiers import CLIENT_ID_BYTES, ClientId
+from replica_manager.core.cell.client_table import PAYLOAD_DIGEST_BYTES, ClientTable, Verdict
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 
 ONE, TWO, THREE = (ClientId(bytes([number]) * CLIENT_ID_BYTES) for number in (1, 2, 3))
 

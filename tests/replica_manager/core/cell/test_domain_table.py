@@ -1,9 +1,9 @@
 """What becomes of domains.  Source: design "Back to normal", "Repair"; `M12`, `L9` of its list of traps."""
 
-from replica_manager.cell.domain_table import DomainTable
-from replica_manager.cell.effects import RoleChanged
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.domain_table import DomainTable
+from replica_manager.core.cell.effects import RoleChanged
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 ACTIVE, PASSIVE, FRESH = (DomainId(f"s0.g{generation}") for generation in (1, 2, 3))
 

@@ -6,8 +6,8 @@ Source: design "The replicated cell state"; decision 0026.
 import msgspec
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.entries import (
     CellEntry,
     EntryError,
     HaltRollOut,

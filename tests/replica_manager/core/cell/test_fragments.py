@@ -8,10 +8,9 @@ from collections import deque
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import ClientIssued, Effect, RequestAccepted
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import ClientIssued, Effect, RequestAccepted
+from replica_manager.core.cell.entries import (
     CellEntry,
     Fragment,
     OpenClient,
@@ -21,9 +20,10 @@ from replica_manager.cell.entries import (
     decode_entry,
     encode_entry,
 )
-from replica_manager.large_values import LARGE_BYTES, encode_in_parts, is_view
-from replica_manager.ordering.fragmenting import Fragmenting, FragmentSettings
-from replica_manager.server_settings import lower_timestamp
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.fragmentation import Fragmenting, FragmentSettings
+from replica_manager.server.settings import lower_timestamp
+from replica_manager.system.large_values import LARGE_BYTES, encode_in_parts, is_view
 
 TINY = FragmentSettings(entry_bytes_max=100, fragment_bytes=40, in_flight_max=3)
 UPLOAD = bytes(range(256))

@@ -7,10 +7,16 @@ traps).
 import msgspec
 import pytest
 
-from agreement.messages import Entry, ServerJoined, ServerLeft, WitnessReplaced
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import Effect, MembershipChanged, ProgressMade, RoleChanged, RoundOpened, StateEnded
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerJoined, ServerLeft, WitnessReplaced
+from replica_manager.core.cell.effects import (
+    Effect,
+    MembershipChanged,
+    ProgressMade,
+    RoleChanged,
+    RoundOpened,
+    StateEnded,
+)
+from replica_manager.core.cell.entries import (
     DIGEST_INTERVAL,
     CellEntry,
     OpenClient,
@@ -21,8 +27,9 @@ from replica_manager.cell.entries import (
     Stopped,
     encode_entry,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1, A2, P2 = (DomainId(f"s{server}.g{generation}") for server in (0, 1, 2) for generation in (1, 2))
 

@@ -5,9 +5,9 @@ Source: SPARE §4.5; design "Proactive recovery".
 
 import pytest
 
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recoveries, Recovery, Renewal
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recoveries, Recovery, Renewal
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 FRESH_0, FRESH_1 = DomainId("s0.g3"), DomainId("s1.g3")
 OLD, SUCCESSOR = DomainId("s0.g1"), DomainId("s0.g2")

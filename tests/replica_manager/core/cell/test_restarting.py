@@ -6,12 +6,12 @@ Source: design "Cell restart" (`L4` of its list of traps); decision 0016.
 import msgspec
 
 from agreement.changes import Entry
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import CellRestarted
-from replica_manager.cell.entries import CellEntry, Progress, RestartBegun, Restarted, encode_entry
-from replica_manager.cell.restarting import Restarting
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.effects import CellRestarted
+from replica_manager.core.cell.entries import CellEntry, Progress, RestartBegun, Restarted, encode_entry
+from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 
 def restarting(*cursors: int) -> Restarting:

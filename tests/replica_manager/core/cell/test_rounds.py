@@ -3,8 +3,8 @@
 Source: design "Stalled verification"; `L2` and `L12` of its list of traps.
 """
 
-from replica_manager.cell.entries import Stalled
-from replica_manager.cell.rounds import Rounds
+from replica_manager.core.cell.entries import Stalled
+from replica_manager.core.cell.rounds import Rounds
 
 
 def stalled(sequence: int, seen: int) -> Stalled:

@@ -13,11 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agreement.messages import Change, Entry, ServerJoined, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.domain_table import DomainTable
-from replica_manager.cell.effects import ClientIssued, RequestAccepted, VersionRaisedTo
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Change, Entry, ServerJoined, ServerLeft
+from replica_manager.core.cell.domain_table import DomainTable
+from replica_manager.core.cell.effects import ClientIssued, RequestAccepted, VersionRaisedTo
+from replica_manager.core.cell.entries import (
     CellEntry,
     Consent,
     Convicted,
@@ -49,19 +48,20 @@ from replica_manager.cell.entries import (
     VersionRaised,
     encode_entry,
 )
-from replica_manager.cell.fragments import PartialEntries
-from replica_manager.cell.modes import mode_of
-from replica_manager.cell.poison import Poison, Skipping
-from replica_manager.cell.recoveries import Recoveries, Recovery, Renewal
-from replica_manager.cell.restarting import Restarting
-from replica_manager.cell.revival import End, Revival
-from replica_manager.cell.roles import Role
-from replica_manager.cell.roll_outs import RollOut, RollOuts
-from replica_manager.cell.rounds import Round, Rounds
-from replica_manager.cell.settlement import Settlement
-from replica_manager.cell.state_points import StatePoint
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.protocol_version import NEWEST_VERSION
+from replica_manager.core.cell.fragments import PartialEntries
+from replica_manager.core.cell.poison import Poison, Skipping
+from replica_manager.core.cell.recoveries import Recoveries, Recovery, Renewal
+from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.revival import End, Revival
+from replica_manager.core.cell.rollouts import RollOut, RollOuts
+from replica_manager.core.cell.rounds import Round, Rounds
+from replica_manager.core.cell.settlement import Settlement
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import StatePoint
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.modes import mode_of
+from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import NEWEST_VERSION
 
 CLIENTS_MAX = 4
 DOMAINS = ["s0.g1", "s0.g2", "s1.g1", "s1.g2", "s2.g1", "s2.g2", "s0.g3", "s1.g3"]

@@ -2,9 +2,9 @@
 
 import pytest
 
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.cell.state_points import REPAIR, StatePoint, choose_donors
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.state_points import REPAIR, StatePoint, choose_donors
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import DomainRecord, Role
 
 
 def record(name: str, role: Role, suspicion: str = "") -> DomainRecord:

@@ -2,10 +2,9 @@
 
 import pytest
 
-from exec_wrapper.wire import ApplyUpdates, Execute, OmitUpdates, Sync, TakeState, ToWrapper
-from replica_manager.cell.roles import Role
-from replica_manager.execution.errors import FeedMisuse
-from replica_manager.execution.feed import (
+from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Sync, TakeState, ToWrapper
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.feed import (
     EXECUTE_BYTES_IN_FLIGHT_MAX,
     EXECUTES_IN_FLIGHT_MAX,
     Feed,
@@ -13,9 +12,10 @@ from replica_manager.execution.feed import (
     Power,
     PowerAction,
 )
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.roles import Role
 
 SETTINGS = FeedSettings(
     refresh_updates_max=2,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from replica_manager.execution.request_log import KEPT_FOR_EXPLANATION, RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
+from replica_manager.core.execution.request_log import KEPT_FOR_EXPLANATION, RequestLog, RequestRecord
+from replica_manager.protocol.identifiers import ClientId, DomainId
 
 VOTER = DomainId("s0.g1")
 

@@ -5,9 +5,8 @@ import dataclasses
 import msgspec
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.entries import (
     DIGEST_INTERVAL,
     OpenClient,
     Progress,
@@ -15,18 +14,19 @@ from replica_manager.cell.entries import (
     Stopped,
     encode_entry,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.execution.feed import Feed, PowerAction
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.manager_core import ManagerCore
-from replica_manager.ordering.peer_transport import FRAME_BYTES_MAX
-from replica_manager.peer_messages import FetchResult, Result, StateDigests
-from replica_manager.recovery.state_digests import PARTS_MAX
-from replica_manager.updates.retention import Retention
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.value_exchange import VALUE_BYTES_MAX
-from tests.replica_manager.lockstep_cell import FEED, LockstepCell, RecordingSink, core_settings
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, PowerAction
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.retention import Retention
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.transfer.checkpoint_board import PARTS_MAX
+from replica_manager.core.voting.value_exchange import VALUE_BYTES_MAX
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.peer_messages import FetchResult, Result, StateDigests
+from replica_manager.protocol.roles import Role
+from replica_manager.server.peers.transport import FRAME_BYTES_MAX
+from tests.replica_manager.core.lockstep_cell import FEED, LockstepCell, RecordingSink, core_settings
 
 PASSIVE_0 = DomainId("s0.g2")
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.execution.update_buffer import UpdateBuffer
 
 updates = st.lists(st.binary(max_size=5), max_size=30)
 

@@ -6,10 +6,9 @@ normal".
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import Effect, RoundOpened
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import Effect, RoundOpened
+from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     Demote,
@@ -22,18 +21,19 @@ from replica_manager.cell.entries import (
     decode_entry,
     encode_entry,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import RECOVERY, StatePoint
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, FeedSettings, Power
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.faults.fault_handling import FaultHandling, FaultSettings
-from replica_manager.faults.stall_clock import HALVING_MS
-from replica_manager.faults.state_rest import StateRest
-from replica_manager.identifiers import ClientId, DomainId, domain_id
-from replica_manager.peer_messages import StableNotice, Votes
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.voter import Contradiction, Voter
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import RECOVERY, StatePoint
+from replica_manager.core.execution.feed import Feed, FeedSettings, Power
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.faults.fault_handling import FaultHandling, FaultSettings
+from replica_manager.core.faults.stall_clock import HALVING_MS
+from replica_manager.core.faults.state_rest import StateRest
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.voting.voter import Contradiction, Voter
+from replica_manager.protocol.identifiers import ClientId, DomainId, domain_id
+from replica_manager.protocol.peer_messages import StableNotice, Votes
+from replica_manager.protocol.roles import Role
 
 A0, A1, A2, P0, P1, P2 = (DomainId(f"s{server}.g{generation}") for generation in (1, 2) for server in (0, 1, 2))
 RIGHT, WRONG, OTHER = b"r" * 32, b"w" * 32, b"o" * 32

@@ -5,18 +5,18 @@ Source: design "More rounds, and more than f faults" (`L13` of its list of traps
 
 import pytest
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RequestHeld, RequestKilled, RequestResolved
-from replica_manager.cell.entries import CellEntry, Consent, SkipConsent, Stopped, decode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, FeedSettings, Power
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.faults.resolving import Resolving
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting.vote_count import vote_digest
-from replica_manager.voting.voter import Voter
+from replica_manager.core.cell.effects import RequestHeld, RequestKilled, RequestResolved
+from replica_manager.core.cell.entries import CellEntry, Consent, SkipConsent, Stopped, decode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, FeedSettings, Power
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.faults.resolution import Resolving
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.voting.vote_count import vote_digest
+from replica_manager.core.voting.voter import Voter
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.roles import Role
 
 ACTIVE, PASSIVE, PEER = DomainId("s0.g1"), DomainId("s0.g2"), DomainId("s1.g1")
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.cell.roles import DomainRecord, Role
-from replica_manager.faults.role_plan import Step, plan_roles
-from replica_manager.identifiers import DomainId
+from replica_manager.core.faults.role_plan import Step, plan_roles
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import DomainRecord, Role
 
 STEPS_MAX = 40
 """More than any table below can need: each domain changes its role a few times at most."""

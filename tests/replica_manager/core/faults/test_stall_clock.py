@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.faults.stall_clock import HALVING_MS, StallClock
-from replica_manager.identifiers import DomainId
+from replica_manager.core.faults.stall_clock import HALVING_MS, StallClock
+from replica_manager.protocol.identifiers import DomainId
 
 START_MS, MAX_MS = 250, 5_000
 SLOW, FAST = DomainId("s0.g1"), DomainId("s1.g1")

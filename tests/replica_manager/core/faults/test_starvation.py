@@ -2,8 +2,8 @@
 
 import pytest
 
-from replica_manager.faults.starvation import Starvation
-from replica_manager.identifiers import DomainId
+from replica_manager.core.faults.starvation import Starvation
+from replica_manager.protocol.identifiers import DomainId
 
 DOMAIN = DomainId("s0.g2")
 

@@ -1,8 +1,8 @@
 """How long a blocking service's domains may take for their states.  Source: design "Resilient"."""
 
-from replica_manager.cell.state_points import RECOVERY, StatePoint
-from replica_manager.faults.state_rest import StateRest
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.state_points import RECOVERY, StatePoint
+from replica_manager.core.faults.state_rest import StateRest
+from replica_manager.protocol.identifiers import DomainId
 
 A0, P0, A1, P1 = (DomainId(f"s{server}.g{n}") for server in (0, 1) for n in (1, 2))
 POINT, BEGAN_MS, LIMIT_MS = 50, 1_000, 60_000

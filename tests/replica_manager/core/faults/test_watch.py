@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from exec_wrapper.wire import ApplyUpdates, Execute, FromWrapper, NextPart, Sync, TakeState, ToWrapper
-from replica_manager.cell.entries import Stopped
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
-from tests.replica_manager.lockstep_cell import FAULTS, LockstepCell, RecordingSink
+from exec_wrapper.protocol.wire import ApplyUpdates, Execute, FromWrapper, NextPart, Sync, TakeState, ToWrapper
+from replica_manager.core.cell.entries import Stopped
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import FAULTS, LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
 
 ACTIVE_0, PASSIVE_0, ACTIVE_1 = DomainId("s0.g1"), DomainId("s0.g2"), DomainId("s1.g1")

@@ -5,14 +5,14 @@ Source: design "Noticing", "Passive replicas", "More rounds, and more than f fau
 
 import pytest
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import CellEntry, Suspected, decode_entry
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, FeedSettings, Power
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.faults.watch import DomainWatch, WatchSettings
-from replica_manager.identifiers import ClientId, DomainId
+from replica_manager.core.cell.entries import CellEntry, Suspected, decode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, FeedSettings, Power
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.faults.watch import DomainWatch, WatchSettings
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.roles import Role
 
 ACTIVE, PASSIVE = DomainId("s0.g1"), DomainId("s0.g2")
 APPLIED_MS, STATE_MS, EXECUTION_MS, STALL_MS, NOW_MS = 1_000, 2_000, 3_000, 100, 50_000

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from agreement.identifiers import MemberId
-from replica_manager.cell.modes import ModeName, mode_of
-from replica_manager.control.alarms import alarm_of
-from replica_manager.control.state_watch import BELOW_LOOKS, StateWatch
-from replica_manager.health.judgement import Facts, judge
-from replica_manager.health.verdict import Kind, takes_commands
-from replica_manager.standing import Standing
+from replica_manager.core.health.judgement import Facts, judge
+from replica_manager.protocol.health import Kind, takes_commands
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.modes import ModeName, mode_of
+from replica_manager.records.events.alarms import alarm_of
+from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
 
@@ -112,7 +112,7 @@ def test_a_cell_that_tolerates_less_than_f_is_never_called_serving() -> None:
 
 def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None:
     judged = {(one.kind.value, one.effect.value) for facts, *_ in TABLE.values() for one in judge(facts).conditions}
-    manual = (Path(__file__).parents[2] / "docs/health.md").read_text().split("## Conditions")[1]
+    manual = (Path(__file__).parents[4] / "docs/health.md").read_text().split("## Conditions")[1]
     rows = re.findall(r"(?m)^\| (`.*?`) \| `(\w+)` \|", manual)
     assert {kind for kind, _ in judged} == set(Kind)
     assert {(kind, effect) for kinds, effect in rows for kind in re.findall(r"\w+", kinds)} == judged

@@ -5,14 +5,14 @@ Source: design "Repair", "Server crash, leave, join".
 
 import pytest
 
-from agreement.messages import ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import CellEntry, Stopped, decode_entry
-from replica_manager.cell.roll_outs import RollOut
-from replica_manager.cell.state_points import RECOVERY, REPAIR, StatePoint
-from replica_manager.core_output import CoreOutput
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.abandonment import Abandonment
+from agreement.paxos.messages import ServerLeft
+from replica_manager.core.cell.entries import CellEntry, Stopped, decode_entry
+from replica_manager.core.cell.rollouts import RollOut
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
+from replica_manager.core.membership.abandonment import Abandonment
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.identifiers import DomainId
 
 PATIENCE_MS, NOW_MS = 1_000, 9_000
 DONOR = DomainId("s0.g2")

@@ -5,19 +5,19 @@ Source: design "Cell restart" (`L4` of its list of traps).
 
 import pytest
 
-from agreement.messages import ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import CellRestarted
-from replica_manager.cell.entries import CellEntry, RestartBegun, Restarted, decode_entry
-from replica_manager.cell.restarting import Restarting
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, FeedSettings
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.recovery.cell_restart import ORDER_AGAIN_MS, CellRestart
-from replica_manager.standing import Standing
-from replica_manager.updates.update_buffer import UpdateBuffer
+from agreement.paxos.messages import ServerLeft
+from replica_manager.core.cell.effects import CellRestarted
+from replica_manager.core.cell.entries import CellEntry, RestartBegun, Restarted, decode_entry
+from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.membership.cell_restart import ORDER_AGAIN_MS, CellRestart
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)

@@ -1,6 +1,6 @@
 """Who fences whom, and when; the rules of a cell without witnesses."""
 
-from replica_manager.faults.fencing import RETRY_MS_MIN, Fencing
+from replica_manager.core.membership.fencing import RETRY_MS_MIN, Fencing
 
 
 def fencing(server: int) -> Fencing:

@@ -5,13 +5,13 @@ Source: design 8.1 ("a server more than `max_lag` behind is declared crashed"; `
 
 import pytest
 
-from agreement.messages import ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.restarting import Restarting
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.request_log import RequestLog
-from replica_manager.faults.laggards import Laggards, LagSettings
-from replica_manager.identifiers import DomainId
+from agreement.paxos.messages import ServerLeft
+from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.membership.lag_monitor import Laggards, LagSettings
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.identifiers import DomainId
 
 REQUESTS_MAX, BYTES_MAX, PATIENCE_MS, NOW_MS = 5, 100, 1_000, 50_000
 SETTINGS = LagSettings(REQUESTS_MAX, BYTES_MAX, PATIENCE_MS)

@@ -1,28 +1,28 @@
 """One server of a cell with what repairs it, fed by hand."""
 
-from agreement.messages import Entry, ServerLeft
-from exec_wrapper.wire import Pong, StateSet
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import DomainSuspected, RoleChanged, StateEnded, StateWanted
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerLeft
+from exec_wrapper.protocol.wire import Pong, StateSet
+from replica_manager.core.cell.effects import DomainSuspected, RoleChanged, StateEnded, StateWanted
+from replica_manager.core.cell.entries import (
     CellEntry,
     RecoveryBegun,
     Stopped,
     decode_entry,
     encode_entry,
 )
-from replica_manager.cell.recoveries import RESILIENT
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, FeedSettings
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import FetchPart, Part, StateDigests
-from replica_manager.recovery.booting import Booting
-from replica_manager.recovery.fresh_need import FreshNeed
-from replica_manager.recovery.repair import Repair
-from replica_manager.recovery.repair_settings import RepairSettings
-from replica_manager.recovery.state_digests import part_digest
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.recoveries import RESILIENT
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.recovery.boot import Booting
+from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.recovery.repair import Repair
+from replica_manager.core.transfer.checkpoint_board import part_digest
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import FetchPart, Part, StateDigests
+from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH, NEXT, OTHER_FRESH = DomainId("s0.g3"), DomainId("s0.g4"), DomainId("s1.g3")

@@ -5,9 +5,9 @@ Source: design "Repair"; `L9` of its list of traps.
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.effects import RepairRefused
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import RepairRefused
+from replica_manager.core.cell.entries import (
     CellEntry,
     NextBooted,
     Promote,
@@ -18,14 +18,14 @@ from replica_manager.cell.entries import (
     Suspected,
     encode_entry,
 )
-from replica_manager.cell.recoveries import RESILIENT
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import FreshBoot
-from replica_manager.execution.feed import Power, PowerAction
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.booting import BACKOFF_MS_MIN
-from replica_manager.recovery.repair_settings import RepairSettings
-from tests.replica_manager.recovery.repair_bench import (
+from replica_manager.core.cell.recoveries import RESILIENT
+from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.output import FreshBoot
+from replica_manager.core.recovery.boot import BACKOFF_MS_MIN
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.recovery.repair_bench import (
     A0,
     A1,
     FEED,

@@ -5,19 +5,19 @@ Source: design "Server crash, leave, join"; `L9` of its list of traps.
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from exec_wrapper.wire import Pong, StateSet
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry, ServerLeft
+from exec_wrapper.protocol.wire import Pong, StateSet
+from replica_manager.core.cell.entries import (
     DomainReady,
     OpenClient,
     RepairPoint,
     Stopped,
     encode_entry,
 )
-from replica_manager.execution.feed import Power
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.booting import BACKOFF_MS_MIN
-from tests.replica_manager.recovery.repair_bench import FEED, FRESH, GOOD, P1, PATIENCE_MS, Bench
+from replica_manager.core.execution.feed import Power
+from replica_manager.core.recovery.boot import BACKOFF_MS_MIN
+from replica_manager.protocol.identifiers import DomainId
+from tests.replica_manager.core.recovery.repair_bench import FEED, FRESH, GOOD, P1, PATIENCE_MS, Bench
 
 
 def joining(former_through: int | None = 1) -> Bench:

@@ -3,8 +3,8 @@
 Source: design "Proactive recovery"; SPARE §4.5; `L10` of its list of traps.
 """
 
-from exec_wrapper.wire import Pong
-from replica_manager.cell.entries import (
+from exec_wrapper.protocol.wire import Pong
+from replica_manager.core.cell.entries import (
     DomainReady,
     NextBooted,
     RecoveryAborted,
@@ -14,12 +14,12 @@ from replica_manager.cell.entries import (
     Stopped,
     Suspected,
 )
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import RECOVERY
-from replica_manager.execution.feed import Power, PowerAction
-from replica_manager.recovery.booting import BACKOFF_MS_MAX
-from tests.replica_manager.recovery.repair_bench import (
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
+from replica_manager.core.cell.state_points import RECOVERY
+from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.recovery.boot import BACKOFF_MS_MAX
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.recovery.repair_bench import (
     A0,
     A1,
     BAD,

@@ -5,9 +5,8 @@ Source: SPARE §4.5; design "Triggers", "Choice and evolution", "Lightweight".
 
 import pytest
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import RecoveryBegan, RecoveryEnded
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.effects import RecoveryBegan, RecoveryEnded
+from replica_manager.core.cell.entries import (
     CellEntry,
     RecoveryAborted,
     RecoveryBegun,
@@ -16,18 +15,19 @@ from replica_manager.cell.entries import (
     Switch,
     decode_entry,
 )
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery, Renewal
-from replica_manager.cell.restarting import Restarting
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import CHECKPOINT, RECOVERY, REPAIR, StatePoint
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, FeedSettings, Power
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.proactive_recovery import (
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery, Renewal
+from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import CHECKPOINT, RECOVERY, REPAIR, StatePoint
+from replica_manager.core.execution.feed import Feed, FeedSettings, Power
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.recovery.proactive_recovery import (
     ORDER_AGAIN_MS,
     ProactiveRecovery,
     RecoverySettings,
 )
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 OLD, SUCCESSOR, FRESH = DomainId("s0.g1"), DomainId("s0.g2"), DomainId("s0.g3")
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)

@@ -7,9 +7,9 @@ Source: design "Repair"; SPARE §4.5; `L10` of its list of traps.
 
 import pytest
 
-from agreement.messages import ServerLeft
-from exec_wrapper.wire import Ping, Pong, SetPart, SetState, StateSet
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import ServerLeft
+from exec_wrapper.protocol.wire import Ping, Pong, SetPart, SetState, StateSet
+from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     DomainReady,
@@ -18,13 +18,13 @@ from replica_manager.cell.entries import (
     Stopped,
     Suspected,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import PartWanted
-from replica_manager.execution.errors import FeedMisuse
-from replica_manager.peer_messages import Part, StateDigests
-from replica_manager.recovery.booting import BACKOFF_MS_MIN
-from replica_manager.recovery.filling import PARTS_IN_FLIGHT
-from tests.replica_manager.recovery.repair_bench import (
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.output import PartWanted
+from replica_manager.core.recovery.boot import BACKOFF_MS_MIN
+from replica_manager.core.transfer.filling import PARTS_IN_FLIGHT
+from replica_manager.protocol.peer_messages import Part, StateDigests
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.recovery.repair_bench import (
     A0,
     A1,
     BAD,

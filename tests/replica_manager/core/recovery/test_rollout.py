@@ -5,8 +5,7 @@ Whole cells in `tests/scenarios/test_roll_outs.py` show that it ends well.  Sour
 
 import pytest
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import (
+from replica_manager.core.cell.effects import (
     ImageProved,
     ImageSettled,
     RollOutBegan,
@@ -15,7 +14,7 @@ from replica_manager.cell.effects import (
     RollOutRefused,
     StateFormatRaised,
 )
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     CellEntry,
     HaltRollOut,
     ProveImage,
@@ -24,16 +23,17 @@ from replica_manager.cell.entries import (
     SettleImage,
     decode_entry,
 )
-from replica_manager.cell.recoveries import RESILIENT
-from replica_manager.cell.restarting import Restarting
-from replica_manager.cell.roles import Role
-from replica_manager.cell.roll_outs import COMPLETE, INCOMPLETE, ROLLED_BACK, RollOut
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, FeedSettings
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.recovery.rolling_out import ORDER_AGAIN_MS, Proof, RollingOut, RollOutEffect
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.recoveries import RESILIENT
+from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.rollouts import COMPLETE, INCOMPLETE, ROLLED_BACK, RollOut
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.recovery.rollout import ORDER_AGAIN_MS, Proof, RollingOut, RollOutEffect
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.roles import Role
 
 A0, P0 = DomainId("s0.g1"), DomainId("s0.g2")
 RIGHT, WRONG = b"r" * 32, b"w" * 32

@@ -7,16 +7,16 @@ from hashlib import sha256
 
 import pytest
 
-from exec_wrapper.wire import StatePart
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery import state_digests
-from replica_manager.recovery.state_digests import (
+from exec_wrapper.protocol.wire import StatePart
+from replica_manager.core.transfer import checkpoint_board as state_digests
+from replica_manager.core.transfer.checkpoint_board import (
     POINTS_KEPT,
     CheckpointBoard,
     StateOrderError,
     StateReader,
     part_digest,
 )
+from replica_manager.protocol.identifiers import DomainId
 
 A, B = DomainId("s0.g1"), DomainId("s1.g1")
 

@@ -2,10 +2,10 @@
 
 from itertools import pairwise
 
-from replica_manager.cell.state_points import REPAIR, StatePoint
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.giving_pace import SLOWEST_FACTOR, GivingPace
-from replica_manager.recovery.state_vote import StateVote
+from replica_manager.core.cell.state_points import REPAIR, StatePoint
+from replica_manager.core.transfer.deadlines import SLOWEST_FACTOR, GivingPace
+from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.protocol.identifiers import DomainId
 
 ONE, OTHER = DomainId("s0.g2"), DomainId("s1.g2")
 STEP_MS, PATIENCE_MS = 500, 1_000

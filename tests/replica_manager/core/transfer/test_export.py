@@ -5,11 +5,10 @@ Source: design "Lightweight", steps 2 and 3.
 
 import pytest
 
-from agreement.messages import Entry
-from exec_wrapper.wire import Ping, Pong, SetPart, SetState, StateSet
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import StateWanted
-from replica_manager.cell.entries import (
+from agreement.paxos.messages import Entry
+from exec_wrapper.protocol.wire import Ping, Pong, SetPart, SetState, StateSet
+from replica_manager.core.cell.effects import StateWanted
+from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     OpenClient,
@@ -19,17 +18,18 @@ from replica_manager.cell.entries import (
     decode_entry,
     encode_entry,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import EXPORT
-from replica_manager.core_output import CoreOutput, ExportFailed, PartWanted
-from replica_manager.execution.feed import FeedSettings
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import Part, StateDigests
-from replica_manager.recovery.export import Export
-from replica_manager.recovery.filling import PARTS_IN_FLIGHT
-from replica_manager.recovery.repair_settings import RepairSettings
-from replica_manager.recovery.state_digests import part_digest
-from replica_manager.updates.update_buffer import UpdateBuffer
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import EXPORT
+from replica_manager.core.execution.feed import FeedSettings
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput, ExportFailed, PartWanted
+from replica_manager.core.transfer.checkpoint_board import part_digest
+from replica_manager.core.transfer.export import Export
+from replica_manager.core.transfer.filling import PARTS_IN_FLIGHT
+from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import Part, StateDigests
+from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)

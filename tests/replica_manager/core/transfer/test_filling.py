@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from exec_wrapper.wire import Ping, SetPart, SetState, ToWrapper
-from replica_manager.core_output import CoreOutput
-from replica_manager.identifiers import DomainId
-from replica_manager.peer_messages import Part
-from replica_manager.recovery.agreed_parts import take_part
-from replica_manager.recovery.filling import PARTS_IN_FLIGHT, Filling
-from replica_manager.recovery.state_digests import part_digest
+from exec_wrapper.protocol.wire import Ping, SetPart, SetState, ToWrapper
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.transfer.agreed_parts import take_part
+from replica_manager.core.transfer.checkpoint_board import part_digest
+from replica_manager.core.transfer.filling import PARTS_IN_FLIGHT, Filling
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import Part
 
 POINT = 9
 FRESH, NEAR, FAR, FARTHER = (DomainId(name) for name in ("s0.g3", "s0.g1", "s1.g2", "s2.g2"))

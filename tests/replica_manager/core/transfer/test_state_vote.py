@@ -5,10 +5,10 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.cell.state_points import REPAIR, StatePoint
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.state_vote import StateVote
-from replica_manager.voting.vote_count import Exceeded, Pending, Stable, VoteOutcome
+from replica_manager.core.cell.state_points import REPAIR, StatePoint
+from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.core.voting.vote_count import Exceeded, Pending, Stable, VoteOutcome
+from replica_manager.protocol.identifiers import DomainId
 
 A0, A1, P0, P1 = (DomainId(name) for name in ("s0.g1", "s1.g1", "s0.g2", "s1.g2"))
 GOOD, BAD = [b"g" * 32, b"h" * 32, b"i" * 32], [b"g" * 32, b"x" * 32, b"i" * 32]

@@ -2,16 +2,16 @@
 
 import pytest
 
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, FeedSettings
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.peer_messages import StableNotice, Votes
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting import catch_up
-from replica_manager.voting.catch_up import CatchUp
-from replica_manager.voting.vote_count import vote_digest
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.voting import catch_up
+from replica_manager.core.voting.catch_up import CatchUp
+from replica_manager.core.voting.vote_count import vote_digest
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.peer_messages import StableNotice, Votes
+from replica_manager.protocol.roles import Role
 
 PATIENCE_MS, NOW_MS = 100, 5_000
 OWN, STRANGER = DomainId("s0.g1"), DomainId("s1.g1")

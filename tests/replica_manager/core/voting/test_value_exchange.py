@@ -6,20 +6,20 @@ Source: design "Execution and voting" (`M10` of its list of traps).
 import msgspec
 import pytest
 
-from agreement.messages import ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.roles import Role
-from replica_manager.core_output import CoreOutput
-from replica_manager.execution.feed import Feed, FeedSettings
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.ordering.peer_transport import FRAME_BYTES_MAX
-from replica_manager.peer_messages import FetchResult, ManagerMessage, Result
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting import value_exchange
-from replica_manager.voting.value_exchange import VALUE_BYTES_MAX, ValueExchange
-from replica_manager.voting.vote_count import vote_digest
-from replica_manager.voting.voter import Voter
+from agreement.paxos.messages import ServerLeft
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.output import CoreOutput
+from replica_manager.core.voting import value_exchange
+from replica_manager.core.voting.value_exchange import VALUE_BYTES_MAX, ValueExchange
+from replica_manager.core.voting.vote_count import vote_digest
+from replica_manager.core.voting.voter import Voter
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.peer_messages import FetchResult, ManagerMessage, Result
+from replica_manager.protocol.roles import Role
+from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 
 A0, A1, A2, P0 = (DomainId(name) for name in ("s0.g1", "s1.g1", "s2.g1", "s0.g2"))
 REPLY, UPDATE = b"reply", b"update"

@@ -7,8 +7,7 @@ from hashlib import sha256
 
 import pytest
 
-from replica_manager.identifiers import DomainId
-from replica_manager.voting.vote_count import (
+from replica_manager.core.voting.vote_count import (
     DIGEST_BYTES,
     Diverged,
     Exceeded,
@@ -18,6 +17,7 @@ from replica_manager.voting.vote_count import (
     count_votes,
     vote_digest,
 )
+from replica_manager.protocol.identifiers import DomainId
 
 A, B, C = b"a" * DIGEST_BYTES, b"b" * DIGEST_BYTES, b"c" * DIGEST_BYTES
 

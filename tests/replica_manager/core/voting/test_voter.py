@@ -5,15 +5,15 @@ Source: SPARE §4.3.2; design "Execution and voting", "More rounds, and more tha
 
 import pytest
 
-from agreement.messages import ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.roles import Role
-from replica_manager.execution.request_log import RequestLog, RequestRecord
-from replica_manager.identifiers import ClientId, DomainId
-from replica_manager.updates.update_buffer import UpdateBuffer
-from replica_manager.voting import voter as voting
-from replica_manager.voting.vote_count import Diverged, Stable, vote_digest
-from replica_manager.voting.voter import Contradiction, Verdict, Voter
+from agreement.paxos.messages import ServerLeft
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.voting import voter as voting
+from replica_manager.core.voting.vote_count import Diverged, Stable, vote_digest
+from replica_manager.core.voting.voter import Contradiction, Verdict, Voter
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.roles import Role
 
 ACTIVE_0, ACTIVE_1 = DomainId("s0.g1"), DomainId("s1.g1")
 SLEEPER_0, SLEEPER_1 = DomainId("s0.g2"), DomainId("s1.g2")

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.hypervisor.container_disk import (
+from replica_manager.hypervisor.interface import DomainRefused, HypervisorError
+from replica_manager.hypervisor.lxc.container_disk import (
     base_of_container_disk,
     copy_instead,
     create_container_disk,
     delete_container_disk,
     overlay_options,
 )
-from replica_manager.hypervisor.hypervisor import DomainRefused, HypervisorError
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
-from replica_manager.hypervisor.container_xml import ContainerSettings, container_xml, noted_paths
-from replica_manager.hypervisor.hypervisor import DomainSpec
-from replica_manager.identifiers import DomainId
+from replica_manager.hypervisor.interface import DomainSpec
+from replica_manager.hypervisor.lxc.container_xml import ContainerSettings, container_xml, noted_paths
+from replica_manager.protocol.identifiers import DomainId
 
 SPEC = DomainSpec(
     domain_id=DomainId("s0.g1"),

@@ -15,17 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.control.leftovers import find_domains, kill_at_once
-from replica_manager.control.local_fence import fence_local
-from replica_manager.control.processes import is_alive, wait_until_ended
-from replica_manager.hypervisor.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
-from replica_manager.hypervisor.container_daemon import ContainerDaemon
-from replica_manager.hypervisor.containers import Containers
-from replica_manager.hypervisor.control_groups import PIDS_MAX, Partition, thaw_container_of
+from replica_manager.config.paths import CellPaths
 from replica_manager.hypervisor.domain_process import find_process, process_usage
-from replica_manager.hypervisor.freezer import freezer_of
-from replica_manager.hypervisor.hypervisor import (
+from replica_manager.hypervisor.interface import (
     DomainEvent,
     DomainRefused,
     DomainSpec,
@@ -36,8 +28,16 @@ from replica_manager.hypervisor.hypervisor import (
 )
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
-from replica_manager.identifiers import DomainId
-from tests.hypervisor.tiny_container import FIRST_USER, MARK, container_spec
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
+from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
+from replica_manager.hypervisor.lxc.containers import Containers
+from replica_manager.hypervisor.lxc.control_groups import PIDS_MAX, Partition, thaw_container_of
+from replica_manager.hypervisor.lxc.freezer import freezer_of
+from replica_manager.lab.cleanup import find_domains, kill_at_once
+from replica_manager.lab.fence import fence_local
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.system.processes import is_alive, wait_until_ended
+from tests.replica_manager.hypervisor.tiny_container import FIRST_USER, MARK, container_spec
 
 pytestmark = pytest.mark.vm
 

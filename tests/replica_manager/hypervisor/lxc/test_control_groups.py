@@ -4,16 +4,16 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.hypervisor.cgroup_hierarchies import (
+from replica_manager.hypervisor.interface import HypervisorUnavailable
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import (
     Hierarchy,
     missing_controllers,
     read_hierarchies,
     unused_hierarchies,
     used_hierarchies,
 )
-from replica_manager.hypervisor.container_daemon import daemon_script, foreign_mounts
-from replica_manager.hypervisor.control_groups import Partition
-from replica_manager.hypervisor.hypervisor import HypervisorUnavailable
+from replica_manager.hypervisor.lxc.container_daemon import daemon_script, foreign_mounts
+from replica_manager.hypervisor.lxc.control_groups import Partition
 
 BOTH_VERSIONS = """\
 27 1 254:0 / / rw,relatime - ext4 /dev/vda rw,discard

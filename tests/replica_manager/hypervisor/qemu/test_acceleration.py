@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.hypervisor import acceleration
-from replica_manager.hypervisor.acceleration import (
+from replica_manager.hypervisor.qemu import acceleration
+from replica_manager.hypervisor.qemu.acceleration import (
     AccelerationChoice,
     AccelerationChooser,
     boot_id,
@@ -19,8 +19,8 @@ from replica_manager.hypervisor.acceleration import (
     read_choice,
     write_choice,
 )
-from replica_manager.hypervisor.probe_guest import PROBE_MARK, busy_guest, initial_file_system, stopping_guest
-from tests.hypervisor.tiny_guest import kernel
+from replica_manager.hypervisor.qemu.probe_guest import PROBE_MARK, busy_guest, initial_file_system, stopping_guest
+from tests.replica_manager.hypervisor.tiny_guest import kernel
 
 AMD = "processor\t: 0\nflags\t\t: fpu vme svm lm\nbogomips\t: 5000\n"
 INTEL = "flags\t\t: fpu vmx\n"

@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.cell_paths import CellPaths
-from replica_manager.control.leftovers import find_machines
-from replica_manager.hypervisor.confinement import (
+from replica_manager.config.paths import CellPaths
+from replica_manager.hypervisor.domain_process import find_process
+from replica_manager.hypervisor.interface import DomainRefused, DomainSpec, DomainState
+from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
+from replica_manager.hypervisor.qemu.confinement import (
     AUTO,
     OWN_IDS,
     Account,
@@ -19,12 +21,10 @@ from replica_manager.hypervisor.confinement import (
     choose_account,
     confining_arguments,
 )
-from replica_manager.hypervisor.domain_process import find_process
-from replica_manager.hypervisor.hypervisor import DomainRefused, DomainSpec, DomainState
-from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
-from replica_manager.hypervisor.probe_guest import PROBE_MARK
-from replica_manager.hypervisor.virtual_machines import VirtualMachines
-from tests.hypervisor.benches import (
+from replica_manager.hypervisor.qemu.probe_guest import PROBE_MARK
+from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
+from replica_manager.lab.cleanup import find_machines
+from tests.replica_manager.hypervisor.benches import (
     NAME_PREFIX,
     Bench,
     Implementation,

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.hypervisor.disk_overlay import backing_file, create_overlay
-from replica_manager.hypervisor.hypervisor import DomainRefused, HypervisorError
+from replica_manager.hypervisor.interface import DomainRefused, HypervisorError
+from replica_manager.hypervisor.qemu.disk_overlay import backing_file, create_overlay
 
 
 @pytest.fixture

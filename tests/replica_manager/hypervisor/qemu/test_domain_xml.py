@@ -6,7 +6,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from replica_manager.hypervisor.domain_xml import (
+from replica_manager.hypervisor.interface import DomainRefused, DomainSpec
+from replica_manager.hypervisor.qemu.domain_xml import (
     KERNEL_CMDLINE_BYTES_MAX,
     DomainType,
     MachineSettings,
@@ -17,8 +18,7 @@ from replica_manager.hypervisor.domain_xml import (
     domain_xml,
     kernel_cmdline,
 )
-from replica_manager.hypervisor.hypervisor import DomainRefused, DomainSpec
-from replica_manager.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId
 
 UUID = "5c1c3bd2-8f0c-4a8e-9b52-0d5f9f3f2f5e"
 

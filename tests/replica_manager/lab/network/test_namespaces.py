@@ -26,7 +26,7 @@ def run_apart(script: str) -> "subprocess.CompletedProcess[str]":
 
 def ours(call: str) -> str:
     """Return a line of shell that calls the room."""
-    return f"$PYTHON -c 'from replica_manager.network import namespaces; {call}'\n"
+    return f"$PYTHON -c 'from replica_manager.lab.network import namespaces; {call}'\n"
 
 
 def test_a_namespace_goes_although_somebody_else_made_one_meanwhile() -> None:

@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from replica_manager.network import namespaces
-from replica_manager.network.bridges import links
-from replica_manager.network.cuts import cut, cut_rules, mend
+from replica_manager.lab.network import namespaces
+from replica_manager.lab.network.bridges import links
+from replica_manager.lab.network.partitions import cut, cut_rules, mend
 
 HERE, THERE = "10.79.0.1", "10.79.0.2"
 TIMEOUT_S, TRIES = 0.5, 10

@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.config import CellSection, Config, ServerSection, ServiceSection, WitnessSection
-from replica_manager.network import bridges, local_cell, namespaces
-from replica_manager.network.errors import NetworkError
+from replica_manager.admin.pki.errors import NetworkError
+from replica_manager.config.schema import CellSection, Config, ServerSection, ServiceSection, WitnessSection
+from replica_manager.lab.network import bridges, namespaces
+from replica_manager.lab.network import topology as local_cell
 
 pytestmark = pytest.mark.netns
 
@@ -180,7 +181,7 @@ def test_two_cells_on_one_machine_do_not_meet(before: dict[str, str]) -> None:
 def test_a_killed_up_leaves_nothing_that_down_does_not_remove(before: dict[str, str]) -> None:
     """kill -9 at ten points in time between nothing and everything."""
     script = (
-        "import sys; from tests.network.test_local_cell import make_config, local_cell;"
+        "import sys; from tests.replica_manager.lab.network.test_topology import make_config, local_cell;"
         "print('go', flush=True); local_cell.up(make_config(sys.argv[1]))"
     )
     generator = random.Random(1)
@@ -216,7 +217,7 @@ def test_processes_inside_are_found(before: dict[str, str]) -> None:
 def test_a_process_enters_before_it_has_threads(before: dict[str, str]) -> None:
     local_cell.up(make_config())
     script = (
-        "import sys, subprocess; from replica_manager.network import namespaces; namespaces.enter(sys.argv[1]);"
+        "import sys, subprocess; from replica_manager.lab.network import namespaces; namespaces.enter(sys.argv[1]);"
         "print(subprocess.run(['ip', '-brief', 'address'], capture_output=True, text=True).stdout)"
     )
     result = subprocess.run([sys.executable, "-c", script, place("s1")], capture_output=True, text=True, check=True)

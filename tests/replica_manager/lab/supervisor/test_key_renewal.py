@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from agreement.identifiers import MemberId
-from replica_manager.control.cell_up import issue_keys
-from replica_manager.control.key_renewal import keep_renewed
-from replica_manager.network import keys
-from tests.control.test_cell_processes import Cell
+from replica_manager.admin.pki import keys
+from replica_manager.lab.supervisor.key_renewal import keep_renewed
+from replica_manager.lab.up import issue_keys
+from tests.replica_manager.lab.test_cell_processes import Cell
 
 
 def first_events(cell: Cell) -> list[tuple[str, Mapping[str, Any]]]:

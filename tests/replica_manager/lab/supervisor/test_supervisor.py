@@ -11,14 +11,14 @@ from typing import Any, TextIO
 import msgspec
 import pytest
 
-from replica_manager.control.cell_up import is_running
-from replica_manager.control.keeper import DELAY_S_MAX, DELAY_S_MIN, STEADY_S, Keeper, Report, RestartDelay
-from replica_manager.control.keeper_process import ensure_keeper, find_keeper
-from replica_manager.control.keeper_run import keeper_events
-from replica_manager.control.member_process import start_member
-from replica_manager.control.process_records import ProcessRecord, ProcessRecords
-from replica_manager.control.processes import is_alive
-from tests.control.test_cell_processes import Cell
+from replica_manager.lab.member_process import start_member
+from replica_manager.lab.supervisor.main import keeper_events
+from replica_manager.lab.supervisor.process import ensure_keeper, find_keeper
+from replica_manager.lab.supervisor.supervisor import DELAY_S_MAX, DELAY_S_MIN, STEADY_S, Keeper, Report, RestartDelay
+from replica_manager.lab.up import is_running
+from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.system.processes import is_alive
+from tests.replica_manager.lab.test_cell_processes import Cell
 
 pytestmark = pytest.mark.slow
 

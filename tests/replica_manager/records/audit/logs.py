@@ -4,10 +4,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from replica_manager.audit.audit_file import AuditFile
-from replica_manager.audit.audit_log import AuditLog
-from replica_manager.audit.chain import Chain, Head, decode_head, read_chain
-from replica_manager.cell.cell_state import CellState
+from replica_manager.core.cell.state import CellState
+from replica_manager.records.audit.chain import Chain, Head, decode_head, read_chain
+from replica_manager.records.audit.file import AuditFile
+from replica_manager.server.storage.audit_log import AuditLog
 
 Change = tuple[str, Mapping[str, Any]]
 RETIRED: Change = (

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.audit.chain import check_head, read_chain
-from replica_manager.audit.record import GENESIS, chain, encode, parse
-from tests.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog
+from replica_manager.records.audit.chain import check_head, read_chain
+from replica_manager.records.audit.record import GENESIS, chain, encode, parse
+from tests.replica_manager.records.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog
 
 Edit = Callable[[list[bytes]], list[bytes]]
 

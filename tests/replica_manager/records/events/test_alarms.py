@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from replica_manager import event_loop
-from replica_manager.config import AlarmSection
-from replica_manager.control.alarm_hook import AlarmHook
-from replica_manager.control.alarms import AlarmRate, alarm_of
-from replica_manager.control.command_run import run_command
-from replica_manager.control.event_log import EventLog
-from replica_manager.control.processes import identify
+from replica_manager.config.schema import AlarmSection
+from replica_manager.records.events.alarm_hook import AlarmHook
+from replica_manager.records.events.alarms import AlarmRate, alarm_of
+from replica_manager.records.events.log import EventLog
+from replica_manager.system import event_loop
+from replica_manager.system.command_run import run_command
+from replica_manager.system.processes import identify
 
 Runner = Callable[[Any], Any]
 RUNNERS: list[Runner] = [asyncio.run, event_loop.run]

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.control.event_file import EventFile
-from replica_manager.control.event_log import FILE_FAILED, SUPPRESSED, EventLog
-from replica_manager.control.event_rate import KINDS_MAX, EventRate
+from replica_manager.records.events.file import EventFile
+from replica_manager.records.events.log import FILE_FAILED, SUPPRESSED, EventLog
+from replica_manager.records.events.rate import KINDS_MAX, EventRate
 
 
 class HandClock:

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
-from exec_wrapper.wire import StatePart
-from replica_manager.recovery.state_digests import StateReader
-from replica_manager.state_files.state_file import StateHead, encode_end, encode_head, encode_part_head
+from exec_wrapper.protocol.wire import StatePart
+from replica_manager.core.transfer.checkpoint_board import StateReader
+from replica_manager.records.state_files.state_file import StateHead, encode_end, encode_head, encode_part_head
 
 HEAD = StateHead("shop", "key-value", 1, 4096, 777, 1_700_000_000_000_000)
 

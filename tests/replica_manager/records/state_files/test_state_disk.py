@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.state_files.errors import StateFileDamaged, StateFileExists
-from replica_manager.state_files.state_disk import OpenStateFile, StateFileWriter
-from tests.state_files.memory_file import HEAD, content_digest, file_of
+from replica_manager.records.state_files.errors import StateFileDamaged, StateFileExists
+from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
+from tests.replica_manager.records.state_files.memory_file import HEAD, content_digest, file_of
 
 PARTS = [b"one", b"", b"three"]
 

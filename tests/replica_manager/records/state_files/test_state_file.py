@@ -7,16 +7,16 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from replica_manager.recovery.state_digests import PARTS_MAX, part_digest
-from replica_manager.state_files.errors import NotAStateFile, StateFileDamaged, StateFileError
-from replica_manager.state_files.state_file import (
+from replica_manager.core.transfer.checkpoint_board import PARTS_MAX, part_digest
+from replica_manager.records.state_files.errors import NotAStateFile, StateFileDamaged, StateFileError
+from replica_manager.records.state_files.state_file import (
     IMPORT_POINT,
     StateFile,
     encode_end,
     encode_part_head,
     read_state_file,
 )
-from tests.state_files.memory_file import HEAD, Bytes, content_digest, file_of, pieces_of
+from tests.replica_manager.records.state_files.memory_file import HEAD, Bytes, content_digest, file_of, pieces_of
 
 PARTS = st.lists(st.binary(max_size=60), min_size=1, max_size=6)
 FORTY = [b"row %d" % number for number in range(40)]

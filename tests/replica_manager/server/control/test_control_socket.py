@@ -12,13 +12,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from replica_manager.control.control_client import ControlClient
-from replica_manager.control.control_messages import REQUEST_BYTES_MAX
-from replica_manager.control.control_socket import CONNECTIONS_MAX, ControlSocket
-from replica_manager.control.errors import AlreadyRuns, ControlTimeout, ControlUnavailable, RequestRefused
-from replica_manager.control.event_log import EventLog
-from replica_manager.control.event_stream import events_handler
-from tests.control.conftest import LoopThread
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.protocol.control_errors import AlreadyRuns, ControlTimeout, ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_messages import REQUEST_BYTES_MAX
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.control.control_socket import CONNECTIONS_MAX, ControlSocket
+from replica_manager.server.control.event_stream import events_handler
+from tests.replica_manager.conftest import LoopThread
 
 
 class Served:

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from replica_manager.clock import OffsetClock, SystemClock
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.control.errors import RequestRefused
-from replica_manager.control.event_log import EventLog
-from replica_manager.control.fault_commands import FaultCommands
-from replica_manager.domain_specs import DomainSpecs
-from replica_manager.execution.local_domains import LocalDomains
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.control.fault_commands import FaultCommands
+from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.system.clock import OffsetClock, SystemClock
 
 CELL = """{head}
 [cell]

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from replica_manager.config_addresses import Address
-from replica_manager.control.admin_http import CONNECTIONS_MAX, AdminServer
-from replica_manager.control.errors import ProcessError
-from tests.control.conftest import LoopThread
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.server.control.health_http import CONNECTIONS_MAX, AdminServer
+from tests.replica_manager.conftest import LoopThread
 
 
 class Administered:

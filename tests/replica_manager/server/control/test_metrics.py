@@ -4,7 +4,7 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from replica_manager.control.metrics import new_registry, render
+from replica_manager.server.control.metrics import new_registry, render
 
 STATUS: dict[str, Any] = {
     "server": 0,

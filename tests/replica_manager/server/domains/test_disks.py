@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import Suspected
-from replica_manager.cell.roles import Role
-from replica_manager.config_check import load
-from replica_manager.control.cell_down import plan_fresh
-from replica_manager.control.errors import ForeignDirectory
-from replica_manager.control.leftovers import OWNER_MARK
-from replica_manager.domain_storage import DomainStorage, delete_disks
-from replica_manager.execution.feed import PowerAction
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.fresh_need import domains_that_stay
-from tests.replica_manager.lockstep_cell import LockstepCell, RecordingSink
+from replica_manager.config.loader import load
+from replica_manager.core.cell.entries import Suspected
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.recovery.fresh_need import domains_that_stay
+from replica_manager.lab.cleanup import OWNER_MARK
+from replica_manager.lab.down import plan_fresh
+from replica_manager.protocol.control_errors import ForeignDirectory
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
+from replica_manager.server.domains.disks import DomainStorage, delete_disks
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
 
 FILE = """\

@@ -3,11 +3,11 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from exec_wrapper.framing import decode_to_wrapper, encode_frame
-from exec_wrapper.layout import KIND_WRAPPER_HELLO
-from exec_wrapper.wire import Applied, Executed, Failed, FromWrapper, Hello, Pong, StatePart, WrapperHello
-from replica_manager.execution import wrapper_session
-from replica_manager.execution.wrapper_session import MisbehaviourKind, WrapperLimits, WrapperSession
+from exec_wrapper.protocol.framing import decode_to_wrapper, encode_frame
+from exec_wrapper.protocol.layout import KIND_WRAPPER_HELLO
+from exec_wrapper.protocol.wire import Applied, Executed, Failed, FromWrapper, Hello, Pong, StatePart, WrapperHello
+from replica_manager.server.domains import wrapper_session
+from replica_manager.server.domains.wrapper_session import MisbehaviourKind, WrapperLimits, WrapperSession
 from tests.exec_wrapper.message_strategies import from_wrapper
 
 EPOCH = bytes(range(100, 116))

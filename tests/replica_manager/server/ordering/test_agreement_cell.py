@@ -10,20 +10,20 @@ import pytest
 
 from agreement.changes import Entry, ServerLeft
 from agreement.identifiers import Identity, MemberId
-from agreement.messages import Message
-from agreement.node import Node
 from agreement.output import Delivery, Event
-from agreement.records import PREFIX, PREFIX_END
-from agreement.settings import AgreementSettings
-from agreement.witness import Witness
-from replica_manager.ordering.agreement_driver import AgreementDriver
-from replica_manager.ordering.errors import RefusalReason
-from replica_manager.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
-from replica_manager.ordering.peer_channel import ChannelHandler, PeerChannel
-from replica_manager.ordering.peer_port import PeerHandler
-from replica_manager.ordering.peer_transport import TlsPeerTransport
-from replica_manager.ordering.stable_log import SqliteStableStorage
-from tests.ordering.peers import S0, S1, W0, Recorder, addresses, make_keys, tls_of, until
+from agreement.paxos.messages import Message
+from agreement.paxos.node import Node
+from agreement.paxos.records import PREFIX, PREFIX_END
+from agreement.paxos.settings import AgreementSettings
+from agreement.paxos.witness import Witness
+from replica_manager.server.ordering.agreement_driver import AgreementDriver
+from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
+from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.errors import RefusalReason
+from replica_manager.server.peers.interface import PeerHandler
+from replica_manager.server.peers.transport import TlsPeerTransport
+from replica_manager.server.storage.stable_log import SqliteStableStorage
+from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, tls_of, until
 
 MEMBERS = (S0, S1, W0)
 IDENTITIES = [Identity(member, 1) for member in MEMBERS]

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from agreement.changes import Entry
 from agreement.errors import StorageError
 from agreement.identifiers import MemberId
-from agreement.messages import Announce, Message
 from agreement.output import NOTHING, Delivery, LeaderChanged, Output, SnapshotInstalled
+from agreement.paxos.messages import Announce, Message
 from agreement.storage import Put, Write
-from replica_manager.ordering.member_driver import DriverHandler, MemberDriver
-from tests.ordering.peers import S1, until
+from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
+from tests.replica_manager.server.peers.peers import S1, until
 
 HELLO = Announce(1, 1)
 

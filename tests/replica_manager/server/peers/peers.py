@@ -9,13 +9,13 @@ from functools import partial
 from pathlib import Path
 
 from agreement.identifiers import MemberId
-from benchmarks.loopback_ports import free_port
-from replica_manager.network import keys
-from replica_manager.network.key_files import identity_uri, member_files
-from replica_manager.ordering.peer_hello import DEFAULT_HELLO, HELLO_SINCE, Hello
-from replica_manager.ordering.peer_port import PeerEvent, PeerHandler
-from replica_manager.ordering.peer_tls import PeerCredentials, PeerTls
-from replica_manager.ordering.peer_transport import TlsPeerTransport
+from benchmarks.harness.loopback_ports import free_port
+from replica_manager.admin.pki import keys
+from replica_manager.config.key_files import identity_uri, member_files
+from replica_manager.server.peers.hello import DEFAULT_HELLO, HELLO_SINCE, Hello
+from replica_manager.server.peers.interface import PeerEvent, PeerHandler
+from replica_manager.server.peers.tls import PeerCredentials, PeerTls
+from replica_manager.server.peers.transport import TlsPeerTransport
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
 PATIENCE_S = 60.0

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from agreement.identifiers import MemberId
-from replica_manager.certificate_watch import WARNING_DAYS, certificate_report, watch_certificates
-from replica_manager.control.alarms import alarm_of
-from replica_manager.network import keys
-from replica_manager.network.key_files import MemberFiles, member_files
+from replica_manager.admin.pki import keys
+from replica_manager.config.key_files import MemberFiles, member_files
+from replica_manager.records.events.alarms import alarm_of
+from replica_manager.server.peers.certificate_watch import WARNING_DAYS, certificate_report, watch_certificates
 
 SERVER = MemberId.server(0)
 

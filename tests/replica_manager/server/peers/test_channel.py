@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from agreement.identifiers import MemberId
-from replica_manager.ordering.errors import RefusalReason
-from replica_manager.ordering.peer_channel import ChannelHandler, PeerChannel
-from replica_manager.ordering.peer_port import PeerRefused
-from tests.ordering.peers import S0, S1, W0, Recorder
+from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.errors import RefusalReason
+from replica_manager.server.peers.interface import PeerRefused
+from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder
 from tests.simulation.fake_peer_transport import FakePeerNetwork
 
 

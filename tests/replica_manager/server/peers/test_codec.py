@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agreement.identifiers import Ballot, MemberId
-from agreement.messages import Accept, HeartbeatAck, Message, encode_message
-from replica_manager.ordering.errors import LinkRefused, MessageTooLarge, RefusalReason
-from replica_manager.ordering.peer_codec import PeerCodec
+from agreement.paxos.messages import Accept, HeartbeatAck, Message, encode_message
+from replica_manager.server.peers.codec import PeerCodec
+from replica_manager.server.peers.errors import LinkRefused, MessageTooLarge, RefusalReason
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=40):

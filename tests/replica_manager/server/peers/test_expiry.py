@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agreement.identifiers import MemberId
-from replica_manager.network import keys
-from replica_manager.network.expiry import expiry_of
+from replica_manager.admin.pki import keys
+from replica_manager.server.peers.expiry import expiry_of
 
 SERVER = MemberId.server(0)
 

@@ -5,8 +5,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.ordering.errors import LinkRefused, RefusalReason
-from replica_manager.ordering.peer_hello import (
+from replica_manager.protocol.version import VersionRange
+from replica_manager.server.peers.errors import LinkRefused, RefusalReason
+from replica_manager.server.peers.hello import (
     DEFAULT_HELLO,
     FIRST_HELLO,
     GREETING_BYTES_MAX,
@@ -14,7 +15,6 @@ from replica_manager.ordering.peer_hello import (
     greeting_of,
     read_greeting,
 )
-from replica_manager.protocol_version import VersionRange
 
 RANGES = st.tuples(st.integers(1, 9), st.integers(0, 9)).map(lambda pair: VersionRange(pair[0], pair[0] + pair[1]))
 

@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agreement.identifiers import MemberId
-from replica_manager.ordering.errors import LinkRefused, RefusalReason
-from replica_manager.ordering.peer_link import PeerLink, join_frames, split_frames
-from tests.ordering.peers import S0, S1, make_keys, tls_of
+from replica_manager.server.peers.errors import LinkRefused, RefusalReason
+from replica_manager.server.peers.link import PeerLink, join_frames, split_frames
+from tests.replica_manager.server.peers.peers import S0, S1, make_keys, tls_of
 
 FRAME_BYTES_MAX = 100_000
 

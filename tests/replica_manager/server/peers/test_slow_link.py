@@ -3,12 +3,12 @@
 from collections import deque
 
 from agreement.identifiers import MemberId
-from agreement.messages import Message
-from agreement.settings import AgreementSettings
-from replica_manager.ordering.peer_codec import PeerCodec
-from replica_manager.ordering.peer_connection import WRITE_BUFFER_BYTES
-from replica_manager.ordering.peer_transport import FRAME_BYTES_MAX, QUEUE_BYTES_MAX
-from replica_manager.ordering.send_queue import SendQueue
+from agreement.paxos.messages import Message
+from agreement.paxos.settings import AgreementSettings
+from replica_manager.server.peers.codec import PeerCodec
+from replica_manager.server.peers.connection import WRITE_BUFFER_BYTES
+from replica_manager.server.peers.send_queue import SendQueue
+from replica_manager.server.peers.transport import FRAME_BYTES_MAX, QUEUE_BYTES_MAX
 from tests.agreement.local_cell import S0, S1, W0, LocalCell
 
 STEP_MS = 10

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 
 from agreement.identifiers import MemberId
-from replica_manager.network import keys
-from replica_manager.network.key_files import identity_uri
-from replica_manager.ordering import peer_transport
-from replica_manager.ordering.errors import RefusalReason, TransportError
-from replica_manager.ordering.peer_connection import PeerConnection
-from replica_manager.ordering.peer_hello import DEFAULT_HELLO, Hello, greeting_of
-from replica_manager.ordering.peer_link import join_frames
-from replica_manager.ordering.peer_port import PeerRefused, PeerUnreachable, PeerVersion
-from replica_manager.ordering.peer_transport import TlsPeerTransport
-from tests.ordering.peers import (
+from replica_manager.admin.pki import keys
+from replica_manager.config.key_files import identity_uri
+from replica_manager.server.peers import transport as peer_transport
+from replica_manager.server.peers.connection import PeerConnection
+from replica_manager.server.peers.errors import RefusalReason, TransportError
+from replica_manager.server.peers.hello import DEFAULT_HELLO, Hello, greeting_of
+from replica_manager.server.peers.interface import PeerRefused, PeerUnreachable, PeerVersion
+from replica_manager.server.peers.link import join_frames
+from replica_manager.server.peers.transport import TlsPeerTransport
+from tests.replica_manager.server.peers.peers import (
     S0,
     S1,
     W0,

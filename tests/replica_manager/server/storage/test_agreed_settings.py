@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.agreed_settings import keep_agreed_settings
-from replica_manager.config import Config
-from replica_manager.config_check import load
-from replica_manager.errors import OtherSettings
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
+from replica_manager.server.storage.agreed_settings import keep_agreed_settings
+from replica_manager.system.errors import OtherSettings
 
 FILE = """
 [cell]

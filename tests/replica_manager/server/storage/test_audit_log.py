@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.audit.audit_file import AuditFile
-from replica_manager.audit.audit_log import WAITING_MAX, AuditLog
-from replica_manager.audit.chain import check_head
-from replica_manager.audit.record import BORN
-from tests.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog, cell_at
+from replica_manager.records.audit.chain import check_head
+from replica_manager.records.audit.file import AuditFile
+from replica_manager.records.audit.record import BORN
+from replica_manager.server.storage.audit_log import WAITING_MAX, AuditLog
+from tests.replica_manager.records.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog, cell_at
 
 
 @pytest.fixture

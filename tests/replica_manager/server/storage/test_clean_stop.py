@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.clean_stop import LOG, LogMarks
+from replica_manager.server.storage.clean_stop import LOG, LogMarks
 
 
 def ended(directory: Path, durability: str, *, is_clean: bool) -> None:

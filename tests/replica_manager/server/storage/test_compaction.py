@@ -5,10 +5,10 @@ Source: design "Log and checkpoints" (`L4` of its list of traps).
 
 from agreement.changes import Entry
 from agreement.storage import Put
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.entries import Progress, encode_entry
-from replica_manager.log_keeping import LogKeeping
-from replica_manager.standing import Standing
+from replica_manager.core.cell.entries import Progress, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.member_state import Standing
+from replica_manager.server.storage.compaction import LogKeeping
 
 INTERVAL = 10
 INTERVAL_BYTES = 1000

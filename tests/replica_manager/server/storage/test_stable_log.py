@@ -10,14 +10,14 @@ import pytest
 
 from agreement.errors import StorageError
 from agreement.storage import Discard, Put
-from replica_manager.ordering.stable_log import CHECKPOINT_PAGES, DISCARDED_ROWS, PAGE_BYTES, SqliteStableStorage
+from replica_manager.server.storage.stable_log import CHECKPOINT_PAGES, DISCARDED_ROWS, PAGE_BYTES, SqliteStableStorage
 
 WRITER = """
 import resource, sys
 from pathlib import Path
 from agreement.errors import StorageError
 from agreement.storage import Put
-from replica_manager.ordering.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stable_log import SqliteStableStorage
 storage = SqliteStableStorage(Path(sys.argv[1]), "sync")
 if len(sys.argv) > 2:
     resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[2]), int(sys.argv[2])))

@@ -10,15 +10,15 @@ from typing import Any, cast
 
 import pytest
 
-from exec_wrapper.wire import StatePart
-from replica_manager.control.errors import RequestRefused
-from replica_manager.core_output import CoreOutput
-from replica_manager.manager_core import ManagerCore
-from replica_manager.standing import Standing
-from replica_manager.state_export import StateExport, StateSource
-from replica_manager.state_files.state_disk import OpenStateFile
-from replica_manager.state_files.state_file import StateHead
-from tests.replica_manager.lockstep_cell import LockstepCell
+from exec_wrapper.protocol.wire import StatePart
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.member_state import Standing
+from replica_manager.records.state_files.state_disk import OpenStateFile
+from replica_manager.records.state_files.state_file import StateHead
+from replica_manager.server.transfer.state_export import StateExport, StateSource
+from tests.replica_manager.core.lockstep_cell import LockstepCell
 from tests.scenarios.test_exports import ACTIVE_0, PASSIVE_1, Liar
 from tests.scenarios.test_repairs import kill, stored
 from tests.simulation.fake_domain import FakeDomain

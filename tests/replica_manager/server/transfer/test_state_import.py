@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from exec_wrapper.wire import (
+from exec_wrapper.protocol.wire import (
     Failed,
     FromWrapper,
     NextPart,
@@ -19,15 +19,15 @@ from exec_wrapper.wire import (
     ToWrapper,
     WrapperHello,
 )
-from replica_manager.execution.errors import LinkError
-from replica_manager.hypervisor.hypervisor import DomainSpec
-from replica_manager.identifiers import DomainId
-from replica_manager.recovery.filling import PARTS_IN_FLIGHT
-from replica_manager.state_files.errors import StateFileDamaged, StateFileError, StateNotTaken, StateUnfit
-from replica_manager.state_files.state_file import StateHead, read_state_file
-from replica_manager.state_import import StateImport
+from replica_manager.core.execution.errors import LinkError
+from replica_manager.core.transfer.filling import PARTS_IN_FLIGHT
+from replica_manager.hypervisor.interface import DomainSpec
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.records.state_files.errors import StateFileDamaged, StateFileError, StateNotTaken, StateUnfit
+from replica_manager.records.state_files.state_file import StateHead, read_state_file
+from replica_manager.server.transfer.state_import import StateImport
+from tests.replica_manager.records.state_files.memory_file import Bytes, file_of
 from tests.simulation.fake_domain import FakeDomain
-from tests.state_files.memory_file import Bytes, file_of
 
 FIRST, LATER = DomainId("s0.g1"), DomainId("s0.g3")
 HEAD = StateHead("shop", "registers", 1, 1000, 777, 0)

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.services.rehearsal.diagnosis import (
+from replica_manager.admin.services.rehearsal.diagnosis import (
     Observation,
     cause_from_evidence,
     cause_from_trials,
     compare_replies,
 )
-from replica_manager.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
-from replica_manager.services.rehearsal.observer import count_outside_calls, ignores_preloading
-from replica_manager.services.rehearsal.report import render_text, to_document
+from replica_manager.admin.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
+from replica_manager.admin.services.rehearsal.observer import count_outside_calls, ignores_preloading
+from replica_manager.admin.services.rehearsal.report import render_text, to_document
 
 REPLAY = Observation(1_800_000_010.2, 1_800_000_010.4)
 """At 08:00:10 UTC."""

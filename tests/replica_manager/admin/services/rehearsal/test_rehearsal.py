@@ -13,18 +13,18 @@ from benchmarks.sites.client import Client
 from benchmarks.sites.flows import FLOWS, run_flow
 from images.catalog import Catalog
 from images.overlay import PROJECT_ROOT
-from replica_manager.recording.recording_format import RecordedRequest, RecordingHead, encode_head, encode_request
-from replica_manager.services.errors import InstanceStartFailed
-from replica_manager.services.instance import Instance
-from replica_manager.services.rehearsal.findings import Result
-from replica_manager.services.rehearsal.messages import split_reply
-from replica_manager.services.rehearsal.report import render_text, to_document
-from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
-from replica_manager.services.rehearsal.traffic import Traffic
-from replica_manager.services.site import open_site
-from replica_manager.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
-from replica_manager.state_files.state_disk import OpenStateFile, StateFileWriter
-from replica_manager.state_files.state_file import StateHead
+from replica_manager.admin.services.errors import InstanceStartFailed
+from replica_manager.admin.services.instance import Instance
+from replica_manager.admin.services.rehearsal.findings import Result
+from replica_manager.admin.services.rehearsal.messages import split_reply
+from replica_manager.admin.services.rehearsal.report import render_text, to_document
+from replica_manager.admin.services.rehearsal.runner import InitialState, Rehearsal
+from replica_manager.admin.services.rehearsal.traffic import Traffic
+from replica_manager.admin.services.site import open_site
+from replica_manager.admin.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
+from replica_manager.records.recording.format import RecordedRequest, RecordingHead, encode_head, encode_request
+from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
+from replica_manager.records.state_files.state_file import StateHead
 from tests.vm.vm_cell import spare_command
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(3600)]

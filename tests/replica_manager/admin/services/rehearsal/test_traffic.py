@@ -8,9 +8,9 @@ import pytest
 
 from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.http_messages import parse_request
-from replica_manager.services.errors import ServiceError
-from replica_manager.services.rehearsal.browser import Browser, crawl
-from replica_manager.services.rehearsal.har import read_har, replay_har
+from replica_manager.admin.services.errors import ServiceError
+from replica_manager.admin.services.rehearsal.browser import Browser, crawl
+from replica_manager.admin.services.rehearsal.har import read_har, replay_har
 
 
 def browse(page_of: Callable[[str], str], header: str = "X: 1") -> tuple[Browser, list[str]]:

@@ -5,9 +5,8 @@ Source: design "Fault handling", "The replicated cell state" (`L2`, `L5`, `L13` 
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import (
     ConsentWanted,
     DomainSuspected,
     Effect,
@@ -17,7 +16,7 @@ from replica_manager.cell.effects import (
     RoleChanged,
     RoundOpened,
 )
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     CellEntry,
     Consent,
     Convicted,
@@ -33,9 +32,10 @@ from replica_manager.cell.entries import (
     Suspected,
     encode_entry,
 )
-from replica_manager.cell.poison import IS_STABLE
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.poison import IS_STABLE
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 UNKNOWN = DomainId("s1.g9")

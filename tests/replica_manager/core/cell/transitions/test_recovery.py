@@ -5,9 +5,8 @@ Source: SPARE §4.5; design "Proactive recovery", "Choice and evolution" (`L6`, 
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import (
     DomainFilled,
     Effect,
     RecoveryBegan,
@@ -18,7 +17,7 @@ from replica_manager.cell.effects import (
     StateRefused,
     StateWanted,
 )
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     CellEntry,
     DomainReady,
     NextBooted,
@@ -34,10 +33,11 @@ from replica_manager.cell.entries import (
     Switch,
     encode_entry,
 )
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import RECOVERY
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import RECOVERY
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH_0, FRESH_1 = DomainId("s0.g3"), DomainId("s1.g3")

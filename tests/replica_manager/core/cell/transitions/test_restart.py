@@ -5,9 +5,8 @@ Source: design "Cell restart" (`L4` of its list of traps).
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import (
     CellRestarted,
     Effect,
     RecoveryEnded,
@@ -15,7 +14,7 @@ from replica_manager.cell.effects import (
     RestartWanted,
     StateEnded,
 )
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     NextBooted,
@@ -31,8 +30,9 @@ from replica_manager.cell.entries import (
     Stopped,
     encode_entry,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH = DomainId("s0.g3")

@@ -5,9 +5,8 @@ Source: SPARE §4.5.4; design "Choice and evolution" (`M5` of its list of traps)
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import (
     CellRestarted,
     Effect,
     ImageProved,
@@ -23,7 +22,7 @@ from replica_manager.cell.effects import (
     StateEnded,
     StateFormatRaised,
 )
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     DomainReady,
@@ -44,12 +43,13 @@ from replica_manager.cell.entries import (
     VersionRaised,
     encode_entry,
 )
-from replica_manager.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
-from replica_manager.cell.roles import Role
-from replica_manager.cell.roll_out_entries import _maybe_raise_format, plan_of
-from replica_manager.cell.roll_outs import Done, RollOut, RollOuts, RollPlan, RollStep, Waiting
-from replica_manager.cell.state_points import RECOVERY
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
+from replica_manager.core.cell.rollouts import Done, RollOut, RollOuts, RollPlan, RollStep, Waiting
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import RECOVERY
+from replica_manager.core.cell.transitions.rollout import _maybe_raise_format, plan_of
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH = DomainId("s0.g3")

@@ -5,9 +5,8 @@ Source: design "Repair", "Proactive recovery", "Lightweight"; `M12` of its list 
 
 import pytest
 
-from agreement.messages import Entry, ServerLeft
-from replica_manager.cell.cell_state import CellState
-from replica_manager.cell.effects import (
+from agreement.paxos.messages import Entry, ServerLeft
+from replica_manager.core.cell.effects import (
     DomainFilled,
     Effect,
     RepairRefused,
@@ -17,7 +16,7 @@ from replica_manager.cell.effects import (
     StateRefused,
     StateWanted,
 )
-from replica_manager.cell.entries import (
+from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     DomainReady,
@@ -29,9 +28,10 @@ from replica_manager.cell.entries import (
     Suspected,
     encode_entry,
 )
-from replica_manager.cell.roles import Role
-from replica_manager.cell.state_points import CHECKPOINT, EXPORT, REPAIR
-from replica_manager.identifiers import DomainId
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, REPAIR
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH, SECOND, OTHER = (DomainId(name) for name in ("s0.g3", "s0.g4", "s1.g3"))

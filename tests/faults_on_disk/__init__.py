@@ -1,1 +1,0 @@
-"""Disks of servers that fill up, or lose what was not synced."""

@@ -1,1 +1,0 @@
-"""The judgement of health, and what it is made from."""

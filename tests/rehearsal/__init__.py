@@ -1,1 +1,0 @@
-"""Tests of `spare service rehearse`."""

@@ -1,1 +1,0 @@
-"""What a cell agreed on, recorded and executed again elsewhere: the same bytes come out."""

@@ -1,1 +1,0 @@
-"""Wrapped services, seen from the host."""
