@@ -32,8 +32,8 @@ from benchmarks.harness.single_domain import (
 )
 from exec_wrapper.protocol.wire import Execute, Executed, NextPart, StatePart, TakeState
 from replica_manager.core.cell.rollouts import FIRST_STATE_FORMAT
-from replica_manager.core.transfer.checkpoint_board import StateReader
 from replica_manager.hypervisor.selection import preload_libvirt
+from replica_manager.protocol.state_digest import StateReader
 from replica_manager.records.recording.file import Recording
 from replica_manager.records.recording.format import RecordedCheckpoint, RecordedRequest
 from replica_manager.system.event_loop import run as run_event_loop

@@ -16,8 +16,8 @@ from images.fault_orders import FaultOrder, key_value_read, key_value_write
 from replica_manager.client.errors import CellUnreachable
 from replica_manager.client.failover_client import ClientSession, FailoverClient
 from replica_manager.client.failover_values import FailoverSettings, Noted
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.requests import Outcome
 
 JOURNAL = b"journal."
 """Keys to which tokens are appended; see `tokens_in`."""

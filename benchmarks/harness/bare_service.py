@@ -19,8 +19,8 @@ from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.service_adapter import RequestContext, ServiceAdapter
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
-from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.system.event_loop import run
 
 REQUEST_BYTES_MAX = 1024 * 1024

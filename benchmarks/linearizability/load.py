@@ -23,9 +23,9 @@ from pathlib import Path
 from benchmarks.linearizability.recorded import HistoryWriter
 from exec_wrapper.examples.key_value_commands import encode_append, encode_echo, encode_get, encode_set
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome
 
 CLIENTS_PER_KEY_MAX = 10
 """The checker's search is exponential in them."""

@@ -14,8 +14,8 @@ from benchmarks.harness.load.thread import LoadThread, Phases
 from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.client.failover_client import ClientSession, FailoverClient
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.requests import Outcome
 
 SESSIONS = 32
 VALUE_BYTES = 4096

@@ -8,10 +8,9 @@ from typing import Any
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.lab.supervisor.process import find_keeper
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable
 from replica_manager.protocol.health import SERVES, Effect
-from replica_manager.records.processes import ProcessRecords
+from replica_manager.records.processes import ProcessRecords, find_keeper
 
 ASK_TIMEOUT_S = 5.0
 COMING = ("starting", "restarting", "returning", "learning")

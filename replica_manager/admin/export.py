@@ -8,10 +8,10 @@ from replica_manager.admin.cell_view import look
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.lab.network.cell_network import Reporter
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES as SERVES
 from replica_manager.protocol.health import takes_commands
+from replica_manager.records.processes import Reporter
 
 TIMEOUT_S = 30.0
 """For a server to take the order; what follows has no limit but the cell's own."""

@@ -292,8 +292,8 @@ def _vouching_lines(restart: "Restart") -> list[str]:
 
 
 def _findings(path: Path) -> "list[Finding]":
+    from replica_manager.admin.checks.preflight import check as check_file
     from replica_manager.cli.image_presence import image_problem
-    from replica_manager.config.loader import check as check_file
 
     return check_file(path, image_problem)
 

@@ -24,11 +24,11 @@ from replica_manager.client.failover_values import (
     Send,
 )
 from replica_manager.client.server_line import ServerLine
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import ToClient, ToServer
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.system.large_values import MemoryBuffer, NewBuffer
+from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
+from replica_manager.protocol.requests import Outcome
 
 ResultT = TypeVar("ResultT")
 OnOpened = Callable[[ClientId | None], None]

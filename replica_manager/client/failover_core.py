@@ -28,10 +28,10 @@ from replica_manager.client.failover_values import (
     Send,
 )
 from replica_manager.client.server_choice import ServerChoice
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, Reply, Request, ToClient
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
-from replica_manager.system.large_values import is_view
+from replica_manager.protocol.large_values import is_view
+from replica_manager.protocol.requests import Outcome
 
 _FACTS = frozenset((Outcome.ANSWERED, Outcome.SKIPPED, Outcome.REPLY_LOST, Outcome.VOID, Outcome.DISPUTED))
 _OUTCOMES = frozenset(Outcome)

@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.framed_messages import ToServer
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome
 
 
 @dataclass(frozen=True, slots=True)

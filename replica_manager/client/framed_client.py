@@ -3,7 +3,6 @@
 import asyncio
 from typing import Any, cast
 
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.framed_messages import (
     ClientOpened,
     FramedError,
@@ -15,6 +14,7 @@ from replica_manager.protocol.framed_messages import (
     encode,
 )
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome
 
 REPLY_BYTES_MAX = 64 * 1024 * 1024
 

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from replica_manager.client.proxy.port import RequestSender
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.system.large_values import LARGE_BYTES
+from replica_manager.protocol.large_values import LARGE_BYTES
+from replica_manager.protocol.requests import Outcome
 
 OnDecided = Callable[[Outcome, bytes], None]
 

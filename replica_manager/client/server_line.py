@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import cast
 
+from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.protocol.framed_messages import (
     FramedError,
     FrameSplitter,
@@ -12,8 +13,7 @@ from replica_manager.protocol.framed_messages import (
     decode_to_client,
     frame_parts,
 )
-from replica_manager.system.large_values import MemoryBuffer, NewBuffer
-from replica_manager.system.paced_writer import PacedWriter
+from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
 
 REPLY_BYTES_MAX = 1024 * 1024 * 1024
 """Of one frame; what a domain may answer (`frame_bytes_max`) is less in any cell that works."""

@@ -1,12 +1,10 @@
 """What the values of `[http]` must fulfil."""
 
 from ipaddress import ip_network
-from pathlib import Path
 
 from replica_manager.config.findings import Report
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config
-from replica_manager.system.errors import CertificateUnusable
 
 CERTIFICATE: KeyPath = ("http", "tls_certificate")
 KEY: KeyPath = ("http", "tls_key")
@@ -46,16 +44,3 @@ def check_http(config: Config, report: Report) -> None:
     if config.service.listen != "http" and report.is_given(("http",)):
         message = 'applies to `spare proxy` alone, since the servers have listen = "framed"'
         report.warning(("http",), message, uses=(("service", "listen"),))
-
-
-def check_certificate(config: Config, report: Report) -> None:
-    """Report a certificate that cannot be used on this machine."""
-    from replica_manager.intake.site_certificate import SiteCertificate
-
-    http = config.http
-    if not http.tls_certificate or not http.tls_key:
-        return
-    try:
-        SiteCertificate(Path(http.tls_certificate), Path(http.tls_key))
-    except CertificateUnusable as error:
-        report.error(CERTIFICATE if error.file == Path(http.tls_certificate) else KEY, str(error), error.hint)

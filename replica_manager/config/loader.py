@@ -8,12 +8,11 @@ images and disks (`config_environment`).  A mistake is reported once, not again 
 from pathlib import Path
 
 from images.typed_text import NotText, decode_text
-from replica_manager.admin.checks.preflight import ImageProblem, check_environment
 from replica_manager.config.decode import decode
 from replica_manager.config.defaults import complete
 from replica_manager.config.effects import check_paths, check_unused
 from replica_manager.config.findings import ConfigError, Finding, Report
-from replica_manager.config.http_rules import check_certificate, check_http
+from replica_manager.config.http_rules import check_http
 from replica_manager.config.image_defaults import with_image_defaults
 from replica_manager.config.member_rules import check_members
 from replica_manager.config.positions import find_positions
@@ -32,26 +31,12 @@ def load(path: Path) -> Config:
     Raises:
         ConfigError: the file cannot be read or has mistakes; all of them are in `findings`.
     """
-    config, report = _examine(path)
+    config, report = examine(path)
     _raise_errors(path, report)
     return config
 
 
-def check(path: Path, image_problem: ImageProblem | None = None) -> list[Finding]:
-    """Return everything that is wrong or doubtful with the file `path` on this machine, in the order of its lines.
-
-    Args:
-        path: the file.
-        image_problem: says why an image cannot be used; `None`: images are not looked for.
-    """
-    config, report = _examine(path)
-    if not report.findings or report.positions:
-        check_environment(config, report, image_problem)
-        check_certificate(config, report)
-    return report.in_file_order()
-
-
-def _examine(path: Path) -> tuple[Config, Report]:
+def examine(path: Path) -> tuple[Config, Report]:
     text = read_text(path)
     if isinstance(text, Finding):
         return complete(decode({}, Report(is_partial=True)), path), Report(findings=[text])

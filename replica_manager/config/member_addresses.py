@@ -1,12 +1,8 @@
 """Where the members of a cell listen.  Pure."""
 
-from pathlib import Path
-
 from agreement.identifiers import MemberId
-from replica_manager.config.key_files import identity_uri, member_files
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address, parse_address
-from replica_manager.server.peers.tls import PeerCredentials
 
 
 def private_addresses(config: Config) -> dict[MemberId, Address]:
@@ -27,9 +23,3 @@ def framed_address(config: Config, server_id: int) -> Address | None:
         return public_address(config, server_id)
     server = next(server for server in config.server if server.id == server_id)
     return parse_address(server.framed_address) if server.framed_address else None
-
-
-def peer_credentials(directory: Path, cell: str, member: MemberId) -> PeerCredentials:
-    """Return what `member` proves itself with to its peers."""
-    files = member_files(directory, member)
-    return PeerCredentials(files.authority, files.certificate, files.key, lambda other: identity_uri(cell, other))

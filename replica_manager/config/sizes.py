@@ -4,8 +4,8 @@ import msgspec
 
 from replica_manager.config.findings import Report
 from replica_manager.config.schema import Config
-from replica_manager.core.cell.entries import FRAGMENTS_SINCE
-from replica_manager.core.fragmentation import UNFRAGMENTED_BYTES_MAX
+from replica_manager.protocol.large_values import UNFRAGMENTED_BYTES_MAX
+from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 MIB = 1024 * 1024
 REQUEST_BYTES_LIMIT = 256 * MIB

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from replica_manager.config.findings import Report
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config
-from replica_manager.core.cell.settlement import FIRST_VERSION_OF_SETTLEMENT
 from replica_manager.protocol.modes import mode_of
+from replica_manager.protocol.version import FIRST_VERSION_OF_SETTLEMENT
 
 FRAME_HEADER_BYTES = 4096
 """Room for the fixed fields around a payload in one frame; generous, so that no layout change breaks a file."""

@@ -31,7 +31,7 @@ from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.state_rest import StateRest
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.recovery.repair import Repair
-from replica_manager.core.transfer.checkpoint_board import CheckpointBoard, StateOrderError, StateReader
+from replica_manager.core.transfer.checkpoint_board import CheckpointBoard
 from replica_manager.core.transfer.export import Export
 from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.core.voting.vote_count import vote_digest
@@ -39,6 +39,7 @@ from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import StateDigests, Votes
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.state_digest import StateOrderError, StateReader
 
 REPEATED_PARTS = 512
 """Digests of a state that one repetition covers; the next one covers more."""

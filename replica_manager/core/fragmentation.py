@@ -18,7 +18,6 @@ from typing import NamedTuple
 import msgspec
 
 from replica_manager.core.cell.entries import (
-    FRAGMENTS_SINCE,
     NEWEST_TAG_OF_VERSION,
     TAG_BYTE,
     CellEntry,
@@ -29,14 +28,14 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.output import CoreOutput
-from replica_manager.system.large_values import LARGE_BYTES, encode_in_parts, view_of
-
-ENTRY_BYTES_MAX = 1000 * 1024
-"""Bytes of an agreement entry, so that every message fits 1 MiB."""
-ENTRY_OVERHEAD_BYTES = 1024
-"""What an entry adds to a client's request: ids, numbers, random bytes."""
-UNFRAGMENTED_BYTES_MAX = ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES
-"""The largest request of a cell below protocol version 3."""
+from replica_manager.protocol.large_values import (
+    ENTRY_BYTES_MAX,
+    LARGE_BYTES,
+    UNFRAGMENTED_BYTES_MAX,
+    encode_in_parts,
+    view_of,
+)
+from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 
 @dataclass(frozen=True, slots=True)

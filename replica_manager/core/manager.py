@@ -51,7 +51,6 @@ from replica_manager.core.cell.effects import (
 )
 from replica_manager.core.cell.entries import (
     FRAGMENT_TAG,
-    FRAGMENTS_SINCE,
     NEWEST_TAG_OF_VERSION,
     TAG_BYTE,
     PointClosed,
@@ -102,8 +101,8 @@ from replica_manager.core.voting.catch_up import CatchUp
 from replica_manager.core.voting.settling_voter import SettlingVoter
 from replica_manager.core.voting.value_exchange import ValueExchange
 from replica_manager.core.voting.voter import Contradiction, Verdict, Voter
-from replica_manager.intake.port import ReplySink, Submission
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import Standing
 from replica_manager.protocol.peer_messages import (
     FetchPart,
@@ -122,9 +121,9 @@ from replica_manager.protocol.peer_messages import (
     StateDigests,
     Votes,
 )
+from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import require_known
-from replica_manager.system.large_values import NewBuffer
+from replica_manager.protocol.version import FRAGMENTS_SINCE, require_known
 
 FINDINGS_KEPT = 10_000
 """Contradictions and open votes that an operator can ask for; older ones are in the event log alone."""

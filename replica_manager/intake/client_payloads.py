@@ -4,7 +4,8 @@ A cell that listens for HTTP needs no such filter: it orders only HTTP requests,
 """
 
 from exec_wrapper.adapters.operator_requests import PREFIX
-from replica_manager.intake.port import IntakePort, Outcome, ReplySink, Submission
+from replica_manager.intake.port import IntakePort
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 
 class ClientPayloads:

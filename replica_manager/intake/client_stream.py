@@ -14,8 +14,8 @@ import termios
 from replica_manager.intake.forwarding import Origin
 from replica_manager.intake.front_door import FrontDoor, peer_of
 from replica_manager.intake.http_replies import error_reply
+from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.intake.proxy_protocol import ProxyHeaderError, read_proxy_header
-from replica_manager.system.paced_writer import PacedWriter
 
 _RECORD_BYTES_MAX = 16 * 1024
 

@@ -7,7 +7,8 @@ from typing import cast
 from replica_manager.intake.arrival import Arrival, HeldBytes
 from replica_manager.intake.forwarding import IpAddress
 from replica_manager.intake.front_door import FrontDoor, peer_of
-from replica_manager.intake.port import IntakePort, Outcome, Submission
+from replica_manager.intake.paced_writer import PacedWriter
+from replica_manager.intake.port import IntakePort
 from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
 from replica_manager.protocol.framed_messages import (
     HEADER_BYTES_MAX,
@@ -21,7 +22,7 @@ from replica_manager.protocol.framed_messages import (
     frame_parts,
 )
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.system.paced_writer import PacedWriter
+from replica_manager.protocol.requests import Outcome, Submission
 
 SILENT_MS_MAX = 300_000
 """After so long a connection that has never said anything is ended if its place is needed.  Not before: clients keep

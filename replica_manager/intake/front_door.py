@@ -11,7 +11,7 @@ from replica_manager.intake.arrival import PARTIAL_MS_MAX
 from replica_manager.intake.forwarding import ForwardedHeaders, IpAddress, IpNetwork, Origin, is_among, parse_ip
 from replica_manager.intake.http_head import DEFAULT_LIMITS, EditHeaders, HeadLimits
 from replica_manager.intake.site_certificate import SiteCertificate
-from replica_manager.system.large_values import MemoryBuffer, NewBuffer
+from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
 
 IDLE_MS_MAX = 300_000
 

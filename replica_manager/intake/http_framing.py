@@ -25,7 +25,7 @@ from replica_manager.intake.http_head import (
     HttpRequest,
     read_head,
 )
-from replica_manager.system.large_values import PIECE_BYTES, MemoryBuffer, NewBuffer, ValueBuffer
+from replica_manager.protocol.large_values import PIECE_BYTES, MemoryBuffer, NewBuffer, ValueBuffer
 
 __all__ = ["CHUNKS_MAX", "HEADERS_MAX", "HEAD_BYTES_MAX", "HttpFramer", "HttpRejected", "HttpRequest"]
 

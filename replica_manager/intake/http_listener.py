@@ -17,10 +17,11 @@ from replica_manager.intake.client_stream import ClientStream, StreamError
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRequest
 from replica_manager.intake.http_replies import NOT_EXECUTED, REFUSALS, ends_connection, error_reply
-from replica_manager.intake.port import IntakePort, Outcome, Submission
+from replica_manager.intake.port import IntakePort
 from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.system.large_values import is_view
+from replica_manager.protocol.large_values import is_view
+from replica_manager.protocol.requests import Outcome, Submission
 
 PIPELINED_MAX = 16
 """Requests of one connection that wait for their turn; above that nothing more is read, or taken for a request: a read

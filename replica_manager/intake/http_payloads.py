@@ -7,8 +7,9 @@ strict HTTP framing refuses, and have a domain's web server read two requests wh
 from replica_manager.intake.forwarding import without_claims
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected
 from replica_manager.intake.http_head import DEFAULT_LIMITS, HeadLimits
-from replica_manager.intake.port import IntakePort, Outcome, ReplySink, Submission
-from replica_manager.system.large_values import MemoryBuffer, NewBuffer, pieces_of
+from replica_manager.intake.port import IntakePort
+from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer, pieces_of
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 _CHECK_BYTES = 8 * 1024
 """Read in one step; the check ends with the step in which a payload has too many small chunks."""

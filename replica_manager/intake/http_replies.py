@@ -2,7 +2,7 @@
 
 import re
 
-from replica_manager.intake.port import Outcome
+from replica_manager.protocol.requests import Outcome
 
 REPLY_HEAD_BYTES_MAX = 64 * 1024
 """The connection ends behind a reply whose head is longer: that is right whatever the head says."""

@@ -40,3 +40,7 @@ class KeptSockets:
         if self._closing is not None:
             self._closing.cancel()
             self._closing = None
+
+
+PUBLISH_VARIABLE = "SPARE_PUBLISH_FD"
+"""Tells the process which of its file descriptors is the published listening socket."""

@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from replica_manager.system.large_values import LARGE_BYTES, PIECE_BYTES, view_of
+from replica_manager.protocol.large_values import LARGE_BYTES, PIECE_BYTES, view_of
 
 
 class PacedWriter:

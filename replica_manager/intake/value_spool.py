@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import cast
 
-from replica_manager.system.large_values import LARGE_BYTES, PIECE_BYTES, MemoryBuffer, view_of
+from replica_manager.protocol.large_values import LARGE_BYTES, PIECE_BYTES, MemoryBuffer, view_of
 
 RELEASE_INTERVAL_S = 0.05
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from replica_manager.config.marks import OWNER_MARK
 from replica_manager.config.paths import HYPERVISOR_DIRECTORY, CellPaths
 from replica_manager.hypervisor.domain_process import QEMU_NAMES
 from replica_manager.hypervisor.interface import HypervisorError
@@ -19,38 +20,7 @@ from replica_manager.hypervisor.lxc.control_groups import Partition, thaw_contai
 from replica_manager.lab.network.cell_network import CELL_MARK, CellNetwork
 from replica_manager.lab.state_disks import detach_state_disks, find_state_disks
 from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.system.durable_files import make_mark
 from replica_manager.system.processes import ProcessIdentity, end_all, find_processes, identify, send
-
-OWNER_MARK = ".spare-cell"
-"""File in the directories that `spare cell up` made; only in such a directory is anything ever deleted."""
-SERVED_MARK = ".spare-served"
-"""In a state directory whose cell has come to serve: its logs may hold what clients were told."""
-
-
-def is_marked(directory: Path) -> bool:
-    """Say whether a cell made `directory`: asked before anything in it is deleted.
-
-    Raises:
-        ProcessError: its mark cannot be read; it may say that the directory is another cell's.
-    """
-    mark = directory / OWNER_MARK
-    try:
-        mark.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    except OSError as error:
-        hint = "has its disk failed? `spare cell down` without --purge ends what runs"
-        raise ProcessError(f"{mark} cannot be read: {error.strerror}", hint) from error
-    return True
-
-
-def mark_served(state_dir: Path) -> None:
-    """Note durably that the cell has come to serve.
-
-    Without the mark the next start would take the cell for new and discard its logs, also after a power cut.
-    """
-    make_mark(state_dir / SERVED_MARK)
 
 
 def find_machines(paths: CellPaths, server: int | None = None) -> Sequence[ProcessIdentity]:

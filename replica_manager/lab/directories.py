@@ -12,9 +12,10 @@ from typing import TypeVar
 
 import msgspec
 
+from replica_manager.config.marks import OWNER_MARK, is_marked
 from replica_manager.config.paths import HYPERVISOR_DIRECTORY, CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.lab.cleanup import OWNER_MARK, find_marked, is_marked
+from replica_manager.lab.cleanup import find_marked
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
 from replica_manager.system.durable_files import make_mark, replace_file
 

@@ -6,23 +6,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from replica_manager.config.marks import OWNER_MARK, SERVED_MARK, is_marked
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.lab.cleanup import (
-    OWNER_MARK,
-    SERVED_MARK,
-    end_leftovers,
-    find_containers,
-    find_machines,
-    find_mounts,
-    is_marked,
-)
+from replica_manager.lab.cleanup import end_leftovers, find_containers, find_machines, find_mounts
 from replica_manager.lab.directories import require_own
-from replica_manager.lab.network.cell_network import CellNetwork, Reporter
+from replica_manager.lab.network.cell_network import CellNetwork
 from replica_manager.lab.state_disks import find_state_disks
-from replica_manager.lab.supervisor.process import end_keeper, find_keeper
+from replica_manager.lab.supervisor.process import end_keeper
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
-from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_keeper
 from replica_manager.server.storage.storage_marks import foreign_owner, mark_of
 from replica_manager.system.processes import ProcessIdentity, end_all, wait_until_ended
 

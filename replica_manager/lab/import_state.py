@@ -8,8 +8,8 @@ from replica_manager.admin.cell_view import look
 from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
 from replica_manager.config.paths import MemberKind
 from replica_manager.config.schema import Config
-from replica_manager.lab.network.cell_network import Reporter
 from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.processes import Reporter
 from replica_manager.records.state_files.fitting import ImportedState, require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
 

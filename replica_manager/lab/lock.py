@@ -13,8 +13,8 @@ from pathlib import Path
 
 from replica_manager.config.schema import Config
 from replica_manager.lab.fence import lock_holders
-from replica_manager.lab.network.cell_network import Reporter
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.processes import Reporter
 
 
 @contextmanager

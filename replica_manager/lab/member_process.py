@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
 from replica_manager.lab.network.cell_network import CELL_MARK, CellNetwork
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import ProcessError
@@ -18,8 +19,6 @@ from replica_manager.system.system_calls import spawn_in_session
 
 LOG_TAIL_LINES = 15
 LOG_TAIL_BYTES = 16 * 1024
-PUBLISH_VARIABLE = "SPARE_PUBLISH_FD"
-"""Tells the process which of its file descriptors is the published listening socket."""
 PUBLISH_DESCRIPTOR = 3
 PUBLISH_BACKLOG = 1024
 

@@ -11,10 +11,10 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.lock import at_work
 from replica_manager.lab.member_process import ending, member_command, start_member, tail_of
-from replica_manager.lab.network.cell_network import CellNetwork, Reporter
+from replica_manager.lab.network.cell_network import CellNetwork
 from replica_manager.lab.readiness import progress_of
 from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, ProcessError
-from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
 from replica_manager.system.processes import end_all, reap
 
 POLL_S = 0.2

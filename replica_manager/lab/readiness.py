@@ -10,10 +10,9 @@ from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.member_process import ending, tail_of
-from replica_manager.lab.network.cell_network import Reporter
 from replica_manager.lab.restart_plan import require_no_outage
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ProcessError
-from replica_manager.records.processes import ProcessRecord
+from replica_manager.records.processes import ProcessRecord, Reporter
 from replica_manager.system.host_load import LoadTimer
 from replica_manager.system.processes import reap
 

@@ -6,14 +6,15 @@ from typing import Any
 
 import msgspec
 
+from replica_manager.config.marks import SERVED_MARK, mark_served
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
-from replica_manager.lab.cleanup import SERVED_MARK, has_leftovers, mark_served
+from replica_manager.lab.cleanup import has_leftovers
 from replica_manager.lab.directories import claim, require_own, require_room
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down, take_down_whole
 from replica_manager.lab.import_state import confirm_import, import_words
 from replica_manager.lab.member_process import MemberCommand, member_command, start_member, tail_of
-from replica_manager.lab.network.cell_network import CellNetwork, Reporter, certificate_addresses, member_id
+from replica_manager.lab.network.cell_network import CellNetwork, certificate_addresses, member_id
 from replica_manager.lab.readiness import wait_until_serving
 from replica_manager.lab.restart_plan import (
     PLAIN,
@@ -23,9 +24,9 @@ from replica_manager.lab.restart_plan import (
     set_absent_aside,
 )
 from replica_manager.lab.state_disks import attach_state_disks
-from replica_manager.lab.supervisor.process import ensure_keeper, find_keeper
+from replica_manager.lab.supervisor.process import ensure_keeper
 from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_keeper
 from replica_manager.records.state_files.fitting import ImportedState
 
 START_MARGIN_S = 60.0

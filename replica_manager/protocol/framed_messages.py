@@ -6,7 +6,7 @@ that is repeated with the same number and payload, also to another server, is an
 
 import msgspec
 
-from replica_manager.system.large_values import (
+from replica_manager.protocol.large_values import (
     LARGE_BYTES,
     MemoryBuffer,
     NewBuffer,

@@ -142,3 +142,11 @@ def encode_in_parts(message: msgspec.Struct) -> list[bytes]:
         else:
             parts.append(msgspec.msgpack.encode(value))
     return parts
+
+
+ENTRY_BYTES_MAX = 1000 * 1024
+"""Bytes of an agreement entry, so that every message fits 1 MiB."""
+ENTRY_OVERHEAD_BYTES = 1024
+"""What an entry adds to a client's request: ids, numbers, random bytes."""
+UNFRAGMENTED_BYTES_MAX = ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES
+"""The largest request of a cell below protocol version 3."""

@@ -66,3 +66,10 @@ def require_known(what: str, version: int, newest: int) -> None:
     """
     if version > newest:
         raise ProgramTooOld(what, version, newest)
+
+
+FRAGMENTS_SINCE = 3
+"""The first protocol version that has fragments."""
+
+
+FIRST_VERSION_OF_SETTLEMENT = 3

@@ -1,12 +1,13 @@
 """Which processes of a cell were started: one small file each, written before anybody may need it."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
 
-from replica_manager.config.paths import MemberKind
+from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.protocol.health import SERVES as SERVES
 from replica_manager.system.processes import ProcessIdentity, is_alive
 
 
@@ -76,3 +77,23 @@ class ProcessRecords:
 
     def _hold_mark(self, kind: MemberKind, member: int) -> Path:
         return self._directory / f"{kind}-{member}.held"
+
+
+class SupervisorRecord(ProcessIdentity, frozen=True):
+    """Which process is the keeper, and of which program."""
+
+    release: str = ""
+    """Release 0.1.0 did not write it."""
+
+
+def find_keeper(paths: CellPaths) -> ProcessIdentity | None:
+    """Return the keeper that runs; `None` if none does."""
+    try:
+        identity = msgspec.json.decode(paths.keeper_record.read_bytes(), type=ProcessIdentity)
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return None
+    return identity if is_alive(identity) else None
+
+
+Reporter = Callable[[str], None]
+"""Receives one progress line for the operator."""

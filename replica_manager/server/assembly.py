@@ -21,7 +21,8 @@ from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from images.errors import ImageError
 from replica_manager.config.key_files import member_files
-from replica_manager.config.member_addresses import framed_address, peer_credentials, private_addresses, public_address
+from replica_manager.config.marks import mark_served
+from replica_manager.config.member_addresses import framed_address, private_addresses, public_address
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.health.outage import NOT_SYNCED, Diagnosis
@@ -35,8 +36,8 @@ from replica_manager.intake.client_payloads import ClientPayloads
 from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
-from replica_manager.lab.cleanup import mark_served
-from replica_manager.lab.member_process import PUBLISH_VARIABLE
+from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE, KeptSockets
+from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import Standing
@@ -60,7 +61,6 @@ from replica_manager.server.control.service_requests import PERIODIC_TICK_S, Ser
 from replica_manager.server.control.state_watch import StateWatch
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
-from replica_manager.server.domains.set_aside import FORMER_CELL, SetAside
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
 from replica_manager.server.domains.wrapper_session import WrapperLimits
@@ -73,7 +73,7 @@ from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.fence_runner import FenceRunner, fence_of
 from replica_manager.server.peers.hello import HELLO_SINCE, Hello
-from replica_manager.server.peers.tls import PeerTls
+from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.replica import ReplicaServer, monotonic_ms
 from replica_manager.server.settings import (
@@ -87,6 +87,7 @@ from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
 from replica_manager.server.storage.clean_stop import DAMAGED, LOG, LogMarks, label_for
 from replica_manager.server.storage.member_log import open_log
 from replica_manager.server.storage.recorder import Recorder, recording_path
+from replica_manager.server.storage.set_aside import FORMER_CELL, SetAside
 from replica_manager.server.storage.snapshots import delete_all_checkpoints, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import Memory, read_log, recall
@@ -97,11 +98,9 @@ from replica_manager.system.clock import OffsetClock, SystemClock
 from replica_manager.system.errors import CellHasServed, ImportUnfinished
 from replica_manager.system.file_limit import admit_connections
 from replica_manager.system.host_load import slowdown
-from replica_manager.system.kept_sockets import KeptSockets
 from replica_manager.system.loop_failures import end_on_failure, raise_failure
 from replica_manager.system.release import release
 from replica_manager.system.signals import end_signals
-from replica_manager.system.value_spool import ValueSpool
 
 OBSERVE_INTERVAL_S = 1.0
 SWEEP_INTERVAL_S = 5.0

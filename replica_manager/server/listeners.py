@@ -10,8 +10,8 @@ from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
 from replica_manager.intake.port import IntakePort
+from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.settings import request_bytes_max
-from replica_manager.system.large_values import NewBuffer
 
 
 class ServerListeners:

@@ -36,7 +36,6 @@ from replica_manager.core.health.judgement import judge
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.fencing import Fencing
 from replica_manager.core.output import CoreOutput
-from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.protocol.health import Health
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import Standing
@@ -59,6 +58,7 @@ from replica_manager.protocol.peer_messages import (
     StateDigests,
     Votes,
 )
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.version import OLDEST_VERSION, ProgramTooOld
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.domains.local_domains import LocalDomains

@@ -5,7 +5,6 @@ import msgspec
 from agreement.identifiers import Identity, MemberId
 from agreement.paxos.settings import AgreementSettings
 from replica_manager.config.schema import Config, TimeoutsSection
-from replica_manager.core import fragmentation as fragmenting
 from replica_manager.core.cell.entries import Fragment, Request, decode_entry, encode_entry
 from replica_manager.core.cell.recoveries import BOOTS_MAX
 from replica_manager.core.execution.feed import FeedSettings
@@ -17,11 +16,12 @@ from replica_manager.core.settings import CoreSettings
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.voting.disputes import DisputeSettings
 from replica_manager.intake.forwarding import ADDED_BYTES_MAX
+from replica_manager.protocol import large_values
 from replica_manager.protocol.modes import mode_of
 
-ENTRY_OVERHEAD_BYTES = fragmenting.ENTRY_OVERHEAD_BYTES
+ENTRY_OVERHEAD_BYTES = large_values.ENTRY_OVERHEAD_BYTES
 """What an entry adds to a client's request: ids, numbers, random bytes."""
-MESSAGE_BYTES_MAX = fragmenting.ENTRY_BYTES_MAX
+MESSAGE_BYTES_MAX = large_values.ENTRY_BYTES_MAX
 """Bytes of an agreement entry, so that every message fits 1 MiB."""
 SYNC_MS = 5_000
 """How often domains make their state durable; it bounds the log, and what is fed again after a power cut."""

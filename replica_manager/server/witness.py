@@ -20,7 +20,7 @@ from agreement.paxos.progress import Progress
 from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
 from agreement.paxos.witness import Witness
 from agreement.storage import StableStorage
-from replica_manager.config.member_addresses import peer_credentials, private_addresses
+from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.health.outage import NOT_SYNCED
@@ -33,7 +33,7 @@ from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.hello import HELLO_SINCE, Hello
 from replica_manager.server.peers.interface import PeerEvent
-from replica_manager.server.peers.tls import PeerTls
+from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.settings import agreement_settings, first_members
 from replica_manager.server.storage.clean_stop import LOG, LogMarks, label_for

@@ -8,8 +8,8 @@ from typing import Any
 
 from exec_wrapper.examples.key_value_commands import OK, decode_reply, encode_get, encode_set
 from replica_manager.client.framed_client import FramedClient
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.requests import Outcome
 
 PATIENCE_S = 60.0
 """For one answer, on a machine that attacker and cell share."""

@@ -15,7 +15,7 @@ from agreement.identifiers import MemberId
 from benchmarks.harness.loopback_ports import free_port
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.loader import load
-from replica_manager.config.member_addresses import peer_credentials, private_addresses
+from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.down import plan_down, take_down
@@ -25,7 +25,7 @@ from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.records.events.file import FILES_KEPT
 from replica_manager.records.events.log import SUPPRESSED
 from replica_manager.records.processes import ProcessRecords
-from replica_manager.server.peers.tls import PeerTls
+from replica_manager.server.peers.tls import PeerTls, peer_credentials
 
 ROOT = Path(__file__).resolve().parents[2]
 ADAPTERS = {"framed": "exec_wrapper.examples.key_value", "http": "tests.fuzz.web_service"}

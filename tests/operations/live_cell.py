@@ -18,10 +18,10 @@ from replica_manager.admin.event_reader import EventQuery, read_events
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
 
 PATIENCE_S = 180.0

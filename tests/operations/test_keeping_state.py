@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get
-from replica_manager.intake.port import Outcome
+from replica_manager.protocol.requests import Outcome
 from tests.operations.live_cell import PATIENCE_S, LiveCell, SteadyClient
 from tests.operations.poisonous_service import POISON
 

@@ -9,7 +9,7 @@ import pytest
 
 from exec_wrapper.adapters.description import Periodic
 from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
-from replica_manager.intake.port import Outcome
+from replica_manager.protocol.requests import Outcome
 from replica_manager.server.control.service_requests import due_jobs
 from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
 from tests.exec_wrapper.adapters.test_adapter import Sites

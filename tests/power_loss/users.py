@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 
 from exec_wrapper.examples.key_value_commands import OK, decode_fields, encode_get, encode_scan
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome
 from tests.power_loss.tokens import Ledger, Token
 
 PAUSE_S = 0.02

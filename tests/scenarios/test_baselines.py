@@ -9,10 +9,10 @@ import pytest
 
 from agreement.paxos.messages import ServerLeft
 from exec_wrapper.protocol.wire import ApplyUpdates, Executed, FromWrapper, ToWrapper
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.protocol.peer_messages import FetchResult, ManagerMessage, Result, StableNotice, Votes
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain

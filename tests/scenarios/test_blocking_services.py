@@ -12,8 +12,8 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.state_points import RECOVERY
 from replica_manager.core.faults.state_rest import StateRest
 from replica_manager.core.manager import ManagerCore
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_domain import FakeDomain

@@ -8,8 +8,8 @@ import pytest
 from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.client_table import ClientTable, Verdict
 from replica_manager.core.manager import ManagerCore
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId, DomainId
+from replica_manager.protocol.requests import Outcome, Submission
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 
 ACTIVE_0, ACTIVE_1 = DomainId("s0.g1"), DomainId("s1.g1")

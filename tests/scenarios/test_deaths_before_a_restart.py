@@ -9,8 +9,8 @@ import pytest
 
 from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.entries import VersionRaised
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
 from replica_manager.server.control.status import stuck_request
 from tests.replica_manager.core.lockstep_cell import FAULTS, LockstepCell, RecordingSink

@@ -10,11 +10,11 @@ from exec_wrapper.protocol.wire import NextPart, TakeState
 from replica_manager.core.cell.entries import CellEntry, Offer, Promote, Stalled, Stopped, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.transfer.checkpoint_board import StateReader
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Position
+from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.state_digest import StateReader
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.cell.planted import SkipsAtActivation
 from tests.simulation.fake_domain import FakeDomain

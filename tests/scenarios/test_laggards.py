@@ -12,8 +12,8 @@ from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.entries import Suspected
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.lag_monitor import LagSettings
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.requests import Outcome, Submission
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 
 LAG = LagSettings(requests_max=20, bytes_max=1_000_000, patience_ms=2_000)

@@ -7,8 +7,8 @@ import pytest
 from replica_manager.core.cell.entries import Offer, Stalled, decode_entry
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 

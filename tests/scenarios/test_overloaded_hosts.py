@@ -3,7 +3,7 @@
 import pytest
 
 from replica_manager.core.cell.entries import VersionRaised
-from replica_manager.intake.port import Outcome
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.scenarios.test_stalls import ACTIVE_1, outcomes, pass_time, roles, suspected, told, with_clients

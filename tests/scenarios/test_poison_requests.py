@@ -14,9 +14,9 @@ from replica_manager.core.cell.poison import IS_STABLE, NO_FRESH_DOMAIN, OVERTAK
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import Position
+from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import FAULTS, LockstepCell, RecordingSink
 from tests.simulation.fake_domain import DomainDied, FakeDomain

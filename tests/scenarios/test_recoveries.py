@@ -11,8 +11,8 @@ from replica_manager.core.cell.entries import RecoveryAborted
 from replica_manager.core.cell.recoveries import BOOTS_MAX, LIGHTWEIGHT, RESILIENT
 from replica_manager.core.recovery.proactive_recovery import FOLLOW_UPS_MAX
 from replica_manager.core.transfer.agreed_parts import EXCEEDED
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain

@@ -17,9 +17,9 @@ from replica_manager.core.cell.effects import DomainSuspected
 from replica_manager.core.cell.entries import CellEntry, RepairPoint, Stopped, Suspected, decode_entry
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.recovery.boot import BACKOFF_MS_MAX
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import FetchPart, ManagerMessage, StableNotice, StateDigests, Votes
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import DomainRecord, Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain

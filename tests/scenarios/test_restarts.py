@@ -17,10 +17,10 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.execution import feed, open_answers
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.lost_domains import BOOT_AGAIN_MS
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.member_state import Standing
 from replica_manager.protocol.peer_messages import Position, Presence, Relay, Returned
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.replica_manager.core.restarted_cell import RestartedCell

@@ -24,8 +24,8 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.faults.role_plan import plan_roles
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.output import CoreOutput
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import FAULTS, FEED, LockstepCell, RecordingSink
 

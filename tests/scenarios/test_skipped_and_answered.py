@@ -7,10 +7,10 @@ from agreement.changes import ServerLeft
 from replica_manager.core.cell.entries import Promote, VersionRaised
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import Standing
 from replica_manager.protocol.peer_messages import Presence
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.replica_manager.core.restarted_cell import RestartedCell, domain_at

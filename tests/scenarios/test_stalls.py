@@ -25,9 +25,9 @@ from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.faults.fault_handling import FaultHandling, FaultSettings
 from replica_manager.core.faults.stall_clock import StallClock
 from replica_manager.core.output import CoreOutput
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import StableNotice, Votes
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import FEED, LockstepCell, RecordingSink
 

@@ -5,8 +5,9 @@ from hashlib import sha256
 import pytest
 
 from exec_wrapper.protocol.wire import StatePart
-from replica_manager.core.transfer.checkpoint_board import CheckpointBoard, StateOrderError, StateReader, part_digest
+from replica_manager.core.transfer.checkpoint_board import CheckpointBoard
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.state_digest import StateOrderError, StateReader, part_digest
 
 POINT = 7
 PARTS = [StatePart(POINT, index, index == 9, b"row %d" % index) for index in range(10)]

@@ -11,9 +11,9 @@ from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.voting.voter import Voter
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import StableNotice
+from replica_manager.protocol.requests import Outcome
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 
 ACTIVE_0, PASSIVE_0 = DomainId("s0.g1"), DomainId("s0.g2")

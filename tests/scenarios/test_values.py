@@ -13,9 +13,9 @@ from replica_manager.core.execution.retention import Retention
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.catch_up import CatchUp
 from replica_manager.core.voting.value_exchange import ValueExchange
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import FetchResult, ManagerMessage, Result, StableNotice, Votes
+from replica_manager.protocol.requests import Outcome
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 
 ACTIVE_0, PASSIVE_0, ACTIVE_1 = DomainId("s0.g1"), DomainId("s0.g2"), DomainId("s1.g1")

@@ -15,8 +15,8 @@ from click.testing import CliRunner
 
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.cli.root import spare
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.protocol.requests import Outcome
 from tests.operations.live_cell import COMMAND_S, LiveCell
 from tests.operations.poisonous_service import POISON
 from tests.replica_manager.cli.test_cli_image_approval import FILE, Desk

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple, Self, TypeVar
 
 from benchmarks.harness.fault_cell import FaultCell
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome
 
 PATIENCE_S = 120.0
 ResultT = TypeVar("ResultT")

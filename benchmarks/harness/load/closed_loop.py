@@ -15,8 +15,8 @@ from typing import Any
 
 from exec_wrapper.examples import key_value_commands
 from replica_manager.client.framed_client import FramedClient
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome
 
 
 @dataclass(frozen=True)

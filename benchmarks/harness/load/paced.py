@@ -18,8 +18,8 @@ from benchmarks.harness.load.record import Record
 from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.client.errors import CellUnreachable, ClientError
 from replica_manager.client.failover_client import ClientSession, FailoverClient
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.protocol.requests import Outcome
 
 KEYS = 1000
 VALUE_BYTES = 100

@@ -9,11 +9,15 @@ from contextlib import suppress
 from pathlib import Path
 
 from replica_manager.admin.checks.host_rules import check_host
-from replica_manager.config.findings import Report
+from replica_manager.config.findings import Finding, Report
 from replica_manager.config.hints import command_hint
+from replica_manager.config.http_rules import CERTIFICATE, KEY
+from replica_manager.config.loader import examine
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config, ServerSection
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
+from replica_manager.intake.site_certificate import SiteCertificate
+from replica_manager.system.errors import CertificateUnusable
 
 ImageProblem = Callable[[Config, ServerSection], tuple[str, str] | None]
 """Complete configuration and server → why its image cannot be used and what to do about it; `None`: it can."""
@@ -127,3 +131,28 @@ def disk_of(directory: Path) -> int:
     while not os.path.exists(directory) and directory != directory.parent:
         directory = directory.parent
     return directory.stat().st_dev
+
+
+def check_certificate(config: Config, report: Report) -> None:
+    """Report a certificate that cannot be used on this machine."""
+    http = config.http
+    if not http.tls_certificate or not http.tls_key:
+        return
+    try:
+        SiteCertificate(Path(http.tls_certificate), Path(http.tls_key))
+    except CertificateUnusable as error:
+        report.error(CERTIFICATE if error.file == Path(http.tls_certificate) else KEY, str(error), error.hint)
+
+
+def check(path: Path, image_problem: ImageProblem | None = None) -> list[Finding]:
+    """Return everything that is wrong or doubtful with the file `path` on this machine, in the order of its lines.
+
+    Args:
+        path: the file.
+        image_problem: says why an image cannot be used; `None`: images are not looked for.
+    """
+    config, report = examine(path)
+    if not report.findings or report.positions:
+        check_environment(config, report, image_problem)
+        check_certificate(config, report)
+    return report.in_file_order()

@@ -8,8 +8,8 @@ would push other clients out of the cell's client table.
 from collections.abc import Callable
 from typing import Protocol
 
-from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 IDLE_CLIENTS_MAX = 1024
 """Ids kept for the next connections; a burst of more connections leaves no more than these behind."""

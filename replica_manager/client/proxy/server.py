@@ -15,12 +15,12 @@ from replica_manager.client.proxy.port import ProxyPort
 from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
-from replica_manager.intake.port import Outcome
+from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.requests import Outcome
 from replica_manager.records.events.rate import EventRate
 from replica_manager.system.file_limit import admit_connections
 from replica_manager.system.signals import end_signals
-from replica_manager.system.value_spool import ValueSpool
 
 SWEEP_INTERVAL_S = 5.0
 DRAIN_S = 10.0

@@ -11,9 +11,9 @@ from replica_manager.core.cell.entries import OpenClient, Request, decode_entry,
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.output import ClientOpening, ClientReply, CoreOutput
-from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId, issued_at
-from replica_manager.system.large_values import is_equal
+from replica_manager.protocol.large_values import is_equal
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 NUMBER_MAX = 2**63 - 1
 SKIPPED_KEPT = 1_000

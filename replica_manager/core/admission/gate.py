@@ -10,7 +10,7 @@ from replica_manager.core.admission.large_requests import LargeRequests
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput
-from replica_manager.intake.port import Outcome, ReplySink, Submission
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 
 @dataclass(frozen=True, slots=True)

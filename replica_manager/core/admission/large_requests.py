@@ -8,12 +8,14 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from replica_manager.core.admission.admission import Admission
-from replica_manager.core.cell.entries import FRAGMENTS_SINCE, Request
+from replica_manager.core.cell.entries import Request
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.fragmentation import UNFRAGMENTED_BYTES_MAX, Fragmenting, propose
+from replica_manager.core.fragmentation import Fragmenting, propose
 from replica_manager.core.output import CoreOutput, NamedEvent
-from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.large_values import UNFRAGMENTED_BYTES_MAX
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
+from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 
 class _Turn(NamedTuple):

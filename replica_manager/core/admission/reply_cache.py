@@ -6,9 +6,9 @@ Source: design "Client table".
 from collections import OrderedDict
 from typing import NamedTuple
 
-from replica_manager.intake.port import ReplySink
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.system.large_values import is_view
+from replica_manager.protocol.large_values import is_view
+from replica_manager.protocol.requests import ReplySink
 
 REPLY_BYTES_MAX = 64 * 1024 * 1024
 """Bytes of all kept replies; a repetition of an older request is answered `REPLY_LOST`."""

@@ -4,8 +4,8 @@ from typing import NamedTuple
 
 from replica_manager.core.cell.entries import Settle, Void
 from replica_manager.core.cell.state_points import StatePoint
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 
 

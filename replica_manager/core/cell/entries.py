@@ -7,7 +7,7 @@ Digest and compare the received bytes, never a re-encoding.
 import msgspec
 
 from agreement.paxos.messages import Change, Entry
-from replica_manager.system.large_values import LARGE_BYTES, decode_in_place
+from replica_manager.protocol.large_values import LARGE_BYTES, decode_in_place
 
 
 class _Entry(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -372,8 +372,6 @@ class Fragment(_Entry, frozen=True, tag=50):
 
 
 FRAGMENT_TAG = 50
-FRAGMENTS_SINCE = 3
-"""The first protocol version that has fragments."""
 
 
 class Ended(Stopped, frozen=True, tag=40):

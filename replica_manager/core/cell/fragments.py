@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from replica_manager.core.cell.entries import Fragment
-from replica_manager.system.large_values import LARGE_BYTES, MemoryBuffer, NewBuffer, ValueBuffer
+from replica_manager.protocol.large_values import LARGE_BYTES, MemoryBuffer, NewBuffer, ValueBuffer
 
 
 @dataclass(slots=True)

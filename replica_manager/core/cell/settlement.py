@@ -13,7 +13,6 @@ from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import Effect, RequestDecided
 from replica_manager.core.cell.entries import Dissented, Settle, Void
 
-FIRST_VERSION_OF_SETTLEMENT = 3
 DISSENT = "its results differ from the agreed ones"
 """The suspicion of a dissenter.  Part of the cell state, and so of the wire format."""
 VOIDED_AUTOMATICALLY = "this cell voids such a request by itself"

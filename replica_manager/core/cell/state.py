@@ -73,7 +73,7 @@ from replica_manager.core.cell.restarting import Restarting
 from replica_manager.core.cell.revival import Revival, apply_reboot, is_reviving, release_ended
 from replica_manager.core.cell.rollouts import RollOuts
 from replica_manager.core.cell.rounds import Round, Rounds
-from replica_manager.core.cell.settlement import FIRST_VERSION_OF_SETTLEMENT, VOIDED_AUTOMATICALLY, Settlement
+from replica_manager.core.cell.settlement import VOIDED_AUTOMATICALLY, Settlement
 from replica_manager.core.cell.state_points import StatePoint
 from replica_manager.core.cell.transitions.faults import (
     apply_convicted,
@@ -109,11 +109,11 @@ from replica_manager.core.cell.transitions.state_points import (
     end_export,
 )
 from replica_manager.core.cell.transitions.version import apply_raised
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.modes import Determinism, ModeName, mode_of
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import DomainRecord, Role
-from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, require_known
+from replica_manager.protocol.version import FIRST_VERSION_OF_SETTLEMENT, NEWEST_VERSION, OLDEST_VERSION, require_known
 
 _SEQUENCE = struct.Struct(">Q")
 

@@ -7,7 +7,7 @@ Source: design "Fault model and promises", 3 (containment).
 """
 
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.system.large_values import LARGE_BYTES
+from replica_manager.protocol.large_values import LARGE_BYTES
 
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
 """With so many bytes open, the domain is handed no further request until others have voted."""

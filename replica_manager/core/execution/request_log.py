@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.requests import Outcome
 
 KEPT_FOR_EXPLANATION = 10_000
 """Dropped numbers that an operator can still ask for, requests and commands; about 150 bytes per request."""

@@ -10,8 +10,8 @@ Source: design "Lightweight", step 3; "Wrapper protocol".
 from collections.abc import Callable, Sequence
 
 from exec_wrapper.protocol.wire import Ping, SetPart, SetState, ToWrapper
-from replica_manager.core.transfer.checkpoint_board import part_digest
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.state_digest import part_digest
 
 PARTS_IN_FLIGHT = 4
 """Parts asked for, or on their way into the domain."""

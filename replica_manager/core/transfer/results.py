@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.fragmentation import FragmentSettings
 from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer, ValueBuffer, compact
 from replica_manager.protocol.peer_messages import Result, ResultPart, ResultReceived
-from replica_manager.system.large_values import MemoryBuffer, NewBuffer, ValueBuffer, compact
 
 QUEUED_MAX = 64
 """Results that wait for one peer."""

@@ -38,9 +38,9 @@ from replica_manager.core.voting.split_votes import (
 )
 from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable, VoteOutcome
 from replica_manager.core.voting.voter import Contradiction, Verdict, Voter
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchResult, Result, Votes
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 
 PROPOSAL_DELAY_MS = 500

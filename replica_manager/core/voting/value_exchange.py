@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from replica_manager.core.cell.entries import FRAGMENTS_SINCE
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
@@ -21,6 +20,7 @@ from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchResult, Result
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 MISSING_MAX = 256
 """Values that are asked for at a time, the oldest numbers first."""

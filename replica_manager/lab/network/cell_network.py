@@ -9,10 +9,9 @@ from replica_manager.config.paths import MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.processes import Reporter
 from replica_manager.system.processes import ProcessIdentity, identify, variable_of
 
-Reporter = Callable[[str], None]
-"""Takes one line for the operator."""
 ResultT = TypeVar("ResultT")
 
 CELL_MARK = "SPARE_CELL"

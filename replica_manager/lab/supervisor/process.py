@@ -10,35 +10,19 @@ import msgspec
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.member_process import start_detached
-from replica_manager.lab.network.cell_network import CELL_MARK, Reporter
-from replica_manager.records.processes import ProcessRecords
-from replica_manager.system.processes import ProcessIdentity, end_all, is_alive
+from replica_manager.lab.network.cell_network import CELL_MARK
+from replica_manager.records.processes import ProcessRecords, Reporter, SupervisorRecord, find_keeper
+from replica_manager.system.processes import end_all
 from replica_manager.system.release import release
 
 PATIENCE_S = 5.0
 """The keeper has nothing to finish."""
 
 
-class _KeeperRecord(ProcessIdentity, frozen=True):
-    """Which process is the keeper, and of which program."""
-
-    release: str = ""
-    """Release 0.1.0 did not write it."""
-
-
 def keeper_command(paths: CellPaths) -> Sequence[str]:
     """Return the command of the keeper's process."""
     program = (sys.executable, "-P", "-m", "replica_manager")
     return (*program, "cell", "keep", "--runtime-dir", str(paths.runtime_dir))
-
-
-def find_keeper(paths: CellPaths) -> ProcessIdentity | None:
-    """Return the keeper that runs; `None` if none does."""
-    try:
-        identity = msgspec.json.decode(paths.keeper_record.read_bytes(), type=ProcessIdentity)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
-        return None
-    return identity if is_alive(identity) else None
 
 
 def ensure_keeper(paths: CellPaths, report: Reporter) -> None:
@@ -57,7 +41,7 @@ def ensure_keeper(paths: CellPaths, report: Reporter) -> None:
         "the keeper", keeper_command(paths), paths.keeper_log, {CELL_MARK: str(paths.runtime_dir)}
     )
     temporary = paths.keeper_record.with_suffix(f".{os.getpid()}")
-    record = _KeeperRecord(identity.pid, identity.started_ticks, identity.boot_id, release())
+    record = SupervisorRecord(identity.pid, identity.started_ticks, identity.boot_id, release())
     temporary.write_bytes(msgspec.json.encode(record))
     temporary.replace(paths.keeper_record)
     report(f"keeper: process {identity.pid}, log {paths.keeper_log}")
@@ -65,7 +49,7 @@ def ensure_keeper(paths: CellPaths, report: Reporter) -> None:
 
 def _is_of_this_release(paths: CellPaths) -> bool:
     with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
-        return msgspec.json.decode(paths.keeper_record.read_bytes(), type=_KeeperRecord).release == release()
+        return msgspec.json.decode(paths.keeper_record.read_bytes(), type=SupervisorRecord).release == release()
     return False
 
 

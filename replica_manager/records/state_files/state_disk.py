@@ -8,7 +8,7 @@ from pathlib import Path
 from types import TracebackType
 
 from exec_wrapper.protocol.wire import StatePart
-from replica_manager.core.transfer.checkpoint_board import StateReader
+from replica_manager.protocol.state_digest import StateReader
 from replica_manager.records.state_files.errors import StateFileExists
 from replica_manager.records.state_files.state_file import (
     IMPORT_POINT,

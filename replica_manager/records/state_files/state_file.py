@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from exec_wrapper.protocol.wire import StatePart
-from replica_manager.core.transfer.checkpoint_board import StateOrderError, StateReader
+from replica_manager.protocol.state_digest import StateOrderError, StateReader
 from replica_manager.records.state_files.errors import NotAStateFile, StateFileDamaged
 
 MAGIC: Final = b"\xf5SPST\r\n\x1a"

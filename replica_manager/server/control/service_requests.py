@@ -16,9 +16,10 @@ from exec_wrapper.adapters.operator_requests import COMMAND, EXIT_STATUS_HEADER,
 from images.errors import ImageError
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import open_catalog
-from replica_manager.intake.port import IntakePort, Outcome, Submission
+from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.server.replica import ReplicaServer
 
 PERIODIC_TICK_S = 0.5

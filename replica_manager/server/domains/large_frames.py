@@ -3,7 +3,7 @@
 from exec_wrapper.protocol.framing import FrameDecoder, encode_frame
 from exec_wrapper.protocol.layout import KIND_EXECUTED, LENGTH_BYTES, UPDATE_LAYOUT
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, Executed, FromWrapper, ToWrapper, WireError
-from replica_manager.system.large_values import LARGE_BYTES, NewBuffer, ValueBuffer, compact
+from replica_manager.protocol.large_values import LARGE_BYTES, NewBuffer, ValueBuffer, compact
 
 
 def frame_parts(message: ToWrapper) -> list[bytes]:

@@ -24,8 +24,8 @@ from exec_wrapper.protocol.wire import (
     WireError,
     WrapperHello,
 )
+from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
 from replica_manager.server.domains.large_frames import LargeFrameDecoder
-from replica_manager.system.large_values import MemoryBuffer, NewBuffer
 
 NO_EPOCH: Final = bytes(EPOCH_BYTES)
 STALE_BYTES_MAX: Final = 64 * 1024 * 1024

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import cast
 
 from agreement.identifiers import MemberId
+from replica_manager.config.key_files import identity_uri, member_files
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
 from replica_manager.server.peers.hello import HELLO_PROTOCOL
 
@@ -93,3 +94,9 @@ def peer_identity(tls: ssl.SSLObject) -> str:
     if len(uris) != 1:
         raise LinkRefused(RefusalReason.IDENTITY, f"certificate with {len(uris)} identities instead of one")
     return uris[0]
+
+
+def peer_credentials(directory: Path, cell: str, member: MemberId) -> PeerCredentials:
+    """Return what `member` proves itself with to its peers."""
+    files = member_files(directory, member)
+    return PeerCredentials(files.authority, files.certificate, files.key, lambda other: identity_uri(cell, other))

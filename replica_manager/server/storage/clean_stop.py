@@ -15,7 +15,7 @@ import os
 from pathlib import Path
 
 from replica_manager.core.health.outage import NOT_SYNCED
-from replica_manager.server.domains.set_aside import ASIDE, DAMAGED_LOG, aside_path
+from replica_manager.server.storage.set_aside import ASIDE, DAMAGED_LOG, aside_path
 from replica_manager.system.durable_files import make_mark, remove_mark, replace_file, sync_directory
 
 CLEAN = "clean-stop"

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from replica_manager.core.execution.request_log import RequestRecord
-from replica_manager.intake.port import Outcome
+from replica_manager.protocol.requests import Outcome
 from replica_manager.records.recording.format import (
     RecordedCheckpoint,
     RecordedRequest,

@@ -12,9 +12,9 @@ from agreement.paxos.records import PREFIX, PREFIX_END, read_head
 from agreement.storage import StableStorage
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.health.outage import NOT_SYNCED
+from replica_manager.protocol.large_values import ValueBuffer, view_of
 from replica_manager.protocol.member_state import Standing
 from replica_manager.server.storage.snapshots import read_checkpoint
-from replica_manager.system.large_values import ValueBuffer, view_of
 
 EMPTY = "the log is empty"
 

@@ -22,10 +22,10 @@ from exec_wrapper.protocol.wire import (
     WrapperHello,
 )
 from replica_manager.core.domain_answers import STATE_CREDIT
-from replica_manager.core.transfer.checkpoint_board import StateOrderError, StateReader
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.state_digest import StateOrderError, StateReader
 from replica_manager.records.state_files.errors import StateFileDamaged, StateNotTaken
 from replica_manager.records.state_files.fitting import require_service
 from replica_manager.records.state_files.state_file import IMPORT_POINT, StateFile

@@ -7,7 +7,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.framed_messages import (
     ClientOpened,
     FrameSplitter,
@@ -17,6 +16,7 @@ from replica_manager.protocol.framed_messages import (
     decode_to_server,
     encode,
 )
+from replica_manager.protocol.requests import Outcome
 from tests.benchmarks.linearizability.histories import Service
 
 Fault = Callable[[int, Request], str]

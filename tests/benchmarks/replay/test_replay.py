@@ -17,7 +17,7 @@ from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.examples.key_value_commands import encode_append, encode_get
 from exec_wrapper.protocol.wire import StatePart
 from exec_wrapper.service_adapter import RequestContext
-from replica_manager.core.transfer.checkpoint_board import StateReader
+from replica_manager.protocol.state_digest import StateReader
 from replica_manager.records.recording.file import Recording
 from replica_manager.records.recording.format import (
     RecordedCheckpoint,

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
     ClientOpened,
@@ -15,6 +14,7 @@ from replica_manager.protocol.framed_messages import (
     encode,
 )
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
+from replica_manager.protocol.requests import Outcome
 
 FRAME_BYTES_MAX = 1 << 20
 Behaviour = Callable[["Peer", ToServer], Awaitable[None]]

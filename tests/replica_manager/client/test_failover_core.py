@@ -18,9 +18,9 @@ from hypothesis.stateful import (
 
 from replica_manager.client.failover_core import FailoverCore, _Errand
 from replica_manager.client.failover_values import Decided, FailoverSettings, Send
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.framed_messages import ClientOpened, Reply, Request
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome
 from tests.replica_manager.client.unreliable_cell import UnreliableCell
 
 SETTINGS = FailoverSettings()

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 
 from replica_manager.client.large_uploads import LargeUploads
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.system.large_values import LARGE_BYTES
+from replica_manager.protocol.large_values import LARGE_BYTES
+from replica_manager.protocol.requests import Outcome
 
 LARGE = bytes(LARGE_BYTES + 1)
 

@@ -11,9 +11,9 @@ import pytest
 
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.client.framed_client import FramedClient
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.requests import Outcome
 from tests.replica_manager.client.web_cell import (
     PATIENCE_S,
     Proxy,

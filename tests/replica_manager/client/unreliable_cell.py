@@ -5,9 +5,9 @@ from collections import Counter
 from replica_manager.client.failover_core import FailoverCore
 from replica_manager.client.failover_values import Action, Connect, Decided, HangUp, Noted, Opened, Send
 from replica_manager.core.cell.client_table import ClientTable
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, Reply, ToClient, ToServer
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
+from replica_manager.protocol.requests import Outcome
 
 SURELY_NOT_EXECUTED = {Outcome.UNAVAILABLE, Outcome.UNKNOWN_CLIENT, Outcome.SUPERSEDED}
 TABLE_ENTRIES_MAX = 1000

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.config.loader import check, load
+from replica_manager.admin.checks.preflight import check
+from replica_manager.config.loader import load
 from tests.replica_manager.intake.certificates import issue
 
 MIB = 1024 * 1024

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from replica_manager.admin.checks.preflight import check
 from replica_manager.config.findings import ConfigError, Finding
-from replica_manager.config.loader import check, load
+from replica_manager.config.loader import load
 from replica_manager.server.settings import agreement_settings
 
 SMALLEST = '[cell]\nname = "shop"\n[service]\nimage = "key-value"\n'

@@ -19,10 +19,10 @@ from replica_manager.core.output import CoreOutput, ExportFailed
 from replica_manager.core.recovery.proactive_recovery import RecoverySettings
 from replica_manager.core.settings import CoreSettings
 from replica_manager.core.transfer.settings import RepairSettings
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.protocol.peer_messages import ManagerMessage, Part
+from replica_manager.protocol.requests import Outcome, Submission
 from tests.simulation.fake_domain import DomainDied, FakeDomain
 from tests.simulation.fake_part_spool import MemorySpool
 

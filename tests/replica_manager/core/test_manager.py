@@ -8,9 +8,9 @@ from replica_manager.core.cell.entries import OpenClient, Request, decode_entry,
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Power, PowerAction
 from replica_manager.core.manager import ManagerCore
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import StableNotice
+from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_domain import FakeDomain

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
-from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 PATIENCE_S = 60.0
 REQUEST_BYTES_MAX = 10_000

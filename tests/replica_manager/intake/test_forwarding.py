@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from replica_manager.intake.forwarding import ADDED_BYTES_MAX, ForwardedHeaders, Origin
 from replica_manager.intake.http_framing import HttpFramer
 from replica_manager.intake.http_payloads import UntrustedPayloads, is_one_request
-from replica_manager.intake.port import Submission
 from replica_manager.intake.proxy_protocol import ProxyHeaderError, read_proxy_header
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.system.large_values import MemoryBuffer
+from replica_manager.protocol.large_values import MemoryBuffer
+from replica_manager.protocol.requests import Submission
 from tests.replica_manager.core.lockstep_cell import RecordingSink
 from tests.replica_manager.intake.served_port import ServicePort
 

@@ -6,7 +6,6 @@ import pytest
 
 from replica_manager.intake.arrival import PARTIAL_MS_MAX
 from replica_manager.intake.framed_listener import MESSAGES_PER_TURN, SILENT_MS_MAX, FramedListener
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.intake.unread_replies import BACKLOG_BYTES_MAX, PAUSE_MS_MAX, STUCK
 from replica_manager.protocol.framed_messages import (
     HEADER_BYTES_MAX,
@@ -18,6 +17,7 @@ from replica_manager.protocol.framed_messages import (
     decode_to_client,
     encode,
 )
+from replica_manager.protocol.requests import Outcome, Submission
 from tests.replica_manager.intake.served_port import CONNECTIONS_MAX, REQUEST_BYTES_MAX, Client, Served, serve, until
 
 

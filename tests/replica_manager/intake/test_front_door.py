@@ -16,12 +16,12 @@ from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.http_replies import ends_connection
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.intake.site_certificate import SiteCertificate
+from replica_manager.intake.value_spool import ValueSpool
+from replica_manager.protocol.large_values import LARGE_BYTES, collect, is_view
+from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.system import event_loop
 from replica_manager.system.errors import CertificateUnusable
-from replica_manager.system.large_values import LARGE_BYTES, collect, is_view
-from replica_manager.system.value_spool import ValueSpool
 from tests.replica_manager.intake.certificates import issue
 from tests.replica_manager.intake.served_port import PATIENCE_S, Run, ServicePort, until
 

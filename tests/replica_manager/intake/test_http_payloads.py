@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replica_manager.intake.http_payloads import HttpPayloads, is_one_request
-from replica_manager.intake.port import Outcome, ReplySink, Submission
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from tests.fuzz.in_process import CPU_SECONDS_MAX
 from tests.replica_manager.intake.test_http_listener import GET, post
 

@@ -7,9 +7,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from replica_manager.cli.root import spare
+from replica_manager.config.marks import OWNER_MARK, SERVED_MARK
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.lab.cleanup import OWNER_MARK, SERVED_MARK, find_marked
+from replica_manager.lab.cleanup import find_marked
 from replica_manager.lab.directories import require_own
 from replica_manager.lab.up import bring_up, is_running
 from replica_manager.protocol.control_errors import ForeignDirectory

@@ -25,15 +25,15 @@ from replica_manager.core.faults.stall_clock import StallClock
 from replica_manager.core.fragmentation import Fragmenting, FragmentSettings
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.transfer.results import ResultTransfer
-from replica_manager.intake.port import Outcome, Submission
+from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.large_values import LARGE_BYTES, MemoryBuffer, collect, is_equal, is_view, view_of
 from replica_manager.protocol.member_state import Standing
 from replica_manager.protocol.peer_messages import Result, ResultPart, ResultReceived
+from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.server.domains.large_frames import LargeFrameDecoder, frame_parts
 from replica_manager.server.ordering.waiting_snapshots import GAP_WAIT_MS_MAX, WaitingSnapshots
 from replica_manager.server.storage.compaction import LogKeeping
-from replica_manager.system.large_values import LARGE_BYTES, MemoryBuffer, collect, is_equal, is_view, view_of
-from replica_manager.system.value_spool import ValueSpool
 from tests.replica_manager.core.lockstep_cell import RecordingSink
 
 LARGE = random.Random(1).randbytes(3 * LARGE_BYTES + 5)

@@ -17,8 +17,8 @@ from replica_manager.core.execution.errors import LinkError
 from replica_manager.core.execution.feed import PowerAction
 from replica_manager.core.manager import ManagerCore
 from replica_manager.hypervisor.interface import DiskLeft, DomainSpec, DomainState, HypervisorUnavailable
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
 from tests.exec_wrapper.message_strategies import from_wrapper

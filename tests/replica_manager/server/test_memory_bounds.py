@@ -12,8 +12,8 @@ from replica_manager.core.cell.client_table import ClientTable
 from replica_manager.core.execution import open_answers
 from replica_manager.core.execution.request_log import KEPT_FOR_EXPLANATION, RequestLog, RequestRecord
 from replica_manager.core.manager import ManagerCore
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.requests import Outcome, Submission
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_domain import FakeDomain
 

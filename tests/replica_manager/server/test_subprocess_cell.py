@@ -13,8 +13,8 @@ import pytest
 from benchmarks.harness.cell import NullCell, null_cell
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.client.framed_client import FramedClient
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.protocol.requests import Outcome
 
 pytestmark = pytest.mark.slow
 PATIENCE_S = 60.0

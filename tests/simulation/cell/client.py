@@ -2,9 +2,9 @@
 
 from typing import TYPE_CHECKING
 
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.requests import Outcome, Submission
 from tests.simulation.cell.history import History, Operation
 from tests.simulation.cell.nondeterminism import CHOICES
 from tests.simulation.cell.world import World

@@ -9,8 +9,8 @@ from agreement.changes import Change, Entry
 from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.cell.entries import Request, decode_entry
 from replica_manager.core.cell.recoveries import RESILIENT
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.requests import Outcome
 from tests.simulation.cell.images import BAD_KINDS
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.named_events import names_of

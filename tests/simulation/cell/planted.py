@@ -26,9 +26,9 @@ from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.catch_up import CatchUp
 from replica_manager.core.voting.value_exchange import ValueExchange
 from replica_manager.core.voting.voter import Voter
-from replica_manager.intake.port import ReplySink, Submission
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import StableNotice
+from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.canary import Canary, Plant, in_part
 from tests.simulation.cell.planted_faults import FAULT_CANARIES, has

@@ -22,10 +22,10 @@ from replica_manager.core.cell.state import CellState, encode_joiners
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
-from replica_manager.intake.port import ReplySink, Submission
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import Standing
 from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position, Presence
+from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.version import ProgramTooOld
 from replica_manager.server.settings import lower_timestamp
 from replica_manager.server.storage.compaction import LogKeeping, LogStep

@@ -9,7 +9,7 @@ from replica_manager.core.cell.effects import Effect, RequestAccepted, RequestDe
 from replica_manager.core.cell.entries import Settle, Void
 from replica_manager.core.cell.settlement import DISSENT
 from replica_manager.core.voting.split_votes import VOID, is_disputed, split_digest, update_of
-from replica_manager.intake.port import Outcome
+from replica_manager.protocol.requests import Outcome
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.history import History, Operation
 from tests.simulation.cell.nondeterminism import choices_of, resolve

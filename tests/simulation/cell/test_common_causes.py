@@ -11,8 +11,8 @@ from replica_manager.core.admission.admission import Admission
 from replica_manager.core.cell.effects import RequestRepeated
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.output import CoreOutput
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import RecordingSink
 from tests.simulation.cell.options import ALL_END, COMMON_CAUSES, POISON, Options, quiet, with_common_cause

@@ -8,8 +8,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from replica_manager.client.proxy import port as proxy_port
 from replica_manager.client.proxy.port import ProxyPort
-from replica_manager.intake.port import Outcome, Submission
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
+from replica_manager.protocol.requests import Outcome, Submission
 
 
 class Sender:

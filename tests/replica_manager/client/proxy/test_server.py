@@ -7,9 +7,9 @@ import pytest
 
 from replica_manager.client.proxy import server as proxy_server
 from replica_manager.client.proxy.server import FailoverProxy, ProxySettings
-from replica_manager.intake.port import Outcome
 from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, Reply, ToServer, encode
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
+from replica_manager.protocol.requests import Outcome
 from replica_manager.system import event_loop
 from tests.replica_manager.client.false_server import FalseServer, Peer
 

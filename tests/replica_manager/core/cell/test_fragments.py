@@ -22,8 +22,8 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.fragmentation import Fragmenting, FragmentSettings
+from replica_manager.protocol.large_values import LARGE_BYTES, encode_in_parts, is_view
 from replica_manager.server.settings import lower_timestamp
-from replica_manager.system.large_values import LARGE_BYTES, encode_in_parts, is_view
 
 TINY = FragmentSettings(entry_bytes_max=100, fragment_bytes=40, in_flight_max=3)
 UPLOAD = bytes(range(256))

@@ -20,11 +20,11 @@ from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.retention import Retention
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.transfer.checkpoint_board import PARTS_MAX
 from replica_manager.core.voting.value_exchange import VALUE_BYTES_MAX
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import FetchResult, Result, StateDigests
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.state_digest import PARTS_MAX
 from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 from tests.replica_manager.core.lockstep_cell import FEED, LockstepCell, RecordingSink, core_settings
 

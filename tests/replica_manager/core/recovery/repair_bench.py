@@ -18,11 +18,11 @@ from replica_manager.core.output import CoreOutput
 from replica_manager.core.recovery.boot import Booting
 from replica_manager.core.recovery.fresh_need import FreshNeed
 from replica_manager.core.recovery.repair import Repair
-from replica_manager.core.transfer.checkpoint_board import part_digest
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import FetchPart, Part, StateDigests
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.state_digest import part_digest
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH, NEXT, OTHER_FRESH = DomainId("s0.g3"), DomainId("s0.g4"), DomainId("s1.g3")

@@ -9,14 +9,9 @@ import pytest
 
 from exec_wrapper.protocol.wire import StatePart
 from replica_manager.core.transfer import checkpoint_board as state_digests
-from replica_manager.core.transfer.checkpoint_board import (
-    POINTS_KEPT,
-    CheckpointBoard,
-    StateOrderError,
-    StateReader,
-    part_digest,
-)
+from replica_manager.core.transfer.checkpoint_board import POINTS_KEPT, CheckpointBoard
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.state_digest import StateOrderError, StateReader, part_digest
 
 A, B = DomainId("s0.g1"), DomainId("s1.g1")
 

@@ -23,13 +23,13 @@ from replica_manager.core.cell.state_points import EXPORT
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput, ExportFailed, PartWanted
-from replica_manager.core.transfer.checkpoint_board import part_digest
 from replica_manager.core.transfer.export import Export
 from replica_manager.core.transfer.filling import PARTS_IN_FLIGHT
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Part, StateDigests
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.state_digest import part_digest
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from exec_wrapper.protocol.wire import Ping, SetPart, SetState, ToWrapper
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.transfer.agreed_parts import take_part
-from replica_manager.core.transfer.checkpoint_board import part_digest
 from replica_manager.core.transfer.filling import PARTS_IN_FLIGHT, Filling
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Part
+from replica_manager.protocol.state_digest import part_digest
 
 POINT = 9
 FRESH, NEAR, FAR, FARTHER = (DomainId(name) for name in ("s0.g3", "s0.g1", "s1.g2", "s2.g2"))

@@ -13,10 +13,10 @@ import pytest
 
 from replica_manager.lab.member_process import start_member
 from replica_manager.lab.supervisor.main import keeper_events
-from replica_manager.lab.supervisor.process import ensure_keeper, find_keeper
+from replica_manager.lab.supervisor.process import ensure_keeper
 from replica_manager.lab.supervisor.supervisor import DELAY_S_MAX, DELAY_S_MIN, STEADY_S, Keeper, Report, RestartDelay
 from replica_manager.lab.up import is_running
-from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.records.processes import ProcessRecord, ProcessRecords, find_keeper
 from replica_manager.system.processes import is_alive
 from tests.replica_manager.lab.test_cell_processes import Cell
 

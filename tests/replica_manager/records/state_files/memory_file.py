@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from exec_wrapper.protocol.wire import StatePart
-from replica_manager.core.transfer.checkpoint_board import StateReader
+from replica_manager.protocol.state_digest import StateReader
 from replica_manager.records.state_files.state_file import StateHead, encode_end, encode_head, encode_part_head
 
 HEAD = StateHead("shop", "key-value", 1, 4096, 777, 1_700_000_000_000_000)

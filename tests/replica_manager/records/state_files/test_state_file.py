@@ -7,7 +7,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from replica_manager.core.transfer.checkpoint_board import PARTS_MAX, part_digest
+from replica_manager.protocol.state_digest import PARTS_MAX, part_digest
 from replica_manager.records.state_files.errors import NotAStateFile, StateFileDamaged, StateFileError
 from replica_manager.records.state_files.state_file import (
     IMPORT_POINT,

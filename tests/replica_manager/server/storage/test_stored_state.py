@@ -15,11 +15,11 @@ from agreement.paxos.node import Node
 from agreement.paxos.records import put_slot
 from agreement.paxos.settings import AgreementSettings
 from replica_manager.core.cell.state import CellState
+from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.member_state import Standing
 from replica_manager.server.storage.snapshots import put_checkpoint
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import read_log, recall
-from replica_manager.system.value_spool import ValueSpool
 from tests.simulation.fake_storage import FakeStableStorage
 
 OWN = Identity(MemberId.server(0), 1)
