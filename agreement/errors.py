@@ -16,7 +16,7 @@ class AmnesiaError(AgreementError):
     """Raised when a member is started with a memory that does not fit its identity: our own misuse.
 
     The storage is empty where there should be a memory, holds one where there should be none, or is another member's.
-    The caller starts the member as `amnesiac`, with an incarnation that it has never used.
+    The caller starts the member as `without_state`, with an incarnation that it has never used.
     """
 
 

@@ -7,3 +7,8 @@ Owns:   load generation for the null service, the bare service to compare with; 
         others; `request_profile`, where CPU time goes.
 Never:  is imported by the product, but for the `bench` command.
 """
+
+from agreement.import_aliases import install
+from benchmarks.moved_names import MODULES, NAMES
+
+install(__name__, MODULES, NAMES)

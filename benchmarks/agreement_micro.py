@@ -28,7 +28,7 @@ class Bench:
         members += [Identity(MemberId.witness(number), 1) for number in range(tolerated_faults)]
         servers = members[: tolerated_faults + 1]
         settings = AgreementSettings()
-        self.nodes = {known.member: Node.born(known, settings, members, random.Random(0), 0) for known in servers}
+        self.nodes = {known.member: Node.bootstrap(known, settings, members, random.Random(0), 0) for known in servers}
         self.seconds = dict.fromkeys(self.nodes, 0.0)
         self.messages = self.witness_messages = self.syncs = 0
         self._flights: deque[tuple[MemberId, MemberId, bytes]] = deque()

@@ -8,3 +8,8 @@ Source: SPARE §4.3; design "Servers, domains, networks".
 
 A request walks intake → ordering → cell → execution → (domain) → voting → intake and updates.
 """
+
+from agreement.import_aliases import install
+from replica_manager.moved_names import MODULES, NAMES
+
+install(__name__, MODULES, NAMES)

@@ -7,7 +7,7 @@ from agreement.identifiers import MemberId
 from agreement.paxos.context import Context
 from agreement.paxos.messages import CatchUp, LogPart, SnapshotPull, Superseded
 from agreement.paxos.records import delete_gap, discard_configurations, discard_slots, put_base, put_gap, put_promise
-from agreement.paxos.snapshot_transfer import Giving
+from agreement.paxos.snapshot_transfer import SnapshotSender
 
 
 class Serving:
@@ -15,7 +15,7 @@ class Serving:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._giving = Giving(context)
+        self._giving = SnapshotSender(context)
         self._helped_ms: int | None = None
         """When somebody was last given less than everything that it lacks."""
 

@@ -36,7 +36,7 @@ class Electing:
     def __init__(self, context: Context, leadership: Leadership, start: Start) -> None:
         self._context = context
         self._leadership = leadership
-        self._is_cell_new = start is Start.BORN
+        self._is_cell_new = start is Start.BOOTSTRAP
         """Whether, as far as is known here, nobody has led yet: some servers may not have been started."""
         self._growth = 1.0
         self._leader_heard_ms: int | None = None

@@ -17,11 +17,11 @@ from agreement.paxos.log import Log, LogState
 from agreement.paxos.messages import Message
 from agreement.paxos.routing import Router
 from agreement.paxos.settings import AgreementSettings
-from agreement.paxos.startup import Start, begin_life, check_memory
+from agreement.paxos.startup import Start, begin_process_run, check_memory
 
 
 class Node:
-    """One server; see `born`, `recovered` and `amnesiac` for how to make one."""
+    """One server; see `born`, `recovered` and `without_state` for how to make one."""
 
     configuration_type: type[Configuration] = Configuration
     router_type: type[Router] = Router
@@ -64,14 +64,14 @@ class Node:
         base = LogState(cell, 0, 0, {}) if stored.base is None else LogState.of_record(stored.base)
         log = Log(base, settings.history_bytes_max)
         self._context = context = Context(identity, settings, cell, log, rng, now_ms)
-        life = begin_life(context.outbox, identity, stored, start)
+        life = begin_process_run(context.outbox, identity, stored, start)
         self._router = self.router_type(
             context, admit, stored, life, frozenset(MemberId.server(number) for number in vouched), start
         )
         self._router.settle()
 
     @classmethod
-    def born(
+    def bootstrap(
         cls,
         identity: Identity,
         settings: AgreementSettings,
@@ -82,9 +82,9 @@ class Node:
     ) -> "Node":
         """A server of a cell that starts for the first time; its first write is the birth record.
 
-        The caller knows that it is the first time.  An empty storage alone does not say so: see `amnesiac`.
+        The caller knows that it is the first time.  An empty storage alone does not say so: see `without_state`.
         """
-        return cls(identity, settings, members, (), rng, now_ms, admit, start=Start.BORN)
+        return cls(identity, settings, members, (), rng, now_ms, admit, start=Start.BOOTSTRAP)
 
     @classmethod
     def recovered(
@@ -112,7 +112,7 @@ class Node:
         )
 
     @classmethod
-    def amnesiac(
+    def without_state(
         cls,
         identity: Identity,
         settings: AgreementSettings,
@@ -126,7 +126,7 @@ class Node:
         The incarnation must be one that this server has never used: the clock in microseconds will do.  The first
         write erases whatever the storage holds.
         """
-        return cls(identity, settings, members, (), rng, now_ms, admit, start=Start.AMNESIAC)
+        return cls(identity, settings, members, (), rng, now_ms, admit, start=Start.WITHOUT_STATE)
 
     # --- inputs ------------------------------------------------------------------------------------------------
 
@@ -267,3 +267,7 @@ class Node:
     def undelivered_count(self) -> int:
         """Own entries that await their delivery."""
         return self._router.origin.waiting_count
+
+    # Aliases for release 0.1.0.
+    born = bootstrap
+    amnesiac = without_state

@@ -14,7 +14,7 @@ from agreement.paxos.messages import Forward
 
 ENTRY_OVERHEAD_BYTES = 32
 """Of one entry in a message, at most."""
-PATIENCE_MS_MAX = 4_000
+TIMEOUT_MS_MAX = 4_000
 """Each time that everything is said again in vain the next time comes twice as late, up to here: whoever is slow, as a
 disk that stands still, must not be sent all of it four times a second."""
 
@@ -141,4 +141,4 @@ class Origin:
         """No own entry was delivered for a while: a connection may have lost them, or the leader may be new."""
         if self._forwarded and self._context.now_ms - self._moved_ms >= self._patience_ms:
             self.start_over()
-            self._patience_ms = min(2 * self._patience_ms, PATIENCE_MS_MAX)
+            self._patience_ms = min(2 * self._patience_ms, TIMEOUT_MS_MAX)

@@ -64,7 +64,7 @@ class _Incoming:
         return len(self.data) == self.parts - 1
 
 
-class Giving:
+class SnapshotSender:
     """Snapshots for others."""
 
     def __init__(self, context: Context) -> None:

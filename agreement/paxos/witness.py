@@ -28,7 +28,7 @@ from agreement.paxos.records import (
     put_slot,
 )
 from agreement.paxos.settings import AgreementSettings
-from agreement.paxos.startup import Start, begin_life, check_memory
+from agreement.paxos.startup import Start, begin_process_run, check_memory
 from agreement.paxos.voting import promise_parts
 
 CONFIGURATIONS_MAX = 64
@@ -71,7 +71,7 @@ class Witness:
         self._cell = Configuration.first(members)
         stored = check_memory(identity, self._cell, storage_content, start)
         self._outbox = Outbox(identity)
-        begin_life(self._outbox, identity, stored, start)
+        begin_process_run(self._outbox, identity, stored, start)
         self._now_ms = now_ms
         self._lowest = self._cell if stored.lowest is None else stored.lowest
         """Nothing is answered about configurations before this one."""
@@ -94,11 +94,11 @@ class Witness:
             self._outbox.write(discard_slots(number, memory.floor + 1))
 
     @classmethod
-    def born(
+    def bootstrap(
         cls, identity: Identity, settings: AgreementSettings, members: Iterable[Identity], now_ms: int
     ) -> "Witness":
         """A witness of a cell that starts for the first time."""
-        return cls(identity, settings, members, (), now_ms, start=Start.BORN)
+        return cls(identity, settings, members, (), now_ms, start=Start.BOOTSTRAP)
 
     @classmethod
     def recovered(
@@ -117,11 +117,11 @@ class Witness:
         return cls(identity, settings, members, storage_content, now_ms, start=Start.RECOVERED)
 
     @classmethod
-    def amnesiac(
+    def without_state(
         cls, identity: Identity, settings: AgreementSettings, members: Iterable[Identity], now_ms: int
     ) -> "Witness":
         """A witness without memory: it votes in no configuration, until a `WitnessReplaced` names its incarnation."""
-        return cls(identity, settings, members, (), now_ms, start=Start.AMNESIAC)
+        return cls(identity, settings, members, (), now_ms, start=Start.WITHOUT_STATE)
 
     # --- inputs ------------------------------------------------------------------------------------------------
 
@@ -295,7 +295,7 @@ class Witness:
         self._outbox.report(Removed(members.number, latest))
         # Not just the next one: a life that was told the same, by a server that lags, may have used that already.
         self._identity = Identity(member, latest + 1 + incarnation % INCARNATION_SPREAD)
-        begin_life(self._outbox, self._identity, StoredState(), Start.AMNESIAC)
+        begin_process_run(self._outbox, self._identity, StoredState(), Start.WITHOUT_STATE)
         self._memories.clear()
         self._lowest = self._cell
         self._announce_ms = self._now_ms
@@ -318,3 +318,7 @@ class Witness:
         self._outbox.write(put_promise(number, memory.acceptor.promised))
         self._outbox.write(put_floor(number, slot))
         self._outbox.write(discard_slots(number, slot + 1))
+
+    # Aliases for release 0.1.0.
+    born = bootstrap
+    amnesiac = without_state

@@ -31,7 +31,7 @@ PROXY_START_S = 30.0
 DEADLINE_S = 60.0
 """After which the proxy gives a request up; clients wait a little longer."""
 CLIENT_MARGIN_S = 10.0
-QUIET_PATIENCE_S = DEADLINE_S + 2 * CLIENT_MARGIN_S
+QUIET_TIMEOUT_S = DEADLINE_S + 2 * CLIENT_MARGIN_S
 POLL_S = 0.05
 COMMENT_PAGE = f"{SERVLETS}StoreComment"
 COMMENT = {"itemId": 1000, "to": 1, "from": 2, "rating": 5}
@@ -123,15 +123,15 @@ class AuctionLoad:
 
     def become_quiet(self) -> None:
         """See `Load.become_quiet`."""
-        self._thread.become_quiet(QUIET_PATIENCE_S)
+        self._thread.become_quiet(QUIET_TIMEOUT_S)
 
     def stop(self, patience_s: float) -> None:
         """See `Load.stop`."""
         self._thread.stop(patience_s)
         self._proxy.stop(patience_s)
 
-    def give_order(self, order: FaultOrder, *, is_for_passive: bool) -> None:
-        """See `Load.give_order`."""
+    def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
+        """See `Load.inject_fault`."""
         self._post(http_form(COMMENT_PAGE, COMMENT, "comment", order) if is_for_passive else http_read(order))
 
     def write_once(self) -> None:
@@ -142,7 +142,7 @@ class AuctionLoad:
         head, _, body = message.partition(b"\r\n\r\n")
         url = f"http://127.0.0.1:{self._proxy.port}{head.split(b' ')[1].decode()}"
         try:
-            urllib.request.urlopen(url, body or None, timeout=QUIET_PATIENCE_S).close()
+            urllib.request.urlopen(url, body or None, timeout=QUIET_TIMEOUT_S).close()
         except urllib.error.HTTPError as error:
             # The page of a read does not exist.
             if error.code != 404:

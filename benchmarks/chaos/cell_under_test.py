@@ -21,7 +21,7 @@ from replica_manager.lab.member_process import member_command, start_member
 from replica_manager.lab.network import namespaces
 from replica_manager.lab.network import topology as local_cell
 from replica_manager.lab.network.cell_network import network_of
-from replica_manager.lab.supervisor.process import end_keeper
+from replica_manager.lab.supervisor.process import stop_supervisor
 from replica_manager.lab.up import bring_up
 from replica_manager.protocol.control_errors import ControlTimeout
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
@@ -39,10 +39,10 @@ KEY_VALUE = (
     "--directory",
     "{disk}/data",
 )
-TREACHEROUS = {"rubis": "rubis-mariadb+treacherous", "key-value": "key-value+treacherous"}
+FAULTY_VARIANT = {"rubis": "rubis-mariadb+treacherous", "key-value": "key-value+treacherous"}
 ROUNDING = "rubis-mariadb+rounded-bids"
 ASK_TIMEOUT_S = 60.0
-END_PATIENCE_S = 60.0
+END_TIMEOUT_S = 60.0
 REPLACE_S = 600.0
 CONFIG = """# Made by `spare chaos`; `spare cell down -c` this file removes everything after a crash of the command.
 fault_injection = true
@@ -76,7 +76,7 @@ def config_text(schedule: Schedule, images: Path) -> str:
     cell = schedule.cell
     is_subprocess = cell.driver == "subprocess"
     command = json.dumps(list(treacherous_command(*KEY_VALUE)))
-    service = f"command = {command}" if is_subprocess else f'image = "{TREACHEROUS[cell.service]}"'
+    service = f"command = {command}" if is_subprocess else f'image = "{FAULTY_VARIANT[cell.service]}"'
     service += '\nlisten = "framed"' if cell.service == "key-value" else ""
     if cell.service == "rubis":
         service += f'\nlisten = "http"\nclock_start_us = {DATA_SET_START_US}'
@@ -164,7 +164,7 @@ class CellUnderTest:
 
     def power_off(self) -> None:
         """End every process at once, as a power cut does; disks stay as they are."""
-        end_keeper(self.paths, lambda _: None)
+        stop_supervisor(self.paths, lambda _: None)
         victims = [record.identity for record in self._records()]
         victims += [*find_machines(self.paths), *find_marked(self.paths)]
         _kill(victims)
@@ -274,7 +274,7 @@ class CellUnderTest:
 def _kill(victims: Sequence[ProcessIdentity]) -> None:
     for victim in victims:
         send(victim, signal.SIGKILL)
-    wait_until_ended(victims, END_PATIENCE_S)
+    wait_until_ended(victims, END_TIMEOUT_S)
 
 
 def wait_for(condition: Callable[[], bool], limit_s: float, poll_s: float = 0.2) -> bool:

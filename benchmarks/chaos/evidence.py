@@ -9,7 +9,7 @@ from typing import Any
 
 from benchmarks.chaos.fault_kinds import FaultKind, Sign
 from benchmarks.chaos.schedule import Target
-from replica_manager.core.domain_answers import GAVE_UP
+from replica_manager.core.domain_answers import WRAPPER_FAILED
 
 Event = Mapping[str, Any]
 
@@ -98,7 +98,7 @@ def _accuses(event: Event) -> bool:
     reason = str(event["data"].get("reason", ""))
     if event["kind"] == "role_changed":
         return reason.startswith(CONVICTED)
-    return event["kind"] in _ACCUSING and not reason.startswith(GAVE_UP)
+    return event["kind"] in _ACCUSING and not reason.startswith(WRAPPER_FAILED)
 
 
 class Straightener:

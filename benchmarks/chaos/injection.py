@@ -107,7 +107,7 @@ class Injector:
             times=part.times,
             amount=part.amount or AMOUNTS.get(part.kind, 0),
         )
-        self._load.give_order(order, is_for_passive=part.target.endswith(".passive"))
+        self._load.inject_fault(order, is_for_passive=part.target.endswith(".passive"))
 
     def _rounding(self, injected: Injected, view: CellView) -> None:
         """It rounds from the start, see `CellUnderTest.keep_one_rounding`; here is only noted who it is."""
@@ -144,7 +144,7 @@ class Injector:
     def _cut(self, injected: Injected, view: CellView) -> None:
         part, server = injected.part, injected.target.server
         self._cell.in_server(server, partial(cuts.cut, part.network, part.direction))
-        self._later(injected, part.duration_s, partial(self._cell.in_server, server, cuts.mend))
+        self._later(injected, part.duration_s, partial(self._cell.in_server, server, cuts.heal_partitions))
         address = next(parse_address(one.public_address) for one in self._cell.config.server if one.id == server)
         if part.network == "public" and not self._cell.in_clients(partial(_answers, address)):
             self._tail.record("public_unreachable", server=f"s{server}")

@@ -27,7 +27,7 @@ SHARED_KEYS = 20
 CLIENTS_PER_KEY_MAX = 10
 """The search for a linearization is exponential in them."""
 DEADLINE_MS = 60_000
-QUIET_PATIENCE_S = 90.0
+QUIET_TIMEOUT_S = 90.0
 _NOT_EXECUTED = frozenset((Outcome.UNAVAILABLE, Outcome.TOO_LARGE, Outcome.SKIPPED))
 
 
@@ -65,14 +65,14 @@ class KeyValueLoad:
 
     def become_quiet(self) -> None:
         """See `Load.become_quiet`."""
-        self._thread.become_quiet(QUIET_PATIENCE_S)
+        self._thread.become_quiet(QUIET_TIMEOUT_S)
 
     def stop(self, patience_s: float) -> None:
         """See `Load.stop`."""
         self._thread.stop(patience_s)
 
-    def give_order(self, order: FaultOrder, *, is_for_passive: bool) -> None:
-        """See `Load.give_order`."""
+    def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
+        """See `Load.inject_fault`."""
         self._require_answer(key_value_write(order) if is_for_passive else key_value_read(order))
 
     def write_once(self) -> None:

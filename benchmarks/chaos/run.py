@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.chaos.cell_under_test import (
+    FAULTY_VARIANT,
     ROUNDING,
-    TREACHEROUS,
     CellUnderTest,
     Report,
     config_text,
@@ -117,7 +117,7 @@ def _build_images(settings: ChaosSettings, report: Report) -> None:
     from images.catalog import Catalog
     from replica_manager.cli.image import ProgressLine
 
-    names = [TREACHEROUS[settings.schedule.cell.service]]
+    names = [FAULTY_VARIANT[settings.schedule.cell.service]]
     names += [ROUNDING] if rounding_servers(settings.schedule) else []
     for name in names:
         report(f"image {name}: building what is missing")

@@ -43,7 +43,7 @@ DATA_SET_START_US = 1_700_000_000_000_000
 CHECKPOINT_TIMEOUT_S = 600.0
 EVENTS_MAX = 1000
 POLL_S = 0.2
-USERS_PATIENCE_S = 5.0
+USERS_TIMEOUT_S = 5.0
 """For the users to go when the demo is interrupted; they look up once a second."""
 FULL_SESSION_S = 120
 WRITES_MIN, REFRESHES_MIN = 100, 3
@@ -261,7 +261,7 @@ def _run_load(settings: DemoSettings, config: Config, report: Report) -> tuple[d
     except BaseException:
         # Ctrl-C too: users of a cell that is stopped would only report its end as failures.
         phases.is_abandoned = True
-        thread.join(USERS_PATIENCE_S)
+        thread.join(USERS_TIMEOUT_S)
         raise
     if "report" not in outcome:
         raise DemoFailed("the client emulator ended without a report; see the lines above")

@@ -39,7 +39,7 @@ def measure_outage(cell: FaultCell, kind: Outage, server: int, report: Report) -
 
 
 def _strike(cell: FaultCell, kind: Outage, server: int, report: Report) -> dict[str, Any]:
-    strike, mend = _means(cell, kind, server)
+    strike, heal_partitions = _means(cell, kind, server)
     was_leader = cell.leader() == server
     with LoadProcess(cell, CLIENTS, RATE_RPS, BEFORE_S + AFTER_S) as load:
         time.sleep(BEFORE_S)  # a length of time is what is measured here
@@ -48,7 +48,7 @@ def _strike(cell: FaultCell, kind: Outage, server: int, report: Report) -> dict[
             strike()
             result = load.result()
         finally:
-            mend()
+            heal_partitions()
     row = {"was_leader": was_leader, **outage_figures(result, struck_us, struck_us + int(1e6 * AFTER_S))}
     report(
         f"server {server} {kind}: {row['without_service_ms']:.0f} ms without any reply, "

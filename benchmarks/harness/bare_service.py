@@ -1,6 +1,6 @@
 """A service without any replication, behind the same client protocols: what SPARE is compared with.
 
-One process, one event loop, one request at a time.  Run as `python -m benchmarks.harness.bare_service` it is the key-value
+One process, one event loop, one request at a time.  Run as a module, it is the key-value
 store behind the framed protocol, executed in the event loop itself; `… rubis DIRECTORY` is the auction site behind
 HTTP, with its tiers as child processes; both print the port that they listen on.
 """

@@ -29,7 +29,7 @@ from replica_manager.system.processes import ProcessIdentity, identify
 
 KEY_VALUE = ("exec_wrapper", "--link", "unix:{channel}", "exec_wrapper.examples.key_value")
 POLL_S = 0.05
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 """For a cell to be whole again: emulated machines boot slowly."""
 EVENTS_AT_ONCE = 1000
 STALL_MAX_MS = 30_000
@@ -196,7 +196,7 @@ def kill(identities: Sequence[ProcessIdentity]) -> None:
     kill_at_once(identities)
 
 
-def wait_until(condition: Callable[[], bool], what: str, patience_s: float = PATIENCE_S) -> float:
+def wait_until(condition: Callable[[], bool], what: str, patience_s: float = TIMEOUT_S) -> float:
     """Wait for `condition`; return the seconds that it took.
 
     Raises:

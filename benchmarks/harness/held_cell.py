@@ -1,6 +1,7 @@
 """A cell that is held for another process, which may be of another checkout: it sends the load and counts.
 
-`python -m benchmarks.harness.held_cell MODE SERVICE DIRECTORY` prints a line of JSON when the cell serves: where clients
+`python -m benchmarks.harness.held_cell MODE SERVICE DIRECTORY` prints a line of JSON when the cell serves:
+where clients
 connect, and its parts; then, for every line that it reads, what its networks have carried so far.  When its input
 ends, so does the cell.
 """

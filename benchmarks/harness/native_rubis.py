@@ -1,6 +1,7 @@
 """RUBiS in child processes: a data set that is made once, and the command of a domain that begins with a copy of it.
 
-`python -m benchmarks.harness.native_rubis DATABASE DIRECTORY DOMAIN CHANNEL [SIZE]` copies the data set and becomes the domain.
+`python -m benchmarks.harness.native_rubis DATABASE DIRECTORY DOMAIN CHANNEL [SIZE]`
+copies the data set and becomes the domain.
 """
 
 import os

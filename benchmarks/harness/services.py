@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from benchmarks.chaos.auction_load import COMMENT_PAGE
-from benchmarks.chaos.cell_under_test import DATA_SET_START_US, TREACHEROUS
+from benchmarks.chaos.cell_under_test import DATA_SET_START_US, FAULTY_VARIANT
 from benchmarks.harness.load.auction_tokens import DATA_SET
 from exec_wrapper.examples.key_value_commands import OK, encode_set
 from images.fault_orders import FaultOrder, http_form, http_read, key_value_read
@@ -52,8 +52,8 @@ def _is_page(reply: bytes) -> bool:
 
 
 SERVICES: Mapping[ServiceName, FaultService] = {
-    "key-value": FaultService("key-value", TREACHEROUS["key-value"], "", _set, key_value_read, OK.__eq__),
+    "key-value": FaultService("key-value", FAULTY_VARIANT["key-value"], "", _set, key_value_read, OK.__eq__),
     "rubis": FaultService(
-        "rubis", TREACHEROUS["rubis"], f"clock_start_us = {DATA_SET_START_US}\n", _comment, http_read, _is_page
+        "rubis", FAULTY_VARIANT["rubis"], f"clock_start_us = {DATA_SET_START_US}\n", _comment, http_read, _is_page
     ),
 }

@@ -40,7 +40,7 @@ NAME = "recovery"
 SNAPSHOT_MS = 60_000
 """The store pauses when it writes all values as a snapshot, which is no fault: who is suspected while the cell is
 filled gets replaced, and what is left of the cell then is another one."""
-PATIENCE_MS = 15_000
+TIMEOUT_MS = 15_000
 """Times of child processes have no bar, so other programs may share their processors.  A sleeper that is woken because
 of those would turn the next lightweight recovery into a resilient one."""
 
@@ -148,7 +148,7 @@ class RecoveryBenchmark:
                 rubis,
                 f"{NAME}-{directory_mark(directory)}",
                 record="",
-                stall_start_ms=PATIENCE_MS,
+                stall_start_ms=TIMEOUT_MS,
                 cpu_weight_background=self._settings.cpu_weight_background,
             )
             with running_cell(config, self._report) as cell:

@@ -12,8 +12,8 @@ from replica_manager.server.domains.disks import DomainStorage
 
 MARGIN_S = 900.0
 """For everything beside the boots of all servers, one after the other."""
-EVENTS_PATIENCE_S = 30.0
-END_PATIENCE_S = 30.0
+EVENTS_TIMEOUT_S = 30.0
+END_TIMEOUT_S = 30.0
 """For a domain that is given up to end."""
 TOLD_EVERY_S = 10.0
 SERVING = ("active", "passive")
@@ -36,7 +36,7 @@ def run_recovery(cell: FaultCell, report: Report, *, is_resilient: bool = False)
         return {event["server"] for event in told if event["data"]["number"] == number} == set(newest)
 
     # One server has told the end; the others follow with the next entries that they learn.
-    wait_until(is_told, f"all servers tell the end of recovery {number}", EVENTS_PATIENCE_S)
+    wait_until(is_told, f"all servers tell the end of recovery {number}", EVENTS_TIMEOUT_S)
     wait_until_at_rest(cell)
     return steps_of(cell.events_since(newest, (*KINDS, *INCIDENTS)), number)
 
@@ -72,7 +72,7 @@ def serving_domains(cell: FaultCell) -> list[str]:
 def remains_of(cell: FaultCell, domains: Sequence[str]) -> list[str]:
     """Return what is left of domains that are to be gone, after some patience: roles, processes, disks."""
     with contextlib.suppress(NotInTime):
-        wait_until(lambda: not _remains(cell, domains), "the former domains are gone", END_PATIENCE_S)
+        wait_until(lambda: not _remains(cell, domains), "the former domains are gone", END_TIMEOUT_S)
     return _remains(cell, domains)
 
 

@@ -67,11 +67,11 @@ class SpareMember:
         identity, settings = Identity(own, 1), AgreementSettings()
         self.driver: MemberDriver[Any]
         if own.is_server:
-            node = Node.born(identity, settings, identities, random.Random(), monotonic_ms())
+            node = Node.bootstrap(identity, settings, identities, random.Random(), monotonic_ms())
             self.driver = AgreementDriver(node, self.storage, **ports)
         else:
             self.driver = MemberDriver(
-                Witness.born(identity, settings, identities, monotonic_ms()), self.storage, **ports
+                Witness.bootstrap(identity, settings, identities, monotonic_ms()), self.storage, **ports
             )
 
     def append(self, payload: bytes, acknowledge: Acknowledge) -> None:

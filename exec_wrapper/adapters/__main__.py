@@ -53,7 +53,7 @@ def _parser() -> argparse.ArgumentParser:
 
     action = actions.add_parser("give-state", help="write the state to a file")
     action.add_argument("file", type=Path)
-    action.set_defaults(action=lambda description, given: offline.give_state(description, given.file))
+    action.set_defaults(action=lambda description, given: offline.snapshot_records(description, given.file))
 
     action = actions.add_parser("dump", help="write each store as an SQL dump or a directory")
     action.add_argument("directory", type=Path)

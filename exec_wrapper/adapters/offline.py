@@ -37,7 +37,7 @@ def set_state(description: Description, file: Path, point: int) -> None:
         state.set_state(point, iter(lambda: stream.read(_PART_BYTES), b""))
 
 
-def give_state(description: Description, file: Path) -> None:
+def snapshot_records(description: Description, file: Path) -> None:
     """Write the concatenated parts of the state to `file`."""
     with _opened(description) as (_, state), file.open("wb") as stream:
         stream.writelines(state.take_state(_PART_BYTES))

@@ -10,7 +10,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable
 from replica_manager.protocol.health import SERVES, Effect
-from replica_manager.records.processes import ProcessRecords, find_keeper
+from replica_manager.records.processes import ProcessRecords, find_supervisor
 
 ASK_TIMEOUT_S = 5.0
 COMING = ("starting", "restarting", "returning", "learning")
@@ -107,7 +107,7 @@ def look(config: Config) -> CellView:
         {server: result for server, result in results.items() if isinstance(result, ControlError)},
         _witnesses(config, paths),
         [server.id for server in config.server if server.id not in servers],
-        "running" if find_keeper(paths) is not None else "none",
+        "running" if find_supervisor(paths) is not None else "none",
     )
 
 

@@ -70,7 +70,7 @@ def resolve_all(config: Config, first: int, last: int, action: str, tell: Callab
     return sorted(resolved)
 
 
-def order_of(config: Config, server: int, method: str, **parameters: Any) -> Mapping[str, Any]:
+def send_command(config: Config, server: int, method: str, **parameters: Any) -> Mapping[str, Any]:
     """Give an order to one server.
 
     Raises:

@@ -44,7 +44,7 @@ def read_events(config: Config, servers: Sequence[int], query: EventQuery) -> Se
         raise ControlUnavailable(f"{names}: not on this machine", "ask on its own host")
     for server in here:
         found += _of_server(CellPaths.of(config), server, query)
-    keeper_file = CellPaths.of(config).keeper_event_file
+    keeper_file = CellPaths.of(config).supervisor_event_file
     if len(servers) == len(config.server) and keeper_file.exists():
         found += _from_file(keeper_file, query)
     return sorted(found, key=_order)[-query.limit :]

@@ -120,7 +120,7 @@ def _up(
     from replica_manager.config.paths import CellPaths
     from replica_manager.lab.down import discard, plan_fresh
     from replica_manager.lab.network.cell_network import network_of
-    from replica_manager.lab.supervisor.process import ensure_keeper, restart_what_ended
+    from replica_manager.lab.supervisor.process import ensure_supervisor, restart_what_ended
     from replica_manager.lab.up import bring_up, clear_leftovers, has_running_member, is_running
 
     network = network_of(config)
@@ -134,7 +134,7 @@ def _up(
             raise _runs(config)
         click.echo(f"cell {config.cell.name} already runs, with the configuration of its start", err=True)
         if is_kept:
-            ensure_keeper(CellPaths.of(config), progress())
+            ensure_supervisor(CellPaths.of(config), progress())
         return ExitCode.OK
     old_state = plan_fresh(config) if fresh else ()
     if dry_run:

@@ -52,7 +52,7 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
 
     Even with --force nothing is deleted unless enough domains hold the state for the cell to answer.
     """
-    from replica_manager.admin.commands import order_of
+    from replica_manager.admin.commands import send_command
 
     if force and not paths:
         raise click.UsageError("--force needs the paths to delete; `spare disks list` shows them")
@@ -65,7 +65,7 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
         return ExitCode.OK
     kept = {one["path"]: one["kept_because"] for one in found if one not in chosen}
     for one in chosen:
-        kept |= order_of(config, one["server"], "prune", paths=[one["path"]], force=force)["kept"]
+        kept |= send_command(config, one["server"], "prune", paths=[one["path"]], force=force)["kept"]
     deleted = [one["path"] for one in chosen if one["path"] not in kept]
     if output == "json":
         print_json({"deleted": deleted, "kept": kept})
@@ -83,14 +83,14 @@ def _step(one: dict[str, Any]) -> str:
 def _find(config: "Config") -> list[dict[str, Any]]:
     """Ask each server; of one that does not run every disk is listed, for only it knows which are in use."""
     from replica_manager.admin.cell_view import servers_here
-    from replica_manager.admin.commands import order_of
+    from replica_manager.admin.commands import send_command
     from replica_manager.protocol.control_errors import ControlUnavailable
     from replica_manager.server.storage.set_aside import bytes_of, find_unused
 
     found: list[dict[str, Any]] = []
     for server in servers_here(config):
         try:
-            found += order_of(config, server, "set_aside")["set_aside"]
+            found += send_command(config, server, "set_aside")["set_aside"]
         except ControlUnavailable:
             found += [
                 {"server": server, "path": str(one.path), "bytes": bytes_of(one.path), "kept_because": NOT_RUNNING}

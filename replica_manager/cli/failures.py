@@ -15,7 +15,7 @@ from replica_manager.protocol.control_errors import (
     ForeignDirectory,
     RefusedByOperator,
 )
-from replica_manager.protocol.version import ProgramTooOld
+from replica_manager.protocol.version import ReleaseTooOld
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ def _code_of(error: Exception) -> ExitCode:
         return ExitCode.TIMEOUT
     if isinstance(error, ControlUnavailable):
         return ExitCode.NOT_SERVING
-    if isinstance(error, ProgramTooOld):
+    if isinstance(error, ReleaseTooOld):
         return ExitCode.OUTDATED
     if isinstance(error, RefusedByOperator | AlreadyRuns | ForeignDirectory):
         return ExitCode.USAGE

@@ -17,8 +17,6 @@ from replica_manager.cli.options import Settings, config_option
 from replica_manager.cli.streams import OutputFailed
 from replica_manager.system.signals import end_signals
 
-_PACKAGE = "replica_manager.cli"
-
 
 class _Lazy(NamedTuple):
     """A command that is imported when it is used."""
@@ -29,31 +27,35 @@ class _Lazy(NamedTuple):
 
 
 COMMANDS: Mapping[str, _Lazy] = {
-    "cell": _Lazy("cell", "cell", "Start, stop and check a cell."),
-    "server": _Lazy("member", "server", "Run one server of a cell, have it leave, bring it back."),
-    "witness": _Lazy("member", "witness", "Run one witness of a cell."),
-    "status": _Lazy("look", "status", "Show servers, roles, cursors, buffered updates."),
-    "topology": _Lazy("look", "topology", "Show what runs where, with addresses."),
-    "replicas": _Lazy("look", "replicas", "Show every domain with its role and use."),
-    "events": _Lazy("history", "events", "Show what happened, or follow it with -f."),
-    "explain": _Lazy("history", "explain", "Show who said what about one sequence number."),
-    "history": _Lazy("history", "history", "Show every change of roles and members, with its evidence."),
-    "resolve": _Lazy("orders", "resolve", "Decide about a request that stays open."),
-    "activate": _Lazy("orders", "activate", "Make a passive domain active."),
-    "retire": _Lazy("orders", "retire", "Give up a domain; a fresh one takes its place."),
-    "disks": _Lazy("disks", "disks", "List and prune disks and logs that are set aside."),
-    "recover": _Lazy("recover", "recover", "Replace every server's oldest domain by a fresh one."),
-    "checkpoint": _Lazy("checkpoint", "checkpoint", "Compare the state of all domains at one agreed position."),
-    "state": _Lazy("state", "state", "Write the agreed state to a file; start a new cell with one."),
-    "proxy": _Lazy("proxy", "proxy", "Serve HTTP clients, and repeat their requests when a server dies."),
-    "image": _Lazy("image", "image", "Build, check and approve images of domains."),
-    "service": _Lazy("service", "service", "Describe and check an unmodified HTTP service."),
-    "keys": _Lazy("keys", "keys", "Make and renew keys and certificates."),
-    "bench": _Lazy("bench", "bench", "Measure, and write a report."),
-    "chaos": _Lazy("chaos", "chaos", "Run faults on a schedule under load, and check the outcome."),
-    "demo": _Lazy("demo", "demo", "Serve RUBiS from a cell of real virtual machines or containers, under load."),
-    "version": _Lazy("about", "version", "Show the version."),
-    "completion": _Lazy("about", "completion", "Print the completion script of a shell."),
+    "cell": _Lazy(".cell", "cell", "Start, stop and check a cell."),
+    "server": _Lazy(".run", "server", "Run one server of a cell, have it leave, bring it back."),
+    "witness": _Lazy(".run", "witness", "Run one witness of a cell."),
+    "status": _Lazy(".status", "status", "Show servers, roles, cursors, buffered updates."),
+    "topology": _Lazy(".status", "topology", "Show what runs where, with addresses."),
+    "replicas": _Lazy(".status", "replicas", "Show every domain with its role and use."),
+    "events": _Lazy(".history", "events", "Show what happened, or follow it with -f."),
+    "explain": _Lazy(".history", "explain", "Show who said what about one sequence number."),
+    "history": _Lazy(".history", "history", "Show every change of roles and members, with its evidence."),
+    "resolve": _Lazy(".commands", "resolve", "Decide about a request that stays open."),
+    "activate": _Lazy(".commands", "activate", "Make a passive domain active."),
+    "retire": _Lazy(".commands", "retire", "Give up a domain; a fresh one takes its place."),
+    "disks": _Lazy(".disks", "disks", "List and prune disks and logs that are set aside."),
+    "recover": _Lazy(".recover", "recover", "Replace every server's oldest domain by a fresh one."),
+    "checkpoint": _Lazy(".checkpoint", "checkpoint", "Compare the state of all domains at one agreed position."),
+    "state": _Lazy(".state", "state", "Write the agreed state to a file; start a new cell with one."),
+    "proxy": _Lazy(".proxy", "proxy", "Serve HTTP clients, and repeat their requests when a server dies."),
+    "image": _Lazy(".image", "image", "Build, check and approve images of domains."),
+    "service": _Lazy(".service", "service", "Describe and check an unmodified HTTP service."),
+    "keys": _Lazy(".keys", "keys", "Make and renew keys and certificates."),
+    "bench": _Lazy("benchmarks.commands.bench", "bench", "Measure, and write a report."),
+    "chaos": _Lazy("benchmarks.commands.chaos", "chaos", "Run faults on a schedule under load, and check the outcome."),
+    "demo": _Lazy(
+        "benchmarks.commands.demo",
+        "demo",
+        "Serve a sample site from a cell, under load.",
+    ),
+    "version": _Lazy(".about", "version", "Show the version."),
+    "completion": _Lazy(".about", "completion", "Print the completion script of a shell."),
 }
 
 
@@ -69,7 +71,7 @@ class SpareGroup(click.Group):
         lazy = COMMANDS.get(cmd_name)
         if lazy is None:
             return None
-        command = getattr(importlib.import_module(f"{_PACKAGE}.{lazy.module}"), lazy.attribute)
+        command = getattr(importlib.import_module(lazy.module, __package__), lazy.attribute)
         assert isinstance(command, click.Command)
         return command
 

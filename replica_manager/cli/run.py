@@ -11,7 +11,7 @@ from replica_manager.cli.commands import join_command, leave_command
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.system import event_loop
 
-born_option = click.option(
+bootstrap_option = click.option(
     "--born",
     is_flag=True,
     help="The cell is new: its first start ever.  Without it, an empty log counts as a lost memory.",
@@ -39,7 +39,7 @@ def witness() -> None:
 
 @server.command("run")
 @click.option("--id", "server_id", type=int, required=True, help="Number of the server, from 0.")
-@born_option
+@bootstrap_option
 @loss_option
 @click.option(
     "--without",
@@ -90,7 +90,7 @@ def run_server_command(
 
 @witness.command("run")
 @click.option("--id", "witness_id", type=int, required=True, help="Number of the witness, from 0.")
-@born_option
+@bootstrap_option
 @loss_option
 @config_option
 @click.pass_obj

@@ -75,17 +75,17 @@ class CellPaths:
         return self.state_dir / "log" / f"witness-events-{witness}.jsonl"
 
     @property
-    def keeper_log(self) -> Path:
+    def supervisor_log(self) -> Path:
         """The file with everything that the keeper's process writes to its standard outputs."""
         return self.state_dir / "log" / "keeper.log"
 
     @property
-    def keeper_event_file(self) -> Path:
+    def supervisor_event_file(self) -> Path:
         """The file with the keeper's named events."""
         return self.state_dir / "log" / "keeper-events.jsonl"
 
     @property
-    def keeper_record(self) -> Path:
+    def supervisor_record(self) -> Path:
         """Which process is the keeper."""
         return self.runtime_dir / "keeper.json"
 
@@ -109,3 +109,8 @@ class CellPaths:
             # Of the server's own daemon; the read-only socket's name is the longest.
             return f"{runtime}/hv/sock/libvirt-sock-ro"
         return f"{runtime}/s{server}.g99999.sock"
+
+    # Aliases for release 0.1.0.
+    keeper_log = supervisor_log
+    keeper_event_file = supervisor_event_file
+    keeper_record = supervisor_record

@@ -20,7 +20,7 @@ STATE_DISK_MIB_MIN = 16
 DRIVER: KeyPath = ("hypervisor", "driver")
 FENCING: KeyPath = ("cell", "fencing")
 MODE: KeyPath = ("cell", "mode")
-FOR_SLEEPERS: Sequence[KeyPath] = (
+PASSIVE_REPLICA_KEYS: Sequence[KeyPath] = (
     ("cell", "passive_mode"),
     ("cell", "extra_active"),
     ("cell", "repair"),
@@ -53,7 +53,7 @@ def _check_mode(config: Config, report: Report) -> None:
     )
     message = f'"{mode.name}" is a baseline, to be measured against: {promise}; nothing is repaired or renewed in place'
     report.warning(MODE, message, "leave it out for a cell that is to be relied on")
-    for path in FOR_SLEEPERS:
+    for path in PASSIVE_REPLICA_KEYS:
         if report.is_given(path):
             message = f'is for passive domains, which a cell with mode = "{mode.name}" does not have'
             report.error(path, message, "leave it out", uses=(MODE,))

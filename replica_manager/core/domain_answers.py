@@ -46,7 +46,7 @@ REPEATED_PARTS = 512
 STATE_CREDIT = 4
 """Parts that may be on their way: hides a round trip without filling anybody's memory."""
 
-GAVE_UP = "the wrapper gave up"
+WRAPPER_FAILED = "the wrapper gave up"
 """How the reason begins when a domain says itself that it cannot go on: nobody has caught it at anything."""
 
 
@@ -120,7 +120,7 @@ class DomainAnswers:
             case StatePart():
                 self._on_state_part(feed, frame, output)
             case Failed(text=text):
-                raise FeedMisuse(f"{GAVE_UP}: {text}")
+                raise FeedMisuse(f"{WRAPPER_FAILED}: {text}")
             case Pong() | StateSet():
                 self._repair.on_frame(feed.domain, frame, output)
             case WrapperHello():
@@ -172,7 +172,7 @@ class DomainAnswers:
             output.frames.append((feed.domain, NextPart(1)))
             return
         del self._readers[feed.domain]
-        feed.on_state_given(part.point)
+        feed.on_snapshot_sent(part.point)
         output.events.append(NamedEvent("state_given", {"domain": feed.domain, "point": part.point}))
         self._tell_state(feed.domain, reader, output)
 
@@ -212,7 +212,7 @@ class DomainAnswers:
         domain, parts = DomainId(report.domain), report.part_digests
         self._state_vote.report(domain, report.first, parts, is_complete=report.is_complete)
         if report.is_complete:
-            self._rest.on_given(domain, point.point, self._voter.now_ms)
+            self._rest.on_snapshot_complete(domain, point.point, self._voter.now_ms)
 
     def _refuse_excess(self, part: StatePart) -> None:
         """A state that is longer than the agreed one differs from it, and may never end.

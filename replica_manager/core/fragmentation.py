@@ -81,7 +81,7 @@ class _Queued(NamedTuple):
         return b"".join(pieces)
 
 
-class Fragmenting:
+class Fragmenter:
     """The entries of one server that wait to be ordered as fragments."""
 
     def __init__(self, server: int, life: int, settings: FragmentSettings, cell: CellState) -> None:

@@ -68,7 +68,7 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.revival import end_entry, is_reviving
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import CHECKPOINT, RECOVERY, StatePoint
-from replica_manager.core.domain_answers import GAVE_UP, DomainAnswers
+from replica_manager.core.domain_answers import WRAPPER_FAILED, DomainAnswers
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Feed, Power, PowerAction
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
@@ -80,9 +80,9 @@ from replica_manager.core.faults.fault_handling import FaultHandling
 from replica_manager.core.faults.resolution import Resolving
 from replica_manager.core.faults.state_rest import StateRest
 from replica_manager.core.faults.watch import DomainWatch
-from replica_manager.core.fragmentation import Fragmenting
+from replica_manager.core.fragmentation import Fragmenter
 from replica_manager.core.membership.cell_restart import CellRestart
-from replica_manager.core.membership.lag_monitor import Laggards
+from replica_manager.core.membership.lag_monitor import LagMonitor
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.membership.reboot import Rebooting
 from replica_manager.core.membership.version_upgrade import VersionRaising
@@ -103,7 +103,7 @@ from replica_manager.core.voting.value_exchange import ValueExchange
 from replica_manager.core.voting.voter import Contradiction, Verdict, Voter
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import NewBuffer
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import (
     FetchPart,
     FetchResult,
@@ -111,7 +111,6 @@ from replica_manager.protocol.peer_messages import (
     Overloaded,
     Part,
     Position,
-    Presence,
     Relay,
     Result,
     ResultPart,
@@ -119,6 +118,7 @@ from replica_manager.protocol.peer_messages import (
     Returned,
     StableNotice,
     StateDigests,
+    StatusMessage,
     Votes,
 )
 from replica_manager.protocol.requests import ReplySink, Submission
@@ -139,7 +139,7 @@ class ManagerCore:
         self,
         settings: CoreSettings,
         now_ms: int,
-        standing: Standing = Standing.SERVING,
+        standing: MemberState = MemberState.SERVING,
         cell: CellState | None = None,
         life: int = 0,
     ) -> None:
@@ -181,7 +181,7 @@ class ManagerCore:
             settings.buffer_entries_max,
             settings.buffer_bytes_max,
         )
-        self.fragmenting = Fragmenting(settings.server, life, settings.fragments, self.cell)
+        self.fragmenting = Fragmenter(settings.server, life, settings.fragments, self.cell)
         self.transfer = ResultTransfer(settings.fragments, self.requests, life)
         self.admission.small_bytes_max = settings.fragments.request_bytes_max
         large = LargeRequests(self.cell, self.admission, self.fragmenting, settings.spool_bytes_max)
@@ -189,7 +189,7 @@ class ManagerCore:
         patience_ms = settings.stall_start_ms // 2
         self.catch_up = CatchUp(patience_ms, is_helping=mode.is_voting)
         self.board = CheckpointBoard()
-        is_new = standing is Standing.SERVING
+        is_new = standing is MemberState.SERVING
         self.feeds = {
             record.domain: self._make_feed(record.domain, record.role)
             for record in (self.cell.domains_of(settings.server) if is_new else ())
@@ -250,7 +250,7 @@ class ManagerCore:
             self.faults.clock.note_work,
         )
         self.retention = Retention(self.cell, self.requests, self.buffer, self.feeds)
-        self.laggards = Laggards(settings.server, settings.lag, self.cell, self.requests)
+        self.laggards = LagMonitor(settings.server, settings.lag, self.cell, self.requests)
         self.retention.kept_bytes_max = settings.lag.bytes_max
         self.retention.is_whole_log_needed = lambda: self.membership.is_coming_back
         self.retention.followers_stable = lambda: {
@@ -473,7 +473,7 @@ class ManagerCore:
             self.board.open(point.point, frozenset(point.donors))
         data: dict[str, object] = {"token": point.token, "donors": list(point.donors)}
         data |= {"domains": list(point.domains), "state_format": point.state_format}
-        if self.standing is Standing.LEARNING and self.buffer.prefix < point.point:
+        if self.standing is MemberState.LEARNING and self.buffer.prefix < point.point:
             self.admission.replies_from = point.point
         self._event(f"{point.kind}_ordered", point=point.point, **data)
         self.rest.begin(point, self.cell.threshold, self.voter.now_ms)
@@ -565,7 +565,7 @@ class ManagerCore:
             self.on_domain_gone(domain, reason, is_final=True)
             return
         self._event("domain_ready", domain=domain, image=hello.image, service=hello.service, cursor=hello.cursor)
-        if self.standing is Standing.RESTARTING:
+        if self.standing is MemberState.RESTARTING:
             self.restart.on_linked(domain, hello.cursor, self._output)
         self.repair.on_linked(domain, self.voter.now_ms, self._output)
         self._needs_pump = True
@@ -588,7 +588,7 @@ class ManagerCore:
 
     def _on_misuse(self, domain: DomainId, reason: str) -> None:
         self._event("domain_misbehaved", domain=domain, reason=reason)
-        self.on_domain_gone(domain, reason, is_final=not reason.startswith(GAVE_UP))
+        self.on_domain_gone(domain, reason, is_final=not reason.startswith(WRAPPER_FAILED))
 
     def on_domain_gone(self, domain: DomainId, reason: str, *, is_final: bool = False) -> None:
         """The hypervisor reports a local domain stopped, or its link ended: this server knows, no vote is needed.
@@ -600,11 +600,11 @@ class ManagerCore:
             return
         executing = feed.executing[0] if feed.executing else 0
         # A wrapper that gives up sends its earlier answers first; one that is killed may take them along.
-        through = feed.executing[-1] if executing and not reason.startswith(GAVE_UP) else executing
+        through = feed.executing[-1] if executing and not reason.startswith(WRAPPER_FAILED) else executing
         feed.on_gone()
         self._event("domain_gone", domain=domain, reason=reason, executing=executing)
         is_known = domain in self.cell.domains
-        if self.standing is Standing.RESTARTING:
+        if self.standing is MemberState.RESTARTING:
             self.restart.on_lost(domain, reason, self.voter.now_ms, is_final=is_final)
         elif is_known or self.repair.has_announced(domain):
             final = Stopped(domain, reason, self.cell.sequence, executing)
@@ -671,8 +671,8 @@ class ManagerCore:
                 self._output.parts_wanted.append(PartWanted(point, DomainId(domain), index, server))
             case Part():
                 self.on_part(message)
-            case Presence(standing=standing, delivered=delivered):
-                self.membership.on_presence(server, Standing(standing), delivered, self._output)
+            case StatusMessage(standing=standing, delivered=delivered):
+                self.membership.on_status_message(server, MemberState(standing), delivered, self._output)
             case Returned():
                 self.restart.lost.note_peer(server, message)
             case Overloaded():
@@ -703,7 +703,7 @@ class ManagerCore:
     # -- what this server and its peers are to the cell --------------------------------------------------------
 
     @property
-    def standing(self) -> Standing:
+    def standing(self) -> MemberState:
         """What this server is to the cell."""
         return self.membership.standing
 
@@ -731,7 +731,7 @@ class ManagerCore:
             ProgramTooOld: it is of a version that this server may not speak.
         """
         self._require_known_version("the cell state of a peer", state.version)
-        assert self.standing is Standing.LEARNING, "the domains of a server that serves would miss what was skipped"
+        assert self.standing is MemberState.LEARNING, "the domains of a server that serves would miss what was skipped"
         assert state.sequence == sequence, f"the snapshot after {sequence} is one after {state.sequence}"
         self.cell.load(state)  # in any case: what is delivered until this process ends follows it
         self.cell.partials.use_buffers(self.transfer.new_buffer)
@@ -750,7 +750,7 @@ class ManagerCore:
 
     def on_peer_up(self, server: int) -> None:
         """A link to a peer is new: what was in flight may be lost."""
-        self.membership.say_presence(server, self._output)
+        self.membership.send_status(server, self._output)
         self.catch_up.resend(server, self.requests, self.feeds, self._output)
         self._output.sends.extend((server, report) for report in self.answers.state_reports(self.cell.open_point))
 
@@ -831,7 +831,7 @@ class ManagerCore:
             self._output.broadcasts.extend(self.answers.repeated_reports(self.cell.open_point))
         self.catch_up.on_timer(now_ms, self.requests, self.buffer, self.feeds, self._output)
         self.values.on_timer(now_ms, self.voter, self._output)
-        if self.standing is Standing.SERVING:
+        if self.standing is MemberState.SERVING:
             self.faults.on_timer(now_ms, self._output)
             if self.settings.resolves_held:
                 self.auto_resolving.on_timer(now_ms, self.rebooting.failed_count, self._output)
@@ -853,7 +853,7 @@ class ManagerCore:
         return is_reviving(self.cell) and any(map(self.cell.is_present, gone))
 
     def _maybe_give_up_laggard(self) -> None:
-        domain = self.retention.laggard(self.settings.buffer_entries_max, self.settings.buffer_bytes_max)
+        domain = self.retention.lagging_replica(self.settings.buffer_entries_max, self.settings.buffer_bytes_max)
         # A restart of a best-effort cell refills the buffer from the log.  These domains may hold the only state.
         if domain is not None and (self.settling is None or self.feeds[domain].confirmed >= self.cell.restarted_at):
             held = self.retention.held
@@ -865,7 +865,7 @@ class ManagerCore:
     def take_output(self) -> CoreOutput:
         """Return everything to be done since the last call."""
         if self.settling is not None and self._needs_pump:
-            self.settling.advance(self.feeds, self._output, is_serving=self.standing is Standing.SERVING)
+            self.settling.advance(self.feeds, self._output, is_serving=self.standing is MemberState.SERVING)
         if self._needs_look:
             self._needs_look = False
             self.faults.look(self.voter.now_ms, self._output)
@@ -882,7 +882,7 @@ class ManagerCore:
         newest_tag = NEWEST_TAG_OF_VERSION[version]
         for payload in output.proposals:
             assert payload[TAG_BYTE] <= newest_tag, f"an entry is too new for version {version}"
-        if self.raising.common > version and self.standing is Standing.SERVING:
+        if self.raising.common > version and self.standing is MemberState.SERVING:
             self.raising.maybe_raise(self.voter.now_ms, output)
         self.membership.relay(output)
         if output.proposals or output.large_proposals or self.fragmenting.queue:

@@ -29,8 +29,8 @@ from replica_manager.hypervisor.interface import (
 from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions, LibvirtSession
 from replica_manager.hypervisor.machine_record import (
-    MachineLife,
     MachineRecord,
+    MachineRun,
     look_at_process,
 )
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
@@ -204,7 +204,7 @@ class LibvirtHypervisor:
         spec = record.spec
         if spec is None:
             raise DomainRefused(f"Domain {record.domain_id} was left by a former process: define it before its start.")
-        life = MachineLife(str(uuid.uuid4()))
+        life = MachineRun(str(uuid.uuid4()))
         xml = await self._form.describe(spec, record.name, life.uuid)
         if record.was_started:
             # libvirt may not have buried the former life yet, which we saw end earlier than it.
@@ -221,7 +221,7 @@ class LibvirtHypervisor:
         if record.weight != 1.0:
             await self._apply_weight(record)
 
-    async def _watch_process(self, record: MachineRecord, life: MachineLife) -> None:
+    async def _watch_process(self, record: MachineRecord, life: MachineRun) -> None:
         """Watch the domain's process, if it is on this host: libvirt reports its end 0.2 s later, or not at all."""
         pid = await self._session.in_thread(find_process, life.uuid)
         # A form that was written for release 0.1.0 has neither `init_process` nor `warnings`.
@@ -299,13 +299,13 @@ class LibvirtHypervisor:
                 xml = await self._session.in_thread(self._connection.describe, machine.name)
             except HypervisorError:
                 continue  # it has ended since it was listed
-            life = MachineLife(machine.uuid, reported=machine.state, is_up=True)
+            life = MachineRun(machine.uuid, reported=machine.state, is_up=True)
             record = MachineRecord(domain_id, machine.name, None, self._form.belongings(xml), life)
             record.was_started = record.has_files = True
             if self._records.setdefault(domain_id, record) is record:
                 await self._watch_process(record, life)
 
-    def _end_missing(self, lives: list[MachineLife], states: Mapping[str, DomainState]) -> None:
+    def _end_missing(self, lives: list[MachineRun], states: Mapping[str, DomainState]) -> None:
         """End the lives that the hypervisor does not know any more, such as after its own restart."""
         for record in list(self._records.values()):
             life = record.life
@@ -326,7 +326,7 @@ class LibvirtHypervisor:
                 with contextlib.suppress(HypervisorError):  # the next observation tries again
                     await self._in_turn(record, self._resume_if_wanted, record, life)
 
-    async def _resume_if_wanted(self, record: MachineRecord, life: MachineLife) -> None:
+    async def _resume_if_wanted(self, record: MachineRecord, life: MachineRun) -> None:
         if record.life is life and life.should_run:
             await self._change(record, self._form.resume, DomainState.RUNNING)
 
@@ -353,18 +353,18 @@ class LibvirtHypervisor:
             self._note_state(record, record.life, state, reason, monotonic_s)
 
     def _note_state(
-        self, record: MachineRecord, life: MachineLife, state: DomainState, reason: str, monotonic_s: float
+        self, record: MachineRecord, life: MachineRun, state: DomainState, reason: str, monotonic_s: float
     ) -> None:
         if life.reported is not state:
             life.reported = state
             self._report(DomainEvent(record.domain_id, state, reason, monotonic_s))
 
-    def _on_process_end(self, record: MachineRecord, life: MachineLife, end: ProcessEnd) -> None:
+    def _on_process_end(self, record: MachineRecord, life: MachineRun, end: ProcessEnd) -> None:
         if end.usage is not None and record.life in (life, None):
             record.usage = end.usage
         self._end_life(record, life, end.reason)
 
-    def _end_life(self, record: MachineRecord, life: MachineLife, reason: str) -> None:
+    def _end_life(self, record: MachineRecord, life: MachineRun, reason: str) -> None:
         life.ended.set()
         if record.life is not life:
             return

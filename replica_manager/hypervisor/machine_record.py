@@ -10,7 +10,7 @@ from replica_manager.protocol.identifiers import DomainId
 
 
 @dataclass(slots=True)
-class MachineLife:
+class MachineRun:
     """One run of a domain, from its start to its end."""
 
     uuid: str
@@ -40,7 +40,7 @@ class MachineRecord:
     """`None` for a domain that a former process left."""
     belongings: Belongings
     """Deleted with the domain, unless its disk is kept."""
-    life: MachineLife | None = None
+    life: MachineRun | None = None
     """`None`: defined or stopped."""
     was_started: bool = False
     has_files: bool = False
@@ -64,10 +64,13 @@ class MachineRecord:
         return seen or self.life.reported or DomainState.RUNNING
 
 
-def look_at_process(record: MachineRecord, life: MachineLife | None) -> None:
+def look_at_process(record: MachineRecord, life: MachineRun | None) -> None:
     """Note what the domain's process has used in its present life.  Blocks for about 30 µs."""
     usage = process_usage(life.pid) if life is not None and life.pid is not None else None
     if usage is not None:
         record.usage = usage
     elif life is None:
         record.usage = ProcessUsage(record.usage.cpu_seconds, 0, "", record.usage.written_bytes)
+
+
+MachineLife = MachineRun  # alias for release 0.1.0

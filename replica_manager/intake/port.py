@@ -2,6 +2,7 @@
 
 from typing import Protocol
 
+from replica_manager.protocol.requests import Outcome as Outcome
 from replica_manager.protocol.requests import ReplySink, Submission
 
 

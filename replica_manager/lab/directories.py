@@ -77,7 +77,7 @@ def require_unmoved(config: Config) -> None:
             )
 
 
-def require_room(config: Config) -> None:
+def require_usable_directory(config: Config) -> None:
     """Refuse a state_dir with other people's files: `--purge` and `--fresh` will delete in it.
 
     Raises:

@@ -13,13 +13,13 @@ from replica_manager.lab.cleanup import end_leftovers, find_containers, find_mac
 from replica_manager.lab.directories import require_own
 from replica_manager.lab.network.cell_network import CellNetwork
 from replica_manager.lab.state_disks import find_state_disks
-from replica_manager.lab.supervisor.process import end_keeper
+from replica_manager.lab.supervisor.process import stop_supervisor
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
-from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_keeper
+from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.server.storage.storage_marks import foreign_owner, mark_of
 from replica_manager.system.processes import ProcessIdentity, end_all, wait_until_ended
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 """Time for a server to end its domains and its log by itself."""
 
 
@@ -66,11 +66,11 @@ def plan_down(config: Config, *, purge: bool) -> DownPlan:
     removed = _purged(config, paths) if purge else ()
     mounts = [*find_mounts(paths.runtime_dir), *find_state_disks(paths)]
     container_count = sum(len(partition.containers()) for partition in find_containers(paths))
-    return DownPlan(find_keeper(paths), members, len(find_machines(paths)), container_count, mounts, removed)
+    return DownPlan(find_supervisor(paths), members, len(find_machines(paths)), container_count, mounts, removed)
 
 
 def take_down(
-    config: Config, network: CellNetwork, plan: DownPlan, report: Reporter, patience_s: float = PATIENCE_S
+    config: Config, network: CellNetwork, plan: DownPlan, report: Reporter, patience_s: float = TIMEOUT_S
 ) -> None:
     """Carry out `plan`; what ended meanwhile is passed over.
 
@@ -85,7 +85,7 @@ def take_down(
         ProcessError: something cannot be removed.
     """
     paths = CellPaths.of(config)
-    end_keeper(paths, report)
+    stop_supervisor(paths, report)
     # Read again: until its end the keeper may have started somebody whom the plan does not know.
     records = {record.identity: record for record in (*plan.members, *ProcessRecords(paths.processes).read())}
     identities = list(records)

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from replica_manager.admin.cell_view import CellView, look
-from replica_manager.admin.commands import order_of
+from replica_manager.admin.commands import send_command
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
@@ -20,7 +20,7 @@ from replica_manager.system.processes import end_all, reap
 POLL_S = 0.2
 LEAVE_S = 60.0
 """For the departure to be ordered and the process to end by itself."""
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 def leave(config: Config, server: int, report: Reporter) -> None:
@@ -50,7 +50,7 @@ def leave(config: Config, server: int, report: Reporter) -> None:
             raise ControlTimeout(f"server {server} has not ended after {LEAVE_S:g} s", "see spare events")
         # Its departure may be ordered or not; without the process the others will order it.
         report(f"server {server} did not end by itself")
-        end_all([record.identity], PATIENCE_S, lambda pid: report(f"process {pid} was killed"))
+        end_all([record.identity], TIMEOUT_S, lambda pid: report(f"process {pid} was killed"))
 
 
 def _runs(config: Config, server: int, record: ProcessRecord | None) -> bool:
@@ -58,7 +58,7 @@ def _runs(config: Config, server: int, record: ProcessRecord | None) -> bool:
     if record is not None:
         return record.is_alive
     try:
-        with ControlClient(CellPaths.of(config).control_socket(server), PATIENCE_S):
+        with ControlClient(CellPaths.of(config).control_socket(server), TIMEOUT_S):
             return True
     except ControlUnavailable:
         return False
@@ -66,7 +66,7 @@ def _runs(config: Config, server: int, record: ProcessRecord | None) -> bool:
 
 def _ask_to_leave(config: Config, server: int) -> None:
     try:
-        order_of(config, server, "leave")
+        send_command(config, server, "leave")
     except ControlTimeout:
         raise
     except ControlUnavailable:

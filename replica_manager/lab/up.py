@@ -10,7 +10,7 @@ from replica_manager.config.marks import SERVED_MARK, mark_served
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import has_leftovers
-from replica_manager.lab.directories import claim, require_own, require_room
+from replica_manager.lab.directories import claim, require_own, require_usable_directory
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down, take_down_whole
 from replica_manager.lab.import_state import confirm_import, import_words
 from replica_manager.lab.member_process import MemberCommand, member_command, start_member, tail_of
@@ -24,9 +24,9 @@ from replica_manager.lab.restart_plan import (
     set_absent_aside,
 )
 from replica_manager.lab.state_disks import attach_state_disks
-from replica_manager.lab.supervisor.process import ensure_keeper
+from replica_manager.lab.supervisor.process import ensure_supervisor
 from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_keeper
+from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.records.state_files.fitting import ImportedState
 
 START_MARGIN_S = 60.0
@@ -89,7 +89,7 @@ def bring_up(
     paths = CellPaths.of(config)
     if imported is not None and has_served(paths):
         raise ProcessError(f"the cell {config.cell.name} has served", "only a new cell takes a state in")
-    require_room(config)
+    require_usable_directory(config)
     clear_leftovers(config, network, report)
     try:
         records = _start(config, network, paths, report, command_of, restart, imported)
@@ -100,7 +100,7 @@ def bring_up(
         mark_served(paths.state_dir)
         set_absent_aside(config, restart, report)
         if config.cell.restart == "always":
-            ensure_keeper(paths, report)
+            ensure_supervisor(paths, report)
         return state
     except BaseException:
         # Ctrl-C too: a cell that half runs is worse than none.
@@ -126,7 +126,7 @@ def _all_run(records: Sequence[ProcessRecord], config: Config) -> bool:
     ended = [record for record in records if not record.is_alive]
     if ended and len(ended) < len(records):
         names = ", ".join(record.name for record in ended)
-        is_kept = find_keeper(CellPaths.of(config)) is not None
+        is_kept = find_supervisor(CellPaths.of(config)) is not None
         by_hand = "`spare server join N` starts a server again, `spare cell down` ends the rest"
         cure = "the keeper starts it again, see `spare events`" if is_kept else by_hand
         hint = f"{cure}\n{tail_of(Path(ended[0].log), ended[0].log_offset)}"

@@ -58,7 +58,7 @@ class Health:
     """The verdict on one server."""
 
     state: str
-    """`starting`, `serving`, `degraded`, `not_serving`, or the value of another `Standing`."""
+    """`starting`, `serving`, `degraded`, `not_serving`, or the value of another `MemberState`."""
     faults_tolerated_now: int = 0
     """A lower bound for the further faults, of any kind and at once, after which clients are still answered."""
     conditions: tuple[Condition, ...] = ()

@@ -3,7 +3,7 @@
 import enum
 
 
-class Standing(enum.Enum):
+class MemberState(enum.Enum):
     """How a server takes part.
 
     Managers tell it each other whenever a link is new or it has changed, and again and again while they do not serve.

@@ -9,7 +9,7 @@
 | faults tolerated | f of any kind | f crashes | f of any kind |
 
 A mode is a value that is made once from the configuration.  What differs is asked of it by what it is called for
-(`is_voting`, `has_sleepers`, …); nobody else compares names of modes.
+(`is_voting`, `has_passive_replicas`, …); nobody else compares names of modes.
 
 Source: SPARE §4.11.1; design "Baselines in the same code base".
 """
@@ -42,7 +42,7 @@ class Mode:
     """Whether correct domains may differ on a request (`docs/best-effort.md`).  Only in the mode `spare`."""
 
     @property
-    def has_sleepers(self) -> bool:
+    def has_passive_replicas(self) -> bool:
         """Whether there are passive domains: for them alone updates are made, voted on and kept.
 
         Without them there is nobody to step in, and so no rounds, no repair in place and no proactive recovery.
@@ -71,6 +71,9 @@ class Mode:
         A baseline has nobody that could be sent to sleep: all are.
         """
         return configured if self.fixed_threshold is None else self.server_count - self.fixed_threshold
+
+    # Alias for release 0.1.0.
+    has_sleepers = has_passive_replicas
 
 
 def mode_of(name: ModeName, f: int, determinism: Determinism = "strict") -> Mode:

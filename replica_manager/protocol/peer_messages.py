@@ -102,11 +102,11 @@ class Part(_PeerMessage, frozen=True, tag=47):
     data: bytes
 
 
-class Presence(_PeerMessage, frozen=True, tag=48):
+class StatusMessage(_PeerMessage, frozen=True, tag=48):
     """What the sender is to the cell; with every new link, and whenever it has changed."""
 
     standing: str
-    """The value of a `Standing`."""
+    """The value of a `MemberState`."""
     delivered: int
     """Last sequence number that its agreement had delivered when it was that."""
 
@@ -190,7 +190,7 @@ ManagerMessage = (
     | Position
     | FetchPart
     | Part
-    | Presence
+    | StatusMessage
     | Relay
     | Returned
     | ResultPart

@@ -42,7 +42,7 @@ class VersionRange(NamedTuple):
         return f"version {self.newest}" if self.oldest == self.newest else f"versions {self.oldest} to {self.newest}"
 
 
-class ProgramTooOld(Exception):
+class ReleaseTooOld(Exception):
     """Raised when the order, a peer's cell state or the own disk is of a version that this program does not know.
 
     The operator's mistake: an older program was started where a newer one has been.  Nothing is changed by it; the
@@ -65,7 +65,7 @@ def require_known(what: str, version: int, newest: int) -> None:
         ProgramTooOld: it may not.
     """
     if version > newest:
-        raise ProgramTooOld(what, version, newest)
+        raise ReleaseTooOld(what, version, newest)
 
 
 FRAGMENTS_SINCE = 3

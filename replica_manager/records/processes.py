@@ -86,10 +86,10 @@ class SupervisorRecord(ProcessIdentity, frozen=True):
     """Release 0.1.0 did not write it."""
 
 
-def find_keeper(paths: CellPaths) -> ProcessIdentity | None:
+def find_supervisor(paths: CellPaths) -> ProcessIdentity | None:
     """Return the keeper that runs; `None` if none does."""
     try:
-        identity = msgspec.json.decode(paths.keeper_record.read_bytes(), type=ProcessIdentity)
+        identity = msgspec.json.decode(paths.supervisor_record.read_bytes(), type=ProcessIdentity)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return None
     return identity if is_alive(identity) else None

@@ -40,10 +40,10 @@ from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE, KeptSockets
 from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import LogReport, PeerMessage
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import ProgramTooOld
+from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
@@ -51,7 +51,7 @@ from replica_manager.records.events.log import EventLog
 from replica_manager.records.recording.format import RecordingHead
 from replica_manager.records.state_files.fitting import ImportedState, require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
-from replica_manager.server.control.commands import OperatorOrders
+from replica_manager.server.control.commands import OperatorCommands
 from replica_manager.server.control.control_socket import ControlSocket, require_unserved
 from replica_manager.server.control.fault_commands import FaultCommands
 from replica_manager.server.control.health_http import AdminServer
@@ -90,7 +90,7 @@ from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.set_aside import FORMER_CELL, SetAside
 from replica_manager.server.storage.snapshots import delete_all_checkpoints, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
-from replica_manager.server.storage.stored_state import Memory, read_log, recall
+from replica_manager.server.storage.stored_state import StartState, read_log, recall
 from replica_manager.server.transfer.part_spool import DirectorySpool
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.server.transfer.state_import import StateImport
@@ -137,7 +137,7 @@ async def run_server(
         StateFileError, OSError: the state cannot be imported.
         ProgramTooOld: the cell, or what is on the disk, is of a version that this program does not know.
     """
-    standing = Standing.SERVING if is_born else Standing.RETURNING
+    standing = MemberState.SERVING if is_born else MemberState.RETURNING
     clock = OffsetClock(SystemClock())
     former_incarnation, loss = 0, ""
     published = _take_published_socket()
@@ -156,7 +156,7 @@ async def run_server(
             except asyncio.CancelledError:
                 if not assembly.is_over:
                     raise
-            except ProgramTooOld as error:
+            except ReleaseTooOld as error:
                 assembly.events.record("program_too_old", reason=str(error))
                 raise
             code = await assembly.serve()
@@ -165,11 +165,11 @@ async def run_server(
         # The operator's word is about this start: a server that was vouched for may have joined again since.
         is_loss_accepted, vouched = False, () if assembly.has_served else vouched
         if assembly.has_to_restart:
-            standing, loss = Standing.RETURNING, ""
+            standing, loss = MemberState.RETURNING, ""
             continue
         if not assembly.has_to_rejoin:
             return code
-        standing, former_incarnation, loss = Standing.LEARNING, assembly.former_incarnation, assembly.rejoin_reason
+        standing, former_incarnation, loss = MemberState.LEARNING, assembly.former_incarnation, assembly.rejoin_reason
 
 
 class ServerAssembly:
@@ -180,7 +180,7 @@ class ServerAssembly:
         config: Config,
         server_id: int,
         stack: contextlib.AsyncExitStack,
-        standing: Standing,
+        standing: MemberState,
         clock: OffsetClock,
     ) -> None:
         """Prepare; `build` does the work.
@@ -223,7 +223,7 @@ class ServerAssembly:
         """Whether a learner has given up the incomplete log of a former process."""
         self._is_leaving = False
         """Whether the operator wants this server to leave the cell, and its process to end then."""
-        self.outdated: ProgramTooOld | None = None
+        self.outdated: ReleaseTooOld | None = None
         """Why this program cannot take part in the cell."""
         self.has_failed = False
         """Whether something went wrong that ends the process."""
@@ -310,7 +310,7 @@ class ServerAssembly:
         self._stack.push_async_callback(self._channel.transport.close)
         self._stack.push_async_callback(self._exchange.close)
         self._exchange.begin()
-        if self._standing is Standing.SERVING and not self._ended.done():
+        if self._standing is MemberState.SERVING and not self._ended.done():
             self._building = asyncio.current_task()
             await self._boot_domains()
             self.marks.end_import()
@@ -336,15 +336,17 @@ class ServerAssembly:
         is_complete = self.marks.is_log_whole or self.is_loss_accepted
         self._open_log()
         is_empty = next(iter(self.storage.scan(PREFIX, PREFIX_END)), None) is None
-        if self._standing is Standing.SERVING and (self.marks.has_former or not is_empty):
+        if self._standing is MemberState.SERVING and (self.marks.has_former or not is_empty):
             raise (ImportUnfinished if self.marks.is_importing else CellHasServed)(self._paths.state_dir)
         require_readable(self.storage, self._config.cell.speak_at_most)
         if is_sole_survivor:
             self.storage.write(undo_departure(read_storage(read_log(self.storage, self._spool.new_buffer()))))
         self._memory = recall(self.storage, self._standing, is_complete=is_complete)
-        if self.marks.is_importing and self._memory.standing is Standing.RETURNING:
-            self._memory = Memory(Standing.LEARNING, objection="the import with which the cell began was not finished")
-        if self._memory.standing is Standing.LEARNING and not is_empty:
+        if self.marks.is_importing and self._memory.standing is MemberState.RETURNING:
+            self._memory = StartState(
+                MemberState.LEARNING, objection="the import with which the cell began was not finished"
+            )
+        if self._memory.standing is MemberState.LEARNING and not is_empty:
             self.storage.close()
             if self._memory.objection in ("", NOT_SYNCED):
                 self.marks.put_aside(self._memory.objection or self.loss)
@@ -354,7 +356,7 @@ class ServerAssembly:
         self._standing = self._memory.standing
         self.loss = self.marks.former_reason or self._memory.objection or self.loss
         self._has_former_log = self.marks.has_former and not self.loss.startswith(DAMAGED)
-        keep_agreed_settings(directory, self._config, is_new=self._standing is Standing.SERVING)
+        keep_agreed_settings(directory, self._config, is_new=self._standing is MemberState.SERVING)
         if self._memory.objection:
             self.events.record("memory_lost", reason=self.loss)
 
@@ -364,7 +366,7 @@ class ServerAssembly:
         try:
             log = open_log(directory, durability, accepts_loss=self.is_loss_accepted)
             if isinstance(log, str):
-                if self._standing is Standing.SERVING:
+                if self._standing is MemberState.SERVING:
                     raise CellHasServed(self._paths.state_dir)
                 if self.marks.has_former:
                     self.marks.set_log_aside(label_for(log))
@@ -413,7 +415,7 @@ class ServerAssembly:
         # A cell never goes back behind the version that it has agreed on.
         hello = partial(self._hello, release())
         addresses, look_up = private_addresses(self._config), AddressLookup(self._config).address_of
-        directory, is_born = self._paths.state("server", self._id), self._standing is Standing.SERVING
+        directory, is_born = self._paths.state("server", self._id), self._standing is MemberState.SERVING
         self._exchange: ProgressExchange = ProgressExchange(
             directory, self._log_report, self._on_older_copy, is_born=is_born
         )
@@ -443,7 +445,7 @@ class ServerAssembly:
                 on_failure=self._on_storage_failure,
             ),
         )
-        if self._standing is Standing.LEARNING:
+        if self._standing is MemberState.LEARNING:
             self.driver.write_application((delete_all_checkpoints(),), lambda: None)
         self._stack.callback(self.driver.close)
         self._halting.append(self.driver.close)
@@ -451,9 +453,9 @@ class ServerAssembly:
     def _log_report(self) -> LogReport:
         progress = Progress(self.driver.core.identity.incarnation, self.storage.serial, self.storage.runs)
         standing = self.server.core.standing
-        if standing is Standing.LEARNING:
+        if standing is MemberState.LEARNING:
             return LogReport(progress, self.loss, self._has_former_log and not self._has_tidied)
-        is_joiner = standing is Standing.RETURNING and not self.driver.core.is_member
+        is_joiner = standing is MemberState.RETURNING and not self.driver.core.is_member
         return LogReport(progress, "it ended before it had joined the cell again" if is_joiner else "")
 
     def _on_older_copy(self, reason: str) -> None:
@@ -471,7 +473,7 @@ class ServerAssembly:
     def _begin_log(self) -> None:
         """Not before everything that may refuse this start was asked: a refusal leaves the marks as they are."""
         self.marks.begin()
-        if self._has_loss or self._standing is Standing.SERVING:
+        if self._has_loss or self._standing is MemberState.SERVING:
             self.marks.trust()
 
     async def leave_mark(self) -> None:
@@ -501,7 +503,7 @@ class ServerAssembly:
 
         def tick() -> None:
             core = self.server.core
-            runner.on_tick(monotonic_ms, core.cell.live_servers, may_fence=core.standing is Standing.SERVING)
+            runner.on_tick(monotonic_ms, core.cell.live_servers, may_fence=core.standing is MemberState.SERVING)
 
         self._spawn(_every(FENCE_TICK_S, tick))
 
@@ -512,8 +514,8 @@ class ServerAssembly:
         def admit(payload: bytes) -> bytes:
             return lower_timestamp(payload, self._clock.wall_us(), skew_us)
 
-        if self._standing is Standing.SERVING:
-            return Node.born(Identity(own, 1), settings, members, random.Random(), monotonic_ms(), admit)
+        if self._standing is MemberState.SERVING:
+            return Node.bootstrap(Identity(own, 1), settings, members, random.Random(), monotonic_ms(), admit)
         known = self._memory.identity
         if known is not None:
             content = read_log(self.storage, self._spool.new_buffer())
@@ -521,11 +523,11 @@ class ServerAssembly:
                 known, settings, members, content, random.Random(), monotonic_ms(), admit, self.vouched
             )
         incarnation = max(self._clock.wall_us(), self.former_incarnation + 1)
-        return Node.amnesiac(Identity(own, incarnation), settings, members, random.Random(), monotonic_ms(), admit)
+        return Node.without_state(Identity(own, incarnation), settings, members, random.Random(), monotonic_ms(), admit)
 
     async def _open_import(self) -> None:
         """Read the whole state that is to be imported, in a thread: it may be large."""
-        if self.imported is None or self._standing is not Standing.SERVING:
+        if self.imported is None or self._standing is not MemberState.SERVING:
             return
         file = OpenStateFile(self.imported.path)
         self._stack.callback(file.close)
@@ -582,7 +584,7 @@ class ServerAssembly:
     async def _boot_later(self, domain: DomainId, image: str, is_fresh: bool) -> str | None:
         """Boot a domain from a clean image, or from its own disk; return why that is impossible, or None."""
         try:
-            if is_fresh and self._standing is Standing.LEARNING and not self._has_tidied:
+            if is_fresh and self._standing is MemberState.LEARNING and not self._has_tidied:
                 # A learner boots nothing before a peer serves.  Until then its disks may hold the only state; and also
                 # where that peer has lost its own since.
                 cell = self.server.core.cell
@@ -626,7 +628,7 @@ class ServerAssembly:
         control = ControlSocket(
             self._paths.control_socket(self._id),
             handlers.by_name()
-            | OperatorOrders(self.server, self._leave).by_name()
+            | OperatorCommands(self.server, self._leave).by_name()
             | {"run_command": service.run_command}
             | {"inject": faults.inject, "set_aside": self._set_aside.list_all, "prune": self._set_aside.prune},
             self._record,
@@ -761,8 +763,8 @@ class ServerAssembly:
         """All others have left meanwhile; if this server is expelled later it is to come back."""
         self._is_leaving = False
 
-    def _on_standing(self, standing: Standing) -> None:
-        if standing is Standing.SERVING:
+    def _on_standing(self, standing: MemberState) -> None:
+        if standing is MemberState.SERVING:
             self.has_served = True
             self._spawn(asyncio.to_thread(self._trust_log))
             self._spawn(self._open_intake())
@@ -772,7 +774,7 @@ class ServerAssembly:
         self.marks.trust()
         self.marks.end_import()
 
-    def _end_outdated(self, error: ProgramTooOld) -> None:
+    def _end_outdated(self, error: ReleaseTooOld) -> None:
         self.outdated = error
         self.events.record("program_too_old", reason=str(error))
         self._halt(str(error))

@@ -11,7 +11,7 @@ from replica_manager.core.execution.feed import Power
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.judgement import Facts
 from replica_manager.core.manager import ManagerCore
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import LINKS_SINCE, Links
 from replica_manager.protocol.roles import Role
 
@@ -73,7 +73,7 @@ class HealthMonitor:
             awaited = self._awaited_now(self._unanswered())
             if awaited != self._awaited:
                 self._awaited, self._awaited_since_ms = awaited, self._clock_ms
-        is_serving = self._core.standing is Standing.SERVING
+        is_serving = self._core.standing is MemberState.SERVING
         report = Links(node.identity.incarnation if is_serving else 0, sorted(self._heard()), self._is_booting())
         if report != self._reported or now_ms >= self._report_at_ms:
             self._reported, self._report_at_ms = report, now_ms + REPORT_MS
@@ -123,7 +123,7 @@ class HealthMonitor:
         named = node.configuration.latest_incarnation
         booting = {one.number for one, report in reports.items() if report.is_booting}
         clean = [record for record in copies(cell) if not record.suspicion and record.server not in booting]
-        relied_on = Role.PASSIVE if cell.mode.has_sleepers else Role.ACTIVE
+        relied_on = Role.PASSIVE if cell.mode.has_passive_replicas else Role.ACTIVE
         unanswered, oldest = self._unanswered(), core.requests.get(core.buffer.prefix + 1)
         held = core.resolving.held_by_restart() or next((one for one in unanswered if one.is_held), None)
         is_unchanged = self._awaited is not None and self._awaited == self._awaited_now(unanswered)

@@ -38,7 +38,7 @@ from replica_manager.core.membership.fencing import Fencing
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.health import Health
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import (
     FetchPart,
     FetchResult,
@@ -48,7 +48,6 @@ from replica_manager.protocol.peer_messages import (
     Part,
     PeerMessage,
     Position,
-    Presence,
     Relay,
     Result,
     ResultPart,
@@ -56,10 +55,11 @@ from replica_manager.protocol.peer_messages import (
     Returned,
     StableNotice,
     StateDigests,
+    StatusMessage,
     Votes,
 )
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
-from replica_manager.protocol.version import OLDEST_VERSION, ProgramTooOld
+from replica_manager.protocol.version import OLDEST_VERSION, ReleaseTooOld
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.health_monitor import HealthMonitor
@@ -83,7 +83,7 @@ from replica_manager.system.random_bytes import RandomBytes
 TICK_S = 0.05
 RANDOM_BYTES = 16
 MANAGER_MESSAGES = (
-    Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, Presence, Relay, Returned,
+    Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, StatusMessage, Relay, Returned,
     ResultPart, ResultReceived, Overloaded,
 )  # fmt: skip
 
@@ -105,9 +105,9 @@ class ReplicaServer:
         events: EventLog,
         stop: Callable[[str], None],
         rejoin: Callable[[str, int], None],
-        end_outdated: Callable[[ProgramTooOld], None],
+        end_outdated: Callable[[ReleaseTooOld], None],
         before_first_answer: Callable[[], None] = lambda: None,
-        on_standing: Callable[[Standing], None] = lambda _standing: None,
+        on_standing: Callable[[MemberState], None] = lambda _standing: None,
         clock: Clock | None = None,
         log_entries_max: int = 20_000,
         log_bytes_max: int = 256 * 1024 * 1024,
@@ -249,7 +249,7 @@ class ReplicaServer:
             for delivery in deliveries:
                 if delivery.sequence > self.core.cell.sequence:  # else the checkpoint covers it
                     self.core.deliver(delivery.sequence, delivery.entry)
-        except ProgramTooOld as error:
+        except ReleaseTooOld as error:
             self._end_outdated(error)
         self._maybe_write_version()
         self._touch()
@@ -325,13 +325,13 @@ class ReplicaServer:
     def _on_snapshot(self, sequence: int, application: bytes) -> None:
         """What lay between is not kept anywhere any more."""
         self.events.record("snapshot_installed", sequence=sequence, bytes=len(application))
-        if self.core.standing is not Standing.LEARNING:
+        if self.core.standing is not MemberState.LEARNING:
             self._has_missed = True
             self._come_back("the log has gone on too far: the domains here cannot be fed what is missing")
             return
         try:
             self.core.install_snapshot(sequence, CellState.decode(application))
-        except ProgramTooOld as error:
+        except ReleaseTooOld as error:
             self._end_outdated(error)
             return
         if self.audit is not None:
@@ -632,7 +632,7 @@ class ReplicaServer:
 
     @property
     def state(self) -> str:
-        """`starting`, `serving`, `degraded`, `not_serving`, or the value of another `Standing`."""
+        """`starting`, `serving`, `degraded`, `not_serving`, or the value of another `MemberState`."""
         return self.health.state
 
     @property

@@ -62,7 +62,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
             execution_limit_ms=timeouts.execution_limit_ms,
         ),
         repair=RepairSettings(
-            is_immediate=mode.has_sleepers and config.cell.repair == "immediate",
+            is_immediate=mode.has_passive_replicas and config.cell.repair == "immediate",
             patience_ms=timeouts.state_ms,
             feed=_feed_settings(config),
             domains_to_join=len(mode.first_roles),
@@ -90,7 +90,7 @@ def _feed_settings(config: Config) -> FeedSettings:
         refresh_lag_max=REFRESH_LAG_MAX,
         batch_bytes_max=config.limits.frame_bytes_max // 2,
         is_passive_kept_running=config.cell.passive_mode == "running",
-        has_updates=mode_of(config.cell.mode, config.cell.f).has_sleepers,
+        has_updates=mode_of(config.cell.mode, config.cell.f).has_passive_replicas,
     )
 
 

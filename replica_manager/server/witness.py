@@ -259,11 +259,11 @@ def make_witness(config: Config, own: MemberId, storage: StableStorage, *, is_bo
     if content and is_born:
         raise CellHasServed(Path(config.cell.state_dir))
     if is_born:
-        return Witness.born(Identity(own, 1), settings, members, monotonic_ms())
+        return Witness.bootstrap(Identity(own, 1), settings, members, monotonic_ms())
     known = read_storage(content).identity
     if is_complete and known is not None:
         return Witness.recovered(known, settings, members, content, monotonic_ms())
-    return Witness.amnesiac(Identity(own, time.time_ns() // 1000), settings, members, monotonic_ms())
+    return Witness.without_state(Identity(own, time.time_ns() // 1000), settings, members, monotonic_ms())
 
 
 def named(event: PeerEvent | Event) -> tuple[str, Mapping[str, Any]]:

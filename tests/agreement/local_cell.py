@@ -58,14 +58,14 @@ class LocalCell:
         self._delivered: dict[MemberId, int | None] = {}
         self._admit = admit
         for identity in self.members:
-            self.start(identity, Start.BORN)
+            self.start(identity, Start.BOOTSTRAP)
 
     # --- members -----------------------------------------------------------------------------------------------
 
     def start(self, identity: Identity, start: Start, vouched: tuple[int, ...] = ()) -> None:
         """Start a member; `AMNESIAC` with an empty storage."""
         member = identity.member
-        if start is Start.AMNESIAC:
+        if start is Start.WITHOUT_STATE:
             self.storages[member] = FakeStableStorage(is_synced=False)
         content = list(self.storages[member].scan(PREFIX, PREFIX_END))
         rng = random.Random(self.rng.getrandbits(32))
@@ -122,7 +122,7 @@ class LocalCell:
 
     def restart_without_memory(self, member: MemberId, incarnation: int) -> None:
         """Start a crashed member as somebody new."""
-        self.start(Identity(member, incarnation), Start.AMNESIAC)
+        self.start(Identity(member, incarnation), Start.WITHOUT_STATE)
 
     # --- inputs ------------------------------------------------------------------------------------------------
 

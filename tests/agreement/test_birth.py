@@ -21,9 +21,9 @@ def born(identity: Identity) -> tuple[tuple[bytes, bytes], ...]:
     """The storage of a member after its birth."""
     core: Node | Witness
     if identity.member.is_server:
-        core = Node.born(identity, SETTINGS, MEMBERS, random.Random(0), 0)
+        core = Node.bootstrap(identity, SETTINGS, MEMBERS, random.Random(0), 0)
     else:
-        core = Witness.born(identity, SETTINGS, MEMBERS, 0)
+        core = Witness.bootstrap(identity, SETTINGS, MEMBERS, 0)
     return tuple((write[0], write[1]) for write in core.take_output().writes)
 
 
@@ -58,16 +58,16 @@ def test_the_memory_of_another_member_or_incarnation_cannot_be_recovered() -> No
 def test_nobody_is_born_with_a_memory_or_in_a_later_incarnation() -> None:
     """The caller has mistaken a restart for a birth."""
     with pytest.raises(AmnesiaError, match="is to be born, but its storage"):
-        Node(Identity(S0, 1), SETTINGS, MEMBERS, born(Identity(S0, 1)), random.Random(0), 0, start=Start.BORN)
+        Node(Identity(S0, 1), SETTINGS, MEMBERS, born(Identity(S0, 1)), random.Random(0), 0, start=Start.BOOTSTRAP)
     with pytest.raises(AmnesiaError, match="another incarnation"):
-        Node.born(Identity(S0, 2), SETTINGS, MEMBERS, random.Random(0), 0)
+        Node.bootstrap(Identity(S0, 2), SETTINGS, MEMBERS, random.Random(0), 0)
 
 
 @pytest.mark.parametrize("member", [S0, W0])
 def test_an_amnesiac_needs_a_new_incarnation(member: MemberId) -> None:
     """The old one has promised what it does not remember."""
     with pytest.raises(AmnesiaError, match="never used"):
-        start_with_nothing(Identity(member, 1), Start.AMNESIAC)
+        start_with_nothing(Identity(member, 1), Start.WITHOUT_STATE)
 
 
 def test_an_amnesiac_erases_what_the_storage_holds() -> None:
@@ -75,7 +75,7 @@ def test_an_amnesiac_erases_what_the_storage_holds() -> None:
     cell = LocalCell()
     cell.elect()
     cell.crash(S1)
-    node = Node.amnesiac(Identity(S1, 2), SETTINGS, MEMBERS, random.Random(0), 0)
+    node = Node.without_state(Identity(S1, 2), SETTINGS, MEMBERS, random.Random(0), 0)
     storage = cell.storages[S1]
     storage.write(node.take_output().writes)
     stored = read_storage(storage.scan(PREFIX, PREFIX_END))

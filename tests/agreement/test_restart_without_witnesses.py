@@ -70,7 +70,7 @@ def test_a_server_that_has_yet_to_be_started_is_not_suspected() -> None:
     cell.storages[S1] = FakeStableStorage(is_synced=False)
     cell.advance(60_000)
     assert suspected(cell, S0) == set()
-    cell.start(Identity(S1, 1), Start.BORN)
+    cell.start(Identity(S1, 1), Start.BOOTSTRAP)
     cell.elect()
     cell.propose(S1, b"x")
     cell.run()

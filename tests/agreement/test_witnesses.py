@@ -169,7 +169,7 @@ def test_the_end_of_a_configuration_survives_a_restart_of_the_witness() -> None:
 
 def test_votes_and_promises_survive_a_restart_of_the_witness() -> None:
     """It keeps its incarnation only with its memory."""
-    witness = Witness.born(MEMBERS[2], AgreementSettings(), MEMBERS, 0)
+    witness = Witness.bootstrap(MEMBERS[2], AgreementSettings(), MEMBERS, 0)
     high, low = Ballot(5, S0), Ballot(4, S1)
     witness.receive(S0, Accept(1, 1, high, 0, 0, -1, EMPTY_BATCH_RAW, configuration_of(1)), 0)
     storage = FakeStableStorage()
@@ -190,7 +190,7 @@ def test_a_witness_that_starts_again_goes_on_deleting_what_it_had_forgotten() ->
     ended, kept = put_slot(0, 3, Ballot(1, S0), -1, EMPTY_BATCH_RAW), put_slot(1, 9, Ballot(1, S0), -1, EMPTY_BATCH_RAW)
     forgotten = put_slot(1, 3, Ballot(1, S0), -1, EMPTY_BATCH_RAW)
     storage = FakeStableStorage()
-    witness = Witness.born(MEMBERS[2], AgreementSettings(), MEMBERS, 0)
+    witness = Witness.bootstrap(MEMBERS[2], AgreementSettings(), MEMBERS, 0)
     storage.write([*witness.take_output().writes, ended, forgotten, kept, put_floor(1, 4)])
     again = Witness.recovered(MEMBERS[2], AgreementSettings(), MEMBERS, storage.scan(PREFIX, PREFIX_END), 1_000)
     storage.write(again.take_output().writes)
@@ -201,7 +201,7 @@ def test_a_witness_that_starts_again_goes_on_deleting_what_it_had_forgotten() ->
 
 def test_a_witness_answers_only_those_who_name_it() -> None:
     """A configuration in which it does not vote, or as somebody else, is none of its business."""
-    witness = Witness.born(MEMBERS[2], AgreementSettings(), MEMBERS, 0)
+    witness = Witness.bootstrap(MEMBERS[2], AgreementSettings(), MEMBERS, 0)
     witness.on_persisted(witness.take_output().token or 0, 0)
     without = configuration_of(1).after(ServerLeft(1, fenced=True))
     ballot = Ballot(1, S0)
@@ -303,7 +303,7 @@ def test_an_incarnation_that_another_life_was_told_of_is_not_taken_again() -> No
     """A server that lags tells each life of the witness the same."""
     taken = set()
     for incarnation in (1_001, 1_002):
-        witness = Witness.amnesiac(Identity(W0, incarnation), AgreementSettings(), MEMBERS, 0)
+        witness = Witness.without_state(Identity(W0, incarnation), AgreementSettings(), MEMBERS, 0)
         witness.receive(S0, Superseded(2, 1, configuration_of(1).after(WitnessReplaced(0, 2_000))), 0)
         taken.add(witness.identity.incarnation)
     assert len(taken) == 2

@@ -5,13 +5,13 @@ import time
 from benchmarks.harness.load.rubis import MixLoad
 from benchmarks.harness.loopback_ports import free_port
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 def test_requests_that_were_due_while_everybody_waited_are_told() -> None:
     """Of a service that stands still hardly any request fails: its users wait, and send nothing more."""
     with MixLoad([("127.0.0.1", free_port())], "", users=1, rate_rps=1000.0, seed=1) as load:
-        end_s = time.monotonic() + PATIENCE_S
+        end_s = time.monotonic() + TIMEOUT_S
         while len(load.result().failed) < 2:
             load.require_running()
             assert time.monotonic() < end_s

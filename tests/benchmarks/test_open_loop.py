@@ -6,17 +6,17 @@ from itertools import pairwise
 
 from benchmarks.harness.load.open_loop import Pace
 
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 
 async def _until_due(pace: Pace, count: int) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while len(pace._due) < count:
             await asyncio.sleep(0)
 
 
 async def _take(pace: Pace, count: int) -> list[float]:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         due = [await pace.next_due() for _ in range(count)]
     return [moment for moment in due if moment is not None]
 

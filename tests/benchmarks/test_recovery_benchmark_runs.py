@@ -21,7 +21,7 @@ from replica_manager.lab.network.cell_network import LoopbackNetwork
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 ROOT = Path(__file__).parents[2]
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 WORDS = ["bench", "recovery", "--driver", "subprocess", "--cpu-weight-background", "1"]
 """With less, boots would yield to all other tests, while this one's load goes on."""
 
@@ -98,7 +98,7 @@ def test_after_ctrl_c_nothing_is_left(tmp_path: Path) -> None:
         assert process.stderr is not None
         assert any("of 1000000 values" in line for line in process.stderr)
         process.send_signal(signal.SIGINT)
-        _, complaints = process.communicate(timeout=PATIENCE_S)
+        _, complaints = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == ExitCode.INTERRUPTED, complaints
     assert not parse((tmp_path / "samples.jsonl").read_bytes()).samples, "half a part is none"
     config = load(tmp_path / "cell.toml")

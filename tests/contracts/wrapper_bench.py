@@ -7,7 +7,7 @@ from typing import Any
 from exec_wrapper.protocol.wire import Execute, FromWrapper
 from replica_manager.server.domains.wrapper_link import LinkEnd, LinkSettings, WrapperLink
 from replica_manager.server.domains.wrapper_session import WrapperLimits
-from tests.contracts.wrapper_hosts import PATIENCE_S
+from tests.contracts.wrapper_hosts import TIMEOUT_S
 
 SEED = bytes(32)
 
@@ -24,7 +24,7 @@ class Bench:
     def make_link(self, **settings: int) -> WrapperLink:
         """Return a link that reports to this bench."""
         limits = WrapperLimits(1 << 24, settings.pop("state_part_bytes_max", 1 << 16))
-        defaults = {"open_timeout_ms": int(PATIENCE_S * 1000)}
+        defaults = {"open_timeout_ms": int(TIMEOUT_S * 1000)}
         link: WrapperLink = self.wrapper.make_link(
             LinkSettings(limits, **(defaults | settings)), self.on_frames, self.on_end
         )
@@ -42,7 +42,7 @@ class Bench:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until something that came makes `condition` true."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 self._news.clear()
                 await self._news.wait()

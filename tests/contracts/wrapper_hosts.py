@@ -20,7 +20,7 @@ from replica_manager.server.domains.wrapper_link import (
     WrapperLink,
 )
 
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 """A machine boots in three seconds, on a busy host in many times that."""
 KEY_VALUE = ("exec_wrapper.examples.key_value",)
 PORT_NAME = "org.spare.0"
@@ -61,12 +61,12 @@ class WrapperHost:
         """End it, whatever it does."""
         if self._process is not None:
             self._process.kill()
-            self._process.wait(PATIENCE_S)
+            self._process.wait(TIMEOUT_S)
 
     def wait(self) -> int:
         """Wait until it ends by itself; return its exit code."""
         assert self._process is not None
-        return self._process.wait(PATIENCE_S)
+        return self._process.wait(TIMEOUT_S)
 
     def pause(self) -> None:
         """Take its CPU away."""

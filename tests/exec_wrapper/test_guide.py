@@ -14,7 +14,7 @@ PROJECT = Path(__file__).parents[2]
 DOCUMENT = (PROJECT / "docs" / "write-an-adapter.md").read_text()
 FILES = dict(re.findall(r"^```\w+ file=(\S+)\n(.*?)^```$", DOCUMENT, re.MULTILINE | re.DOTALL))
 SPARE = Path(sys.executable).parent / "spare"
-PATIENCE_S = 240.0
+TIMEOUT_S = 240.0
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def run(words: Path, *command: object) -> str:
         env=environment,
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
     assert result.returncode == 0, result.stdout + result.stderr

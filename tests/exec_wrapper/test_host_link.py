@@ -33,7 +33,7 @@ from exec_wrapper.protocol.wire import (
 from exec_wrapper.service_adapter import Outcome, RequestContext, ServiceAdapter
 from tests.exec_wrapper.recording_adapter import RecordingAdapter
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 HELLO = Hello(bytes(16), 1 << 20, 1 << 16)
 SEED = bytes(32)
 
@@ -49,7 +49,7 @@ class MemoryChannel:
         self._messages: list[FromWrapper] = []
 
     def read(self) -> bytes:
-        return self.input.get(timeout=PATIENCE_S)
+        return self.input.get(timeout=TIMEOUT_S)
 
     def write(self, data: bytes) -> None:
         if not self.is_open:
@@ -70,7 +70,7 @@ class MemoryChannel:
     def hear(self, count: int = 1) -> list[FromWrapper]:
         """Wait for messages."""
         while len(self._messages) < count:
-            self._messages += self._decoder.feed(self.output.get(timeout=PATIENCE_S))
+            self._messages += self._decoder.feed(self.output.get(timeout=TIMEOUT_S))
         heard, self._messages = self._messages[:count], self._messages[count:]
         return heard
 
@@ -106,7 +106,7 @@ def serving(adapter: ServiceAdapter, *channels: MemoryChannel) -> Iterator[Calla
     thread.start()
 
     def wait() -> int | None:
-        thread.join(PATIENCE_S)
+        thread.join(TIMEOUT_S)
         assert not thread.is_alive()
         return results[0]
 
@@ -115,7 +115,7 @@ def serving(adapter: ServiceAdapter, *channels: MemoryChannel) -> Iterator[Calla
     finally:
         for channel in channels:
             channel.hang_up()
-        thread.join(PATIENCE_S)
+        thread.join(TIMEOUT_S)
 
 
 def execute(sequence: int, payload: bytes = b"w") -> Execute:
@@ -132,7 +132,7 @@ class Gated(RecordingAdapter):
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         if request == b"slow":
-            assert self.gate.wait(PATIENCE_S)
+            assert self.gate.wait(TIMEOUT_S)
         return super().execute(request, context)
 
 

@@ -39,7 +39,6 @@ from replica_manager.protocol.peer_messages import (
     Part,
     PeerMessage,
     Position,
-    Presence,
     Relay,
     Result,
     ResultPart,
@@ -47,6 +46,7 @@ from replica_manager.protocol.peer_messages import (
     Returned,
     StableNotice,
     StateDigests,
+    StatusMessage,
     Votes,
 )
 from replica_manager.server.peers.codec import PeerCodec
@@ -189,7 +189,7 @@ def peer_messages() -> list[PeerMessage]:
         Position(1000, 998),
         FetchPart(100, "s1.g2", 3),
         Part(100, "s1.g2", 3, b"part of a state"),
-        Presence("learning", 1000),
+        StatusMessage("learning", 1000),
         Relay(payloads[0]),
         Returned(1, 1),
         Overloaded(),

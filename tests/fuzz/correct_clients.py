@@ -11,7 +11,7 @@ from replica_manager.client.framed_client import FramedClient
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 """For one answer, on a machine that attacker and cell share."""
 PAUSE_S = 0.005
 
@@ -37,7 +37,7 @@ class CorrectClient:
     async def timed(self, answer: Coroutine[Any, Any, Any]) -> Any:
         """Await an answer and note how long it took."""
         started = time.monotonic()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             result = await answer
         self.slowest_s = max(self.slowest_s, time.monotonic() - started)
         self.answered += 1

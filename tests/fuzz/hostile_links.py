@@ -13,7 +13,7 @@ from exec_wrapper.protocol.wire import EPOCH_BYTES, FromWrapper, Hello, WrapperH
 from replica_manager.server.domains.wrapper_link import LinkEnd, LinkEndReason, LinkSettings, UnixWrapperLink
 from replica_manager.server.domains.wrapper_session import WrapperLimits, WrapperSession
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 LIMITS = WrapperLimits(64 * 1024, 4096)
 SETTINGS = LinkSettings(LIMITS, write_buffer_bytes_max=4 * LIMITS.frame_bytes_max, open_timeout_ms=60_000)
 
@@ -91,7 +91,7 @@ async def attack_links(path: Path, mutants: Sequence[bytes]) -> Counter[LinkEndR
         link = UnixWrapperLink(path, SETTINGS, frames.extend, on_end)
         await link.open(os.urandom(EPOCH_BYTES))
         domain.send(mutant)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await ended.wait()
         link.close()
         assert len(heard) == 1, f"{len(heard)} ends of one link"

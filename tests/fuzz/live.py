@@ -20,7 +20,7 @@ AT_ONCE = 16
 """Throws under way: below the limits on connections, reaching which would be refused under another name."""
 WARM_UP_SHARE = 10
 """One in so many throws comes before memory is measured: tables and buffers fill first."""
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 IMPOSTOR_SHARE = 100
 """A server's good certificate in wrong hands costs the real link each time: one in so many throws."""
 NEVER = ("internal_error", "control_handler_failed", "admin_failed", "loop_warning", "event_file_failed", "removed")
@@ -157,7 +157,7 @@ def _garbage(mutator: Mutator, port: Port) -> bytes:
 async def _let_loose(cell: LiveCell, siege: Siege, clients: list[CorrectClient]) -> None:
     """Have the hostile domain, so far in disguise, send garbage; its passive neighbour takes over."""
     await asyncio.to_thread(cell.let_the_domain_loose)
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     while not await asyncio.to_thread(cell.shown_kinds, 1, ["domain_gone"]):
         if time.monotonic() > deadline_s:
             siege.findings.append(f"{HOSTILE_DOMAIN} sends garbage and is not taken out")
@@ -171,7 +171,7 @@ async def _let_loose(cell: LiveCell, siege: Siege, clients: list[CorrectClient])
 async def _expect_progress(clients: list[CorrectClient]) -> None:
     """Wait until every client has got ten more answers; one that gets none ends the whole attack by itself."""
     wanted = [client.answered + 10 for client in clients]
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while any(client.answered < goal for client, goal in zip(clients, wanted, strict=True)):
             await asyncio.sleep(0.05)
 

@@ -50,9 +50,9 @@ class _Members:
         self.recorded: dict[Message, None] = {}
         self.deaf: set[MemberId] = set()
         self.members: dict[MemberId, Node | Witness] = {
-            S0: Node.born(MEMBERS[0], SETTINGS, MEMBERS, random.Random(0), 0),
-            S1: Node.born(MEMBERS[1], SETTINGS, MEMBERS, random.Random(1), 0),
-            W0: Witness.born(MEMBERS[2], SETTINGS, MEMBERS, 0),
+            S0: Node.bootstrap(MEMBERS[0], SETTINGS, MEMBERS, random.Random(0), 0),
+            S1: Node.bootstrap(MEMBERS[1], SETTINGS, MEMBERS, random.Random(1), 0),
+            W0: Witness.bootstrap(MEMBERS[2], SETTINGS, MEMBERS, 0),
         }
 
     def run(self, steps: int) -> None:

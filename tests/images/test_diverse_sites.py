@@ -37,7 +37,7 @@ def postgres_image(project_catalog: Catalog, sources: Path) -> Image:
 
 
 @dataclass(frozen=True)
-class Life:
+class CellRun:
     """What a domain said from its boot until it had executed all requests."""
 
     at_first: Sequence[bytes]
@@ -58,15 +58,15 @@ def _execute(guest: BootedGuest, requests: Sequence[bytes], first: int) -> list[
     return answers
 
 
-def _live(guest: BootedGuest) -> Life:
+def _live(guest: BootedGuest) -> CellRun:
     at_first = guest.take_state(0, 1)
     first_half = _execute(guest, REQUESTS[:HALF], 1)
     in_the_middle = guest.take_state(HALF, HALF + 1)
     second_half = _execute(guest, REQUESTS[HALF:], HALF + 1)
-    return Life(at_first, first_half, in_the_middle, second_half, guest.take_state(len(REQUESTS), len(REQUESTS) + 1))
+    return CellRun(at_first, first_half, in_the_middle, second_half, guest.take_state(len(REQUESTS), len(REQUESTS) + 1))
 
 
-def _live_again(guest: BootedGuest, other: Life) -> None:
+def _live_again(guest: BootedGuest, other: CellRun) -> None:
     """Begin with the state that another domain had in the middle: it is that state, and leads to the same end."""
     guest.set_state(HALF + 1, other.in_the_middle)
     assert guest.take_state(HALF, HALF + 1) == other.in_the_middle

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from images.fault_orders import FaultKind, FaultOrder, encode_order, http_form, http_read, key_value_read
 from images.recipes.fault_injection.treacherous.orders import find_orders
-from images.recipes.fault_injection.treacherous.treachery import Treachery
+from images.recipes.fault_injection.treacherous.treachery import FaultInjector
 
 COUNTS = st.integers(1, 999_999_999)
 ORDERS = st.builds(
@@ -74,7 +74,7 @@ def test_an_order_out_of_range_is_refused_where_it_is_made(order: FaultOrder) ->
         encode_order(order)
 
 
-def _due(treachery: Treachery, kind: FaultKind, occasions: int) -> list[int]:
+def _due(treachery: FaultInjector, kind: FaultKind, occasions: int) -> list[int]:
     return [occasion for occasion in range(1, occasions + 1) if treachery.due(kind) is not None]
 
 
@@ -93,7 +93,7 @@ def test_an_order_is_due_from_the_first_occasion_on_every_so_many_at_most_so_oft
     first: int, every: int, times: int, due: list[int]
 ) -> None:
     """Counted by the occasions of its kind alone."""
-    treachery = Treachery("s0.g1")
+    treachery = FaultInjector("s0.g1")
     treachery.take_orders(key_value_read(ORDER._replace(first=first, every=every, times=times)))
     assert not treachery.due(FaultKind.HANG)
     assert _due(treachery, FaultKind.WRONG_REPLY, 8) == due
@@ -103,12 +103,12 @@ def test_an_order_is_due_from_the_first_occasion_on_every_so_many_at_most_so_oft
 def test_an_order_is_for_a_domain_or_for_all_of_a_server(target: str, is_mine: bool) -> None:
     """`s0.g1` is not meant by `s0.g11` either."""
     for domain, expected in (("s0.g1", is_mine), ("s0.g11", target == "s0")):
-        assert bool(Treachery(domain).take_orders(encode_order(ORDER._replace(target=target)))) is expected
+        assert bool(FaultInjector(domain).take_orders(encode_order(ORDER._replace(target=target)))) is expected
 
 
 def test_an_order_that_comes_again_is_taken_once() -> None:
     """By repetition of its request, or in a row image of a later update."""
-    treachery = Treachery("s0.g1")
+    treachery = FaultInjector("s0.g1")
     order = ORDER._replace(times=1)
     assert treachery.take_orders(encode_order(order)) == [order]
     assert _due(treachery, order.kind, 3) == [1]
@@ -118,7 +118,7 @@ def test_an_order_that_comes_again_is_taken_once() -> None:
 
 def test_behave_forgets_the_orders_before_it() -> None:
     """Those behind it in the same request hold."""
-    treachery = Treachery("s0.g1")
+    treachery = FaultInjector("s0.g1")
     behave, hang = FaultOrder(2, "s0", FaultKind.BEHAVE), FaultOrder(3, "s0", FaultKind.HANG)
     treachery.take_orders(key_value_read(ORDER, behave, hang))
     assert not treachery.is_armed(FaultKind.WRONG_REPLY)

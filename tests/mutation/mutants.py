@@ -15,12 +15,15 @@ from tests.mutation.operators import OPERATORS, Replacement
 
 ROOT = Path(__file__).parent.parent.parent
 TARGETS = (
-    "replica_manager/voting/*.py",
+    "replica_manager/core/voting/*.py",
     "agreement/paxos/quorum.py",
-    "replica_manager/cell/*.py",
+    "replica_manager/core/cell/*.py",
     "replica_manager/core/execution/feed.py",
-    "replica_manager/faults/*.py",
-    "replica_manager/recovery/*.py",
+    "replica_manager/core/faults/*.py",
+    "replica_manager/core/recovery/*.py",
+    "replica_manager/core/transfer/*.py",
+    "replica_manager/core/membership/*.py",
+    "replica_manager/core/cell/transitions/*.py",
 )
 """What is mutated, as far as it exists: where a mistake is a wrong vote or a lost request."""
 

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 MODULE = "agreement/paxos/quorum.py"
 FILE = "tests/agreement/test_quorum.py"
 TESTS = ("without_witnesses_all_servers_are_the_only_quorum",)
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def results(directory: Path) -> list[str]:
 def test_a_second_run_tries_what_the_first_one_did_not(directory: Path) -> None:
     """Exit code 2: some are left to try."""
     for count in (3, 6):
-        run = subprocess.run(command(directory, "--sample", "3"), capture_output=True, text=True, timeout=PATIENCE_S)
+        run = subprocess.run(command(directory, "--sample", "3"), capture_output=True, text=True, timeout=TIMEOUT_S)
         assert run.returncode in (1, 2), run.stderr
         assert len(set(results(directory))) == count
         assert "more take about" in run.stdout
@@ -63,13 +63,13 @@ def test_a_second_run_tries_what_the_first_one_did_not(directory: Path) -> None:
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_run_keeps_its_results_and_leaves_no_process(directory: Path, end: signal.Signals) -> None:
     child = subprocess.Popen(command(directory), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not results(directory):
         assert time.monotonic() < deadline
         assert child.poll() is None
         time.sleep(0.05)
     child.send_signal(end)
-    _, said = child.communicate(timeout=PATIENCE_S)
+    _, said = child.communicate(timeout=TIMEOUT_S)
     assert child.returncode == 130, said
     assert b"goes on from here" in said
     assert b"Traceback" not in said
@@ -90,6 +90,6 @@ def processes_in(directory: Path) -> list[int]:
 
 def test_two_runs_do_not_share_a_directory(directory: Path) -> None:
     with alone(directory):
-        run = subprocess.run(command(directory), capture_output=True, text=True, timeout=PATIENCE_S)
+        run = subprocess.run(command(directory), capture_output=True, text=True, timeout=TIMEOUT_S)
     assert run.returncode == 1
     assert "another run is at work" in run.stderr

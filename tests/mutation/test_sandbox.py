@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 MODULE = "agreement/paxos/quorum.py"
 FILE = "tests/agreement/test_quorum.py"
-PATIENCE_S = 300
+TIMEOUT_S = 300
 MUTANT = next(
     mutant
     for mutant in mutants_of(MODULE, (ROOT / MODULE).read_text())
@@ -26,7 +26,7 @@ MUTANT = next(
 )
 
 
-def quorum_tests(cpu_s: int = 60, wall_s: int = PATIENCE_S) -> list[Attempt]:
+def quorum_tests(cpu_s: int = 60, wall_s: int = TIMEOUT_S) -> list[Attempt]:
     """Return the tests of that file that need no more than it."""
     names = [line for line in (ROOT / FILE).read_text().splitlines() if line.startswith("def test_")]
     plain = [name.removeprefix("def ").partition("(")[0] for name in names if name.endswith("() -> None:")]
@@ -35,7 +35,7 @@ def quorum_tests(cpu_s: int = 60, wall_s: int = PATIENCE_S) -> list[Attempt]:
 
 
 def seeds(count: int) -> list[Attempt]:
-    return [Attempt(seed_name(seed), 60, PATIENCE_S) for seed in range(count)]
+    return [Attempt(seed_name(seed), 60, TIMEOUT_S) for seed in range(count)]
 
 
 @pytest.fixture
@@ -138,7 +138,7 @@ def test_a_trial_under_way_can_be_ended_from_outside(sandbox: Sandbox, tmp_path:
     sandbox.plant(endless)
 
     def end_when_under_way() -> None:
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while not sign.exists() and time.monotonic() < deadline:
             time.sleep(0.05)
         sandbox.end()
@@ -146,7 +146,7 @@ def test_a_trial_under_way_can_be_ended_from_outside(sandbox: Sandbox, tmp_path:
     ender = threading.Thread(target=end_when_under_way)
     ender.start()
     with pytest.raises(Interrupted):
-        sandbox.try_tests(endless, quorum_tests(cpu_s=PATIENCE_S))
+        sandbox.try_tests(endless, quorum_tests(cpu_s=TIMEOUT_S))
     ender.join()
     assert sign.exists()
     with pytest.raises(Interrupted):

@@ -24,7 +24,7 @@ from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
 
-PATIENCE_S = 180.0
+TIMEOUT_S = 180.0
 COMMAND_S = 300.0
 REPOSITORY = Path(__file__).parents[2]
 SERVICE = "exec_wrapper.examples.key_value"
@@ -155,7 +155,7 @@ class LiveCell:
 
     # -- waiting -----------------------------------------------------------------------------------------------
 
-    def wait(self, what: str, is_so: Callable[[], bool], patience_s: float = PATIENCE_S) -> None:
+    def wait(self, what: str, is_so: Callable[[], bool], patience_s: float = TIMEOUT_S) -> None:
         """Wait for a condition; say what was waited for, and how the cell is, if it does not come."""
         deadline_s = time.monotonic() + patience_s
         while not is_so():
@@ -174,7 +174,7 @@ class LiveCell:
 
     # -- the service -------------------------------------------------------------------------------------------
 
-    def put_and_get(self, key: bytes = b"probe", value: bytes = b"1", patience_s: float = PATIENCE_S) -> bytes:
+    def put_and_get(self, key: bytes = b"probe", value: bytes = b"1", patience_s: float = TIMEOUT_S) -> bytes:
         """Write and read back through whichever server answers."""
 
         async def both() -> bytes:
@@ -196,7 +196,7 @@ class LiveCell:
             await client.request(payload, wanted)
             client.close()
 
-        asyncio.run(asyncio.wait_for(once(), PATIENCE_S))
+        asyncio.run(asyncio.wait_for(once(), TIMEOUT_S))
 
     def is_silent(self, seconds: float) -> bool:
         """Say whether no server answers a request within `seconds`."""

@@ -22,7 +22,7 @@ from tests.operations.live_cell import LiveCell
 
 pytestmark = pytest.mark.slow
 
-PATIENCE_S = 180.0
+TIMEOUT_S = 180.0
 LYING = MeasuredService(
     "framed",
     (*KEY_VALUE.command[:-1], "tests.operations.lying_service", "--liar", "s1.g1", "--channel", "{channel}"),
@@ -38,7 +38,7 @@ def cell_of(directory: Path, mode: ModeName, service: MeasuredService = KEY_VALU
 
 def wait_for(what: str, is_so: Callable[[], bool]) -> None:
     """Wait for a condition; a server that does not answer fulfils none."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     while True:
         try:
             if is_so():

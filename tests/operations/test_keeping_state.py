@@ -11,7 +11,7 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get
 from replica_manager.protocol.requests import Outcome
-from tests.operations.live_cell import PATIENCE_S, LiveCell, SteadyClient
+from tests.operations.live_cell import TIMEOUT_S, LiveCell, SteadyClient
 from tests.operations.poisonous_service import POISON
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ def read(cell: LiveCell, key: bytes) -> bytes:
             client.close()
             await asyncio.sleep(0)  # the loop closes what it was told to close
 
-    return asyncio.run(asyncio.wait_for(get(), PATIENCE_S))
+    return asyncio.run(asyncio.wait_for(get(), TIMEOUT_S))
 
 
 def kill_domains(cell: LiveCell) -> None:

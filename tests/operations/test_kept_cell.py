@@ -11,7 +11,7 @@ import pytest
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys
 from replica_manager.lab.cleanup import find_marked
-from replica_manager.records.processes import find_keeper
+from replica_manager.records.processes import find_supervisor
 from replica_manager.system.processes import is_alive
 from tests.operations.live_cell import LiveCell, Writers
 
@@ -64,14 +64,14 @@ def test_down_ends_the_keeper_first_and_nobody_comes_back(make_cell: Callable[..
     """Also after `kill -9` of the keeper; `cell up` over a cell that runs starts a new one."""
     cell = make_cell()
     cell.ok("cell", "up")
-    first = find_keeper(cell.paths)
+    first = find_supervisor(cell.paths)
     assert first is not None
     cell.ok("cell", "up")
-    assert find_keeper(cell.paths) == first
+    assert find_supervisor(cell.paths) == first
     os.kill(first.pid, signal.SIGKILL)
     cell.wait("the keeper's end", lambda: not is_alive(first))
     cell.ok("cell", "up")
-    second = find_keeper(cell.paths)
+    second = find_supervisor(cell.paths)
     assert second is not None
     assert second != first
     assert f"end the keeper (process {second.pid})" in cell.ok("cell", "down", "--dry-run")
@@ -86,7 +86,7 @@ def test_up_over_a_part_of_a_cell_has_a_new_keeper_start_the_rest(make_cell: Cal
     """The machine killed a server and the keeper: one command, and nothing that serves is ended."""
     cell = make_cell()
     cell.ok("cell", "up")
-    keeper = find_keeper(cell.paths)
+    keeper = find_supervisor(cell.paths)
     assert keeper is not None
     os.kill(keeper.pid, signal.SIGKILL)
     cell.kill("server 0", "witness 0")
@@ -103,7 +103,7 @@ def test_a_server_whose_certificate_has_run_out_comes_back(make_cell: Callable[.
     """The cell served on for months without a keeper; `cell up` over it has a new one renew what is due."""
     cell = make_cell()
     cell.ok("cell", "up")
-    keeper = find_keeper(cell.paths)
+    keeper = find_supervisor(cell.paths)
     assert keeper is not None
     os.kill(keeper.pid, signal.SIGKILL)
     then = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=91)

@@ -22,7 +22,7 @@ from tests.replica_manager.cli.test_runbook import DOCUMENT
 pytestmark = pytest.mark.slow
 long = pytest.mark.long
 MakeCell = Callable[..., LiveCell]
-EVERYBODY = ("server 0", "server 1", "witness 0")
+ALL_DONORS_ATTEMPT = ("server 0", "server 1", "witness 0")
 FAILING_SYNC = """\
 import errno, os, threading
 def fdatasync(descriptor, real=os.fdatasync):
@@ -118,7 +118,7 @@ def by_hand(cell: LiveCell, *words: str) -> Iterator[None]:
 @pytest.mark.parametrize("witnesses", [1, pytest.param(0, marks=long)])
 def test_a_majority_is_lost(make_cell: MakeCell, witnesses: int) -> None:
     cell, writers = started(make_cell, witnesses=witnesses)
-    cell.kill(*EVERYBODY[: 2 + witnesses])
+    cell.kill(*ALL_DONORS_ATTEMPT[: 2 + witnesses])
     flip_wal(directory(cell, "s1"))
     shutil.rmtree(directory(cell, "w0"), ignore_errors=True)
     said = refusal(cell)
@@ -176,7 +176,7 @@ def test_a_log_is_damaged(make_cell: MakeCell, name: str, damage: str) -> None:
         cell.ok("cell", "down")
         (place / LOG).write_bytes((place / LOG).read_bytes().replace(b"a/i\x93", b"a/i\x92"))
     else:
-        cell.kill(*EVERYBODY)
+        cell.kill(*ALL_DONORS_ATTEMPT)
         flip_wal(place) if damage == "bit in the -wal file" else (place / f"{LOG}-wal").unlink()
     said = follow(cell, "A log is damaged")
     require_all(cell, writers)

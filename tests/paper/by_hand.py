@@ -40,7 +40,7 @@ class AcceptorByHand:
     def __init__(self) -> None:
         self.storage = FakeStableStorage(is_synced=False)
         self.now_ms = 0
-        self._core = Witness.born(Identity(W0, 1), AgreementSettings(), MEMBERS, self.now_ms)
+        self._core = Witness.bootstrap(Identity(W0, 1), AgreementSettings(), MEMBERS, self.now_ms)
         self.persist(self._take())
 
     def ask(self, message: Message) -> list[Message]:

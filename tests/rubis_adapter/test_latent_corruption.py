@@ -23,7 +23,7 @@ from rubis_adapter.tiers.service_processes import DatabaseKind
 
 pytestmark = [pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(1200)]
 
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 REQUESTS = 40
 CONVICTED = "convicted: "
 
@@ -58,7 +58,7 @@ def serve_some(cell: FaultCell, seed: int) -> None:
 
 def until(condition: Callable[[], bool]) -> None:
     """Wait."""
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < end_s
         time.sleep(0.05)
@@ -76,7 +76,7 @@ def corrupt(rubis: NativeRubis, domain: str) -> None:
 def renew(cell: FaultCell, *, is_resilient: bool) -> tuple[list[str], set[str]]:
     """Renew a domain of every server; return the recoveries that it took, by kind, and who was convicted meanwhile."""
     newest = cell.newest_events()
-    recover_and_wait(cell.config, is_resilient=is_resilient, report=say, limit_s=PATIENCE_S)
+    recover_and_wait(cell.config, is_resilient=is_resilient, report=say, limit_s=TIMEOUT_S)
     wait_until_at_rest(cell)
     events = cell.events_since(newest, ("recovery_began", "role_changed"))
     kinds = {
@@ -89,7 +89,7 @@ def renew(cell: FaultCell, *, is_resilient: bool) -> tuple[list[str], set[str]]:
 
 def require_clean(cell: FaultCell, convicted: set[str]) -> None:
     """All states are equal, and nothing is left of who was convicted."""
-    checkpoint = take_checkpoint(cell.config, PATIENCE_S)
+    checkpoint = take_checkpoint(cell.config, TIMEOUT_S)
     assert checkpoint.is_equal
     assert len(checkpoint.digests) == 4
     assert remains_of(cell, sorted(convicted)) == []

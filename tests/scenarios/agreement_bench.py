@@ -27,8 +27,8 @@ class AgreementBench:
         servers = [MemberId.server(number) for number in range(f + 1)]
         witnesses = [MemberId.witness(number) for number in range(f)]
         members = [Identity(member, 1) for member in servers + witnesses]
-        self.nodes = {m: Node.born(Identity(m, 1), settings, members, random.Random(m.number), 0) for m in servers}
-        self.witnesses = {m: Witness.born(Identity(m, 1), settings, members, 0) for m in witnesses}
+        self.nodes = {m: Node.bootstrap(Identity(m, 1), settings, members, random.Random(m.number), 0) for m in servers}
+        self.witnesses = {m: Witness.bootstrap(Identity(m, 1), settings, members, 0) for m in witnesses}
         self.delivered: dict[MemberId, list[Entry | Change]] = {member: [] for member in self.nodes}
         self.is_lost: Lost = lambda _sender, _receiver, _message: False
         self.down: set[MemberId] = set()

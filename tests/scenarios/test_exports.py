@@ -21,7 +21,7 @@ from tests.simulation.fake_domain import FakeDomain
 
 ACTIVE_0, PASSIVE_0, FRESH_0 = (DomainId(f"s0.g{generation}") for generation in (1, 2, 3))
 ACTIVE_1, PASSIVE_1 = (DomainId(f"s1.g{generation}") for generation in (1, 2))
-PATIENCE_MS = 10_000
+TIMEOUT_MS = 10_000
 TOKEN = 77
 
 
@@ -106,7 +106,7 @@ def test_a_file_that_takes_nothing_in_ends_the_export() -> None:
     cell = stored()
     cell.is_file_stuck = True
     export(cell)
-    cell.pass_time(PATIENCE_MS + 200)
+    cell.pass_time(TIMEOUT_MS + 200)
     assert cell.exports_failed == ["the file does not take the state in"]
     assert_nothing_is_open(cell)
 
@@ -165,7 +165,7 @@ def test_a_donor_that_is_silent_is_done_without() -> None:
     cell.muted.add(PASSIVE_1)
     suspect_nobody(cell)
     export(cell)
-    cell.pass_time(PATIENCE_MS + 200)
+    cell.pass_time(TIMEOUT_MS + 200)
     assert_exported(cell, rows)
 
 
@@ -251,7 +251,7 @@ def test_a_lost_answer_of_a_peer_is_asked_for_elsewhere_when_nothing_moves() -> 
     cell.is_lost = is_lost
     export(cell)
     assert cell.exported == []
-    cell.pass_time(2 * PATIENCE_MS + 200)
+    cell.pass_time(2 * TIMEOUT_MS + 200)
     assert_exported(cell, rows)
 
 
@@ -383,7 +383,7 @@ def test_the_end_of_a_point_that_nobody_reads_is_ordered_again_if_it_is_lost() -
     core.take_output()  # the process was about to order it
     cell.pass_time(100)
     assert core.cell.open_point > 0
-    cell.pass_time(PATIENCE_MS)
+    cell.pass_time(TIMEOUT_MS)
     assert_nothing_is_open(cell)
 
 

@@ -26,7 +26,7 @@ from tests.simulation.fake_domain import FakeDomain
 
 ACTIVE_0, PASSIVE_0, FRESH_0 = (DomainId(f"s0.g{generation}") for generation in (1, 2, 3))
 ACTIVE_1, PASSIVE_1, FRESH_1 = (DomainId(f"s1.g{generation}") for generation in (1, 2, 3))
-PATIENCE_MS = 10_000
+TIMEOUT_MS = 10_000
 ROWS = 100
 """Thirteen parts: more than are in flight."""
 
@@ -215,9 +215,9 @@ def test_a_donor_that_does_not_give_its_state_is_suspected_and_another_one_asked
     cell = stored()
     cell.domains[PASSIVE_1].__class__ = GivesNoState
     kill(cell, PASSIVE_0)
-    cell.pass_time(PATIENCE_MS + 1_000)
+    cell.pass_time(TIMEOUT_MS + 1_000)
     assert role(cell, FRESH_0) is Role.PASSIVE
-    cell.pass_time(PATIENCE_MS + 1_000)
+    cell.pass_time(TIMEOUT_MS + 1_000)
     assert cell.cores[0].cell.is_counted(PASSIVE_1)
     assert role(cell, PASSIVE_1) is Role.RETIRED, "replaced by a fresh one"
     assert role(cell, FRESH_1) is Role.PASSIVE
@@ -294,7 +294,7 @@ def test_a_question_for_a_part_that_is_lost_is_asked_again_and_the_fresh_domain_
     cell = cell_whose_own_copy_is_wrong()
     asked = lose(cell, FetchPart, 4)
     kill(cell, PASSIVE_0)
-    cell.pass_time(PATIENCE_MS + 2_000)
+    cell.pass_time(TIMEOUT_MS + 2_000)
     assert len(asked) > 4
     assert role(cell, FRESH_0) in (Role.PASSIVE, Role.ACTIVE)
     assert len(cell.domains[FRESH_0].rows) == ROWS
@@ -420,7 +420,7 @@ def test_a_fresh_domain_that_hangs_is_given_up_and_another_one_booted(start: Cal
     cell = start()
     cell.fresh_domain = boots({FRESH_0: Hangs})
     kill(cell, PASSIVE_0)
-    cell.pass_time(4 * PATIENCE_MS)
+    cell.pass_time(4 * TIMEOUT_MS)
     assert role(cell, FRESH_0) is Role.RETIRED
     assert cell.cores[0].cell.state_point is None
     successor = max(cell.cores[0].feeds, key=lambda name: int(name.split("g")[1]))
@@ -444,7 +444,7 @@ def test_a_point_that_a_former_life_ordered_is_not_taken_for_that_of_a_domain_th
     assert serves(cell)
     cell.finish_boots()
     cell.is_boot_slow = False
-    cell.pass_time(2 * PATIENCE_MS)
+    cell.pass_time(2 * TIMEOUT_MS)
     assert role(cell, FRESH_0) is Role.RETIRED
     assert_repaired(cell, DomainId("s0.g4"), ACTIVE_0)
 
@@ -538,7 +538,7 @@ def test_two_servers_that_need_a_repair_are_repaired_one_after_the_other() -> No
     cell = stored(2)
     cell.pause(DomainId("s2.g2"))
     kill(cell, PASSIVE_0, PASSIVE_1)
-    cell.pass_time(PATIENCE_MS // 2)
+    cell.pass_time(TIMEOUT_MS // 2)
     assert {role(cell, name) for name in (FRESH_0, FRESH_1) if name in cell.cores[0].cell.domains} == {Role.STARTING}
     cell.proceed(DomainId("s2.g2"))
     cell.pass_time(2_000)

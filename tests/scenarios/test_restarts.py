@@ -18,8 +18,8 @@ from replica_manager.core.execution import feed, open_answers
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.lost_domains import BOOT_AGAIN_MS
 from replica_manager.protocol.identifiers import ClientId, DomainId
-from replica_manager.protocol.member_state import Standing
-from replica_manager.protocol.peer_messages import Position, Presence, Relay, Returned
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.peer_messages import Position, Relay, Returned, StatusMessage
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
@@ -221,7 +221,7 @@ def test_where_no_machine_boots_nobody_is_given_up() -> None:
     assert {record.role for record in cell.cores[0].cell.domains.values()} == {Role.ACTIVE, Role.PASSIVE}
     cell.disks.update(RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1)).disks)
     cell.pass_time(BOOT_AGAIN_MS + 2_000)
-    assert [core.standing for core in cell.cores] == [Standing.SERVING] * 2, "they are booted once more"
+    assert [core.standing for core in cell.cores] == [MemberState.SERVING] * 2, "they are booted once more"
     _require_alive(cell)
 
 
@@ -329,10 +329,10 @@ def test_a_learner_is_heard_before_its_departure_is_delivered_here() -> None:
     """It has read that its former self left, this server has not yet: nobody would order its entry a second time."""
     core = LockstepCell().cores[0]
     entry = encode_entry(RepairPoint(["s1.g3"], 0, 1))
-    core.on_peer_message(1, Presence(Standing.LEARNING.value, 0), 0)
+    core.on_peer_message(1, StatusMessage(MemberState.LEARNING.value, 0), 0)
     core.on_peer_message(1, Relay(entry), 0)
     assert entry in core.take_output().proposals
-    core.on_peer_message(1, Presence(Standing.SERVING.value, 0), 0)
+    core.on_peer_message(1, StatusMessage(MemberState.SERVING.value, 0), 0)
     core.on_peer_message(1, Relay(entry), 0)
     assert entry not in core.take_output().proposals
 
@@ -353,13 +353,13 @@ def test_who_hears_that_a_peer_serves_before_it_has_read_the_end_of_the_restart_
     former, _ = _former()
     cell = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1))
     ahead, behind = cell.cores
-    cell.is_unread = lambda server: server == 1 and ahead.standing is Standing.SERVING
+    cell.is_unread = lambda server: server == 1 and ahead.standing is MemberState.SERVING
     with pytest.raises(AssertionError, match="'serving', 'restarting'"):
         cell.come_back()
     assert cell.rejoining == []
     cell.is_unread = lambda _: False
     cell.settle()
-    assert behind.standing is Standing.SERVING
+    assert behind.standing is MemberState.SERVING
     _require_alive(cell)
 
 
@@ -385,7 +385,7 @@ def test_a_cut_while_servers_are_asked_to_skip_a_request_leaves_no_number_open(i
 
 def test_who_reads_its_log_again_does_not_say_whether_a_request_is_open() -> None:
     """It may have been stable here, and answered, before the power went."""
-    core = ManagerCore(core_settings(0, 1), 0, Standing.RETURNING, life=9)
+    core = ManagerCore(core_settings(0, 1), 0, MemberState.RETURNING, life=9)
     for sequence, entry in enumerate(_asked_to_skip()[0], 1):
         core.deliver(sequence, entry)
     ordered = [decode_entry(payload) for payload in core.take_output().proposals]

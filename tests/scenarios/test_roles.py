@@ -213,13 +213,13 @@ def test_l5_of_two_planners_promotions_one_counts() -> None:
 )
 def test_l5_a_role_round_or_membership_entry_overtakes(overtaking: CellEntry | ServerLeft) -> None:
     """Void at or after `seen`; what the proposer had seen does not overtake."""
-    for seen, is_void in ((0, True), (1, False)):
+    for seen, is_obsolete in ((0, True), (1, False)):
         state = CellState(1, 10)
         if isinstance(overtaking, ServerLeft):
             state.apply(1, overtaking)
         else:
             apply(state, overtaking)
-        assert (apply(state, Promote(PASSIVE_1, seen)) == ()) is is_void
+        assert (apply(state, Promote(PASSIVE_1, seen)) == ()) is is_obsolete
 
 
 # -- back to normal, M13 -----------------------------------------------------------------------------------------

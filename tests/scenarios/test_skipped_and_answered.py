@@ -8,8 +8,8 @@ from replica_manager.core.cell.entries import Promote, VersionRaised
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
-from replica_manager.protocol.peer_messages import Presence
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.peer_messages import StatusMessage
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
@@ -41,14 +41,14 @@ def test_who_is_about_to_join_begins_anew_if_it_has_executed_what_is_skipped() -
     cell.order_change(ServerLeft(1, True))
     for domain in (A1, P1):
         del cell.domains[domain]
-    learner = ManagerCore(core_settings(1, 1), cell.now_ms, Standing.LEARNING)
+    learner = ManagerCore(core_settings(1, 1), cell.now_ms, MemberState.LEARNING)
     learner.membership.incarnation = 77
     for sequence, agreed in enumerate(cell.agreed, 1):
         learner.deliver(sequence, agreed)
     learner.take_output()
     cell.cores[1] = learner
-    cell.cores[0].on_peer_message(1, Presence("learning", 0), cell.now_ms)
-    learner.on_peer_message(0, Presence("serving", cell.sequence), cell.now_ms)
+    cell.cores[0].on_peer_message(1, StatusMessage("learning", 0), cell.now_ms)
+    learner.on_peer_message(0, StatusMessage("serving", cell.sequence), cell.now_ms)
     cell.pass_time(20_000)
     assert cell.joins_with is not None
     active = [record.domain for record in cell.cores[0].cell.domains_in(Role.ACTIVE)]

@@ -337,8 +337,8 @@ def test_m3_planted_diverged_votes_that_wait_for_a_clock_are_not_answered_at_onc
 class TrustsWhoWasActivated(Rounds):
     """Planted: `L2` taken out: while an activated domain "will answer", no further round is opened."""
 
-    def is_void(self, stalled: Stalled) -> bool:
-        return bool(self._accepted_at) or super().is_void(stalled)
+    def is_obsolete(self, stalled: Stalled) -> bool:
+        return bool(self._accepted_at) or super().is_obsolete(stalled)
 
 
 def outcomes_when_an_activated_domain_does_not_help(rounds: type[Rounds] = Rounds) -> list[Outcome]:

@@ -14,11 +14,21 @@ from tests.upgrade.recordings import RELEASES, content
 from tests.upgrade.vocabulary import required_inputs, vocabulary
 
 releases = pytest.mark.parametrize("version", RELEASES)
+PROMISED_OF_BENCHMARKS = {
+    "benchmarks.chaos.disk_faults:cut_off",
+    "benchmarks.chaos.disk_faults:fill",
+    "benchmarks.chaos.disk_faults:plug_in_again",
+    "benchmarks.null_cell:measured_cell",
+}
+"""Release 0.1.0 did not install `benchmarks`. Its manual offered these names."""
 
 
 @releases
 def test_python_names_exist_and_accept_the_same_calls(version: int) -> None:
-    broken = broken_names(content(version, "interface")["python"])
+    recorded = content(version, "interface")["python"]
+    assert recorded.keys() >= PROMISED_OF_BENCHMARKS
+    promised = {name for name in recorded if not name.startswith("benchmarks")} | PROMISED_OF_BENCHMARKS
+    broken = broken_names({name: recorded[name] for name in sorted(promised)})
     assert not broken, "\n".join(broken)
 
 

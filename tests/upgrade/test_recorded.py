@@ -25,7 +25,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.state import CellState
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
 from replica_manager.server.storage.snapshots import require_readable
@@ -114,8 +114,8 @@ def test_what_servers_have_written_is_a_memory(version: int) -> None:
                 continue
             storage, own = disk_of(rows), MemberId.server(int(name[1:]))
             require_readable(storage, NEWEST_VERSION)
-            memory = recall(storage, Standing.RETURNING, is_complete=True)
-            assert (memory.standing, memory.objection) == (Standing.RETURNING, "")
+            memory = recall(storage, MemberState.RETURNING, is_complete=True)
+            assert (memory.standing, memory.objection) == (MemberState.RETURNING, "")
             assert memory.identity is not None
             assert memory.identity.member == own
             cell = memory.cell or CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX)

@@ -28,7 +28,7 @@ def vocabulary() -> dict[str, list[str]]:
         "events": texts & set(re.findall(r"`([a-z_]+)`", "".join(re.findall(r"(?m)^\|.*?\|", section("Events"))))),
         "alarms": ALARM_KINDS,
         "metrics": metric_names(render(new_registry(lambda: STATUS)).decode()),
-        "report keys": _dictionary_keys("benchmarks", "replica_manager/control/cli"),
+        "report keys": _dictionary_keys("benchmarks", "replica_manager/cli"),
     }
     return {kind: sorted(set(found)) for kind, found in words.items()}
 

@@ -10,7 +10,7 @@ from replica_manager.lab.network import namespaces
 from replica_manager.protocol.addresses import parse_address
 from rubis_adapter.auction.addresses import SERVLETS
 from tests.vm.vm_cell import VmCell
-from tests.vm.waiting import PATIENCE_S
+from tests.vm.waiting import TIMEOUT_S
 
 
 class AuctionUser:
@@ -23,7 +23,7 @@ class AuctionUser:
         address = parse_address(own.public_address)
         self._http = HTTPConnection(address.host, address.port)
         self._http.sock = namespaces.call_in(
-            cell.clients_place, lambda: socket.create_connection((address.host, address.port), PATIENCE_S)
+            cell.clients_place, lambda: socket.create_connection((address.host, address.port), TIMEOUT_S)
         )
 
     def send(self, page: str) -> None:
@@ -47,7 +47,7 @@ class AuctionUser:
         except BlockingIOError:
             return False
         finally:
-            self._http.sock.settimeout(PATIENCE_S)
+            self._http.sock.settimeout(TIMEOUT_S)
 
     def bid_page(self, item: int, bid: Decimal) -> str:
         """Return the page that stores a bid."""

@@ -14,7 +14,7 @@ from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
 from tests.vm.vm_cell import OperatedCell
-from tests.vm.waiting import PATIENCE_S
+from tests.vm.waiting import TIMEOUT_S
 
 Result = TypeVar("Result")
 Answer = tuple[Outcome, bytes]
@@ -37,7 +37,7 @@ class FramedUsers:
 
     def run(self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run `work` to its end."""
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(TIMEOUT_S)
 
     def enter(self, server: int) -> "User":
         """Return a new user of a server."""
@@ -54,7 +54,7 @@ class FramedUsers:
             self._loop.call_soon_threadsafe(connection.close)
         self.run(_let_others_run())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(PATIENCE_S)
+        self._thread.join(TIMEOUT_S)
         self._loop.close()
 
 
@@ -82,7 +82,7 @@ class User:
 
     def ask(self, payload: bytes) -> bytes:
         """Send the next request and return the reply."""
-        outcome, reply = self.send(payload).result(PATIENCE_S)
+        outcome, reply = self.send(payload).result(TIMEOUT_S)
         assert outcome is Outcome.ANSWERED
         return reply
 

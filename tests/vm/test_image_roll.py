@@ -19,7 +19,7 @@ from images.fault_orders import FaultKind, FaultOrder, key_value_read
 from replica_manager.client.framed_client import ConnectionLost
 from tests.vm.framed_users import User, framed_users
 from tests.vm.vm_cell import VmCell, running, spare_command
-from tests.vm.waiting import BOOT_PATIENCE_S, PATIENCE_S, until
+from tests.vm.waiting import BOOT_PATIENCE_S, TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(5400)]
 
@@ -77,7 +77,7 @@ class Load:
         """End, and insist that nothing has failed."""
         self._is_over.set()
         for thread in self._threads:
-            thread.join(PATIENCE_S)
+            thread.join(TIMEOUT_S)
         assert self.failures == []
         assert self.answered > 2 * PROVING_VOTES
 

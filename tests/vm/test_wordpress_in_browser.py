@@ -15,7 +15,7 @@ from images.catalog import Catalog
 from replica_manager.admin.checkpoint import take_checkpoint
 from tests.replica_manager.intake.certificates import issue
 from tests.vm.vm_cell import OperatedCell, VmCell, running
-from tests.vm.waiting import BOOT_PATIENCE_S, PATIENCE_S, until
+from tests.vm.waiting import BOOT_PATIENCE_S, TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
 
@@ -110,8 +110,8 @@ def _open(browser: Browser, cell: OperatedCell, wrong: list[str]) -> Page:
     """Return a page with cookies of its own; `wrong` collects its errors and falsified pages."""
     origin = f"https://{cell.config.server[0].publish}"
     page = browser.new_page(base_url=origin, ignore_https_errors=True, viewport={"width": 1100, "height": 800})
-    page.set_default_timeout(1000 * PATIENCE_S)
-    expect.set_options(timeout=1000 * PATIENCE_S)
+    page.set_default_timeout(1000 * TIMEOUT_S)
+    expect.set_options(timeout=1000 * TIMEOUT_S)
 
     def check_status(response: Response) -> None:
         if response.status >= 400 or not response.url.removeprefix("blob:").startswith(origin):

@@ -19,7 +19,7 @@ from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.protocol.requests import Outcome
 from tests.vm.framed_users import Answer, FramedUsers, User, framed_users
 from tests.vm.vm_cell import VmCell, running
-from tests.vm.waiting import PATIENCE_S, until
+from tests.vm.waiting import TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -83,7 +83,7 @@ def _converse(cell: VmCell, users: FramedUsers) -> list[Asked]:
     for round_number in range(ROUNDS):
         asked = _ask_all(people, round_number)
         for one in asked:
-            assert one.answer.result(PATIENCE_S) == (Outcome.ANSWERED, one.reply)
+            assert one.answer.result(TIMEOUT_S) == (Outcome.ANSWERED, one.reply)
         everything += asked
     return everything
 

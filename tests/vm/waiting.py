@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 POLL_S = 0.1
-PATIENCE_S = 240.0
+TIMEOUT_S = 240.0
 """For what takes seconds on an idle machine."""
 BOOT_PATIENCE_S = 900.0
 """For the start of a cell of four machines, half a minute on an idle machine."""
@@ -13,7 +13,7 @@ BOOT_PATIENCE_S = 900.0
 Seen = TypeVar("Seen")
 
 
-def until(look: Callable[[], Seen], what: str, patience_s: float = PATIENCE_S) -> Seen:
+def until(look: Callable[[], Seen], what: str, patience_s: float = TIMEOUT_S) -> Seen:
     """Return the first true value of `look`; fail with `what` if there is none in time."""
     deadline_s = time.monotonic() + patience_s
     while True:

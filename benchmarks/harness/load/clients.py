@@ -14,7 +14,7 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 ResultT = TypeVar("ResultT")
 
 
@@ -51,7 +51,7 @@ class Pending:
         """Wait for this."""
         self._future = future
 
-    def result(self, timeout_s: float = PATIENCE_S) -> Answer:
+    def result(self, timeout_s: float = TIMEOUT_S) -> Answer:
         """Wait for the reply.
 
         Raises:
@@ -84,10 +84,10 @@ class CellClients:
     def __exit__(self, *_: object) -> None:
         self._run(self._hang_up())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(PATIENCE_S)
+        self._thread.join(TIMEOUT_S)
         self._loop.close()
 
-    def ask(self, server: int, payload: bytes, timeout_s: float = PATIENCE_S) -> Answer:
+    def ask(self, server: int, payload: bytes, timeout_s: float = TIMEOUT_S) -> Answer:
         """Send one request and wait for its reply.
 
         Raises:
@@ -118,7 +118,7 @@ class CellClients:
         await asyncio.sleep(0)  # the transports end in the loop's next turn
 
     def _run(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(TIMEOUT_S)
 
 
 async def _open(address: Address) -> _Line:

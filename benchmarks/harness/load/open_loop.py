@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections import deque
 
-PATIENCE_S = 1.0
+TIMEOUT_S = 1.0
 """For what is due at the end: a service that goes on takes it in far less, however busy the machine is."""
 POLL_S = 0.01
 
@@ -55,7 +55,7 @@ class Pace:
         """
         self._is_over = True
         self._came_due.set()
-        end_s = time.monotonic() + PATIENCE_S
+        end_s = time.monotonic() + TIMEOUT_S
         while self._due and time.monotonic() < end_s:
             await asyncio.sleep(POLL_S)
         unsent = len(self._due)

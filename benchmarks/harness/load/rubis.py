@@ -21,7 +21,7 @@ from rubis_adapter.client_emulator.transitions import load_mix
 from rubis_adapter.client_emulator.visitor import Visitor
 from rubis_adapter.population.data_sets import data_set as data_set_of
 
-PATIENCE_S = DEFAULT_TIMEOUT_S + 5.0
+TIMEOUT_S = DEFAULT_TIMEOUT_S + 5.0
 """For the last replies."""
 PAUSE_AFTER_FAILURE_S = 0.2
 """Users without think time must not storm a server that is gone."""
@@ -64,7 +64,7 @@ class MixLoad:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         # After an error, or Ctrl-C, nobody wants to know what the last requests came to.
-        self._thread.stop(PATIENCE_S if kind is None else 0.0)
+        self._thread.stop(TIMEOUT_S if kind is None else 0.0)
 
     def require_running(self) -> None:
         """Raise `LoadFailed` if the users have ended."""

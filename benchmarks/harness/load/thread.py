@@ -32,7 +32,7 @@ class Load(Protocol):
         """Begin; returns when requests are about to be sent."""
         ...
 
-    def give_order(self, order: FaultOrder, *, is_for_passive: bool) -> None:
+    def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
         """Have a request of a client order a domain to misbehave; return when it is answered.
 
         Raises:

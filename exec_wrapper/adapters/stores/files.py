@@ -134,7 +134,7 @@ class FileStore:
             self._doubts.pop(edit.path, None)
         _merge(self._doubts, earlier)
 
-    def give_state(self) -> Iterator[bytes]:
+    def snapshot_records(self) -> Iterator[bytes]:
         """Yield a record for each directory, symbolic link and MiB of a file."""
         with self._reporting():
             yield from map(encode_edit, self._tree.read_edits())

@@ -106,7 +106,7 @@ class MariaDbStore:
                 self._replace_tables(records)
             self._set_counters(counters)
 
-    def give_state(self) -> Iterator[bytes]:
+    def snapshot_records(self) -> Iterator[bytes]:
         """See `Store`."""
         with self._errors(), closing(Session(self._socket, self._database)) as session:
             schema = session.schema()

@@ -117,7 +117,7 @@ class PostgreSqlStore:
             self._write(records)
             self._session.query("COMMIT")
 
-    def give_state(self) -> Generator[bytes, None, None]:
+    def snapshot_records(self) -> Generator[bytes, None, None]:
         """See `Store`."""
         with self._errors(), closing(Session(self._socket_directory, self._database)) as session:
             session.read_catalog()
@@ -211,7 +211,7 @@ class PostgreSqlStore:
         The server prints some definitions (CHECK constraints with lists, for one) differently once they have been
         restored from their printed form.  Without this, a replica that took the state would give another.
         """
-        with spooled(self.give_state()) as records:
+        with spooled(self.snapshot_records()) as records:
             self.take_state(records)
 
     def _start_capture(self) -> None:
@@ -240,7 +240,7 @@ class PostgreSqlStore:
         return Change(pack_fields(forward), pack_fields(backward))
 
     def _read_schema_change(self, commands: List[str]) -> Change:
-        with closing(self.give_state()) as state:
+        with closing(self.snapshot_records()) as state:
             records = limit_schema_change(state, ", ".join(commands[:5]))
         self.take_state(iter(records))  # see `_normalize`
         return Change(pack_fields(records), None)

@@ -35,7 +35,7 @@ def state_fields(stores: Mapping[str, Store]) -> Iterator[bytes]:
     """Read the live stores and yield the fields of their state."""
     for name in sorted(stores):
         yield _STORE + name.encode()
-        for record in stores[name].give_state():
+        for record in stores[name].snapshot_records():
             yield _RECORD + record
     yield _END
 

@@ -63,12 +63,12 @@ class Store(Protocol):
         """Apply the `update` or the `undo` of a `Change`.  The next `capture` does not report it."""
         ...
 
-    def give_state(self) -> Iterator[bytes]:
+    def snapshot_records(self) -> Iterator[bytes]:
         """Read the live content and yield it in canonical form, as records of at most about 1 MiB or one row."""
         ...
 
     def take_state(self, records: Iterator[bytes]) -> None:
-        """Replace the whole content, whatever it is, by the records of `give_state`."""
+        """Replace the whole content, whatever it is, by the records of `snapshot_records`."""
         ...
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
@@ -76,7 +76,7 @@ class Store(Protocol):
         ...
 
     def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
-        """Yield the same for the records of `give_state`."""
+        """Yield the same for the records of `snapshot_records`."""
         ...
 
     def dump(self, path: Path) -> None:

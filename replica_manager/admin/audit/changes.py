@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from replica_manager.admin.audit.comparison import lives_of
+from replica_manager.admin.audit.comparison import runs_of
 from replica_manager.protocol.identifiers import DomainId, generation_of, server_of
 from replica_manager.records.audit.chain import Chain
 from replica_manager.records.audit.record import (
@@ -59,7 +59,7 @@ def changes_of(chains: Mapping[int, Chain]) -> Sequence[Change]:
     """Return all changes in the logs, oldest first."""
     found: dict[tuple[object, ...], Change] = {}
     for server, chain in chains.items():
-        for life, records in enumerate(life.records for life in lives_of(chain)):
+        for life, records in enumerate(life.records for life in runs_of(chain)):
             for record in records:
                 if record.kind not in NOTED_KINDS | _OF_THE_LOG:
                     continue
@@ -75,7 +75,7 @@ def changes_of(chains: Mapping[int, Chain]) -> Sequence[Change]:
 def generations_of(chains: Mapping[int, Chain]) -> Mapping[int, Sequence[Generation]]:
     """Return the domains of every server in the present life of the cell, by generation."""
     found: dict[str, Generation] = {}
-    records = [record for chain in chains.values() for record in lives_of(chain)[0].records]
+    records = [record for chain in chains.values() for record in runs_of(chain)[0].records]
     for record in sorted(records, key=lambda one: (_place(one), one.at_us)):
         for domain, role, reason in _roles(record):
             known = found.get(domain)

@@ -24,7 +24,7 @@ Contents = Mapping[bytes, AuditRecord]
 
 
 @dataclass(slots=True)
-class Life:
+class CellRun:
     """What one log says of one life of the cell."""
 
     records: list[AuditRecord] = field(default_factory=list)
@@ -61,12 +61,12 @@ class Life:
         return is_settled and not any(since < position <= through for since, through in self.gaps)
 
 
-def lives_of(chain: Chain) -> Sequence[Life]:
+def runs_of(chain: Chain) -> Sequence[CellRun]:
     """Return the lives of the cell in a log, the present one first; those in which nothing was agreed are left out."""
-    lives = [Life()]
+    lives = [CellRun()]
     for record in chain.records:
-        if record.is_birth:
-            lives.append(Life())
+        if record.is_bootstrap:
+            lives.append(CellRun())
         lives[-1].add(record)
     *former, present = lives
     return [present, *(life for life in reversed(former) if life.positions)]
@@ -79,7 +79,7 @@ def compare(chains: Mapping[int, Chain], now_us: int) -> Sequence[str]:
         chains: by server.
         now_us: wall clock.
     """
-    by_server = {server: lives_of(chain) for server, chain in chains.items()}
+    by_server = {server: runs_of(chain) for server, chain in chains.items()}
     found: list[str] = []
     for index in range(max(map(len, by_server.values()), default=0)):
         lives = {server: lives[index] for server, lives in by_server.items() if index < len(lives)}
@@ -90,7 +90,7 @@ def compare(chains: Mapping[int, Chain], now_us: int) -> Sequence[str]:
     return found
 
 
-def _contradictions(lives: Mapping[int, Life], now_us: int) -> Iterator[str]:
+def _contradictions(lives: Mapping[int, CellRun], now_us: int) -> Iterator[str]:
     for position in sorted({position for life in lives.values() for position in life.positions}):
         covering = [(server, life) for server, life in lives.items() if life.covers(position, now_us)]
         told = {server: life.positions.get(position, {}) for server, life in covering}
@@ -124,7 +124,7 @@ def describe(kind: str, data: Mapping[str, Any]) -> str:
     return kind.replace("_", " ") + ": " + ", ".join(f"{key} {value}" for key, value in data.items())
 
 
-def _early_ends(lives: Mapping[int, Life], closed: Iterable[int], now_us: int) -> Iterator[str]:
+def _early_ends(lives: Mapping[int, CellRun], closed: Iterable[int], now_us: int) -> Iterator[str]:
     ahead = max(lives, key=lambda server: lives[server].newest, default=None)
     if ahead is None:
         return

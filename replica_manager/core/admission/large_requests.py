@@ -10,7 +10,7 @@ from typing import NamedTuple
 from replica_manager.core.admission.admission import Admission
 from replica_manager.core.cell.entries import Request
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.fragmentation import Fragmenting, propose
+from replica_manager.core.fragmentation import Fragmenter, propose
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import UNFRAGMENTED_BYTES_MAX
@@ -27,7 +27,7 @@ class _Turn(NamedTuple):
 class LargeRequests:
     """The queue of one server."""
 
-    def __init__(self, cell: CellState, admission: Admission, fragmenting: Fragmenting, bytes_max: int) -> None:
+    def __init__(self, cell: CellState, admission: Admission, fragmenting: Fragmenter, bytes_max: int) -> None:
         """Let requests of `bytes_max` bytes in all wait."""
         self._cell = cell
         self._admission = admission

@@ -123,7 +123,7 @@ class DomainTable:
         self.records[record.domain] = record._replace(suspicion=reason)
         return DomainSuspected(record.domain, reason)
 
-    def convict(self, record: DomainRecord, reason: str, position: int) -> RoleChanged:
+    def mark_proven_faulty(self, record: DomainRecord, reason: str, position: int) -> RoleChanged:
         """Retire a domain whose votes do not count any more."""
         changed = self.change(record, Role.RETIRED, reason, position)
         self.records[record.domain] = self.records[record.domain]._replace(is_counted=False)
@@ -134,7 +134,7 @@ class DomainTable:
         if record.role is Role.RETIRED:
             self.records[record.domain] = record._replace(is_counted=False)
         else:
-            yield self.convict(record, reason, position)
+            yield self.mark_proven_faulty(record, reason, position)
 
     def note_image(self, record: DomainRecord, image: str, state_format: int) -> None:
         """Note what a domain was booted from."""
@@ -184,7 +184,7 @@ class DomainTable:
             was_retired = record.role is Role.RETIRED
             # What one was retired for before is still what an operator wants to know: a conviction, above all.
             reason = record.reason if was_retired else f"server {server} left"
-            changed = self.convict(record, reason, position)
+            changed = self.mark_proven_faulty(record, reason, position)
             if not was_retired:
                 yield changed
 
@@ -233,3 +233,6 @@ class DomainTable:
         table.records = DomainRecords(DomainRecord(DomainId(name), Role(role), *rest) for name, role, *rest in records)
         table.next_generation = dict(generations)
         return table
+
+    # Alias for release 0.1.0.
+    convict = mark_proven_faulty

@@ -152,7 +152,7 @@ class Poison:
         self._deaths.pop(sequence, None)
         self._first_deaths.pop(sequence, None)
 
-    def give_up_skipping(self) -> list[tuple[int, int, str]]:
+    def abort_skipping(self) -> list[tuple[int, int, str]]:
         """Membership changed, or the cell restarts: who was asked is not who has to consent; return what ended."""
         ended = [(sequence, skipping.token, MEMBERS_CHANGED) for sequence, skipping in sorted(self._skipping.items())]
         self._skipping.clear()
@@ -195,3 +195,6 @@ class Poison:
             assert isinstance(by_number, list)
             poison._first_deaths = {sequence: dict(firsts) for sequence, firsts in by_number}
         return poison
+
+    # Alias for release 0.1.0.
+    give_up_skipping = abort_skipping

@@ -100,7 +100,7 @@ class Recovery:
             return "booting"
         return "filling" if any(not one.is_filled for one in self.renewals) else "switching"
 
-    def give_up(self, renewal: Renewal, reason: str) -> None:
+    def skip_server(self, renewal: Renewal, reason: str) -> None:
         """Go on without a server."""
         self.renewals.remove(renewal)
         self.given_up.append((renewal.server, reason))
@@ -109,6 +109,9 @@ class Recovery:
         """A server is through."""
         self.renewals.remove(renewal)
         self.renewed.append(renewal.server)
+
+    # Alias for release 0.1.0.
+    give_up = skip_server
 
 
 class Recoveries:
@@ -147,7 +150,7 @@ class Recoveries:
             if domain == renewal.old:
                 current.finish(renewal)
             elif domain == renewal.successor:
-                current.give_up(renewal, f"{domain} ended before it could take over")
+                current.skip_server(renewal, f"{domain} ended before it could take over")
             elif domain == renewal.fresh:
                 self._note_fresh_gone(current, renewal)
 
@@ -156,7 +159,7 @@ class Recoveries:
         if renewal.is_leaving:
             return  # it sleeps already; redundancy is repaired as ever
         if current.point or current.place or renewal.boots >= BOOTS_MAX:
-            current.give_up(renewal, f"{renewal.fresh} ended")
+            current.skip_server(renewal, f"{renewal.fresh} ended")
         else:
             renewal.fresh = ""
 
@@ -173,7 +176,7 @@ class Recoveries:
             return
         without = [] if current.point else [one for one in current.renewals if not one.fresh]
         for renewal in without or [one for one in current.renewals if not one.is_filled]:
-            current.give_up(renewal, reason)
+            current.skip_server(renewal, reason)
 
     def interrupt(self, reason: str) -> None:
         """The cell stopped, and every fresh domain with it: a recovery is made up for, a roll-out step repeated."""

@@ -74,7 +74,7 @@ class Revival:
 
 def is_reviving(cell: "CellState") -> bool:
     """Whether this cell boots ended domains again.  The baselines do not: they exist to be measured against."""
-    return cell.version >= FIRST_VERSION_OF_REVIVAL and cell.mode.has_sleepers
+    return cell.version >= FIRST_VERSION_OF_REVIVAL and cell.mode.has_passive_replicas
 
 
 def end_entry(cell: "CellState", domain: DomainId, reason: str, at: int = 0, through: int = 0) -> Stopped:

@@ -43,7 +43,7 @@ class Rounds:
         self._accepted_at: dict[int, int] = {}
         """Number of the round → position of the newest offer accepted in it."""
 
-    def is_void(self, stalled: Stalled) -> bool:
+    def is_obsolete(self, stalled: Stalled) -> bool:
         """Whether something that may end the stall happened after what the proposer had seen.
 
         That is a round for the same number, or an accepted offer for it or a lower one: the domain activated then
@@ -98,3 +98,6 @@ class Rounds:
         rounds._opened_at = dict(opened_at)
         rounds._accepted_at = dict(accepted_at)
         return rounds
+
+    # Alias for release 0.1.0.
+    is_void = is_obsolete

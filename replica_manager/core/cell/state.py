@@ -76,14 +76,14 @@ from replica_manager.core.cell.rounds import Round, Rounds
 from replica_manager.core.cell.settlement import VOIDED_AUTOMATICALLY, Settlement
 from replica_manager.core.cell.state_points import StatePoint
 from replica_manager.core.cell.transitions.faults import (
-    apply_convicted,
+    abort_skips,
     apply_demote,
     apply_offer,
     apply_promote,
+    apply_proven_faulty,
     apply_resolve,
     apply_stalled,
     apply_stopped,
-    give_up_skips,
     maybe_open_round,
 )
 from replica_manager.core.cell.transitions.recovery import (
@@ -241,7 +241,7 @@ class CellState:
     @property
     def has_all_roles(self) -> bool:
         """Whether every live server has a domain to rely on for what its mode needs most: to step in, else to vote."""
-        needed = Role.PASSIVE if self.mode.has_sleepers else Role.ACTIVE
+        needed = Role.PASSIVE if self.mode.has_passive_replicas else Role.ACTIVE
         clean = {record.server for record in self.domains_in(needed) if not record.suspicion}
         return clean == set(self.live_servers)
 
@@ -353,7 +353,7 @@ class CellState:
             case Stalled():
                 return apply_stalled(self, sequence, entry)
             case Convicted():
-                return apply_convicted(self, sequence, entry)
+                return apply_proven_faulty(self, sequence, entry)
             case Suspected(domain=domain, reason=reason):
                 record = self.table.present(domain)
                 is_new = record is not None and not record.suspicion
@@ -475,7 +475,7 @@ class CellState:
         self.recoveries.note_left(server)
         note_left(self, server)
         effects += follow(self, sequence, tuple(effects))
-        return (*effects, *give_up_skips(self), *maybe_open_round(self, sequence))
+        return (*effects, *abort_skips(self), *maybe_open_round(self, sequence))
 
     def _apply_joined(self, sequence: int, server: int, incarnation: int, payload: bytes) -> tuple[Effect, ...]:
         names = msgspec.msgpack.decode(payload, type=tuple[str, ...])
@@ -486,7 +486,7 @@ class CellState:
         self._recompute_thresholds()
         self.roles_changed_at = sequence
         effects.append(MembershipChanged(self.live_servers, self.f_prime, self.threshold, None))
-        return (*effects, *give_up_skips(self), *maybe_open_round(self, sequence))
+        return (*effects, *abort_skips(self), *maybe_open_round(self, sequence))
 
     def load(self, other: "CellState") -> None:
         """Become what `other` is: everybody who holds this state goes on with a snapshot of a peer."""

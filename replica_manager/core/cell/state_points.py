@@ -38,7 +38,7 @@ class StatePoint:
     """In which all of them give it: digests of different formats would never be equal."""
 
     @property
-    def gives_way(self) -> bool:
+    def is_preemptible(self) -> bool:
         """Whether a repair or a recovery may take its place: it serves an operator, they serve the cell."""
         return self.kind in (CHECKPOINT, EXPORT)
 
@@ -73,6 +73,9 @@ class StatePoint:
         assert isinstance(state_format, int)
         names = tuple(map(DomainId, domains))
         return cls(point, kind, tuple(map(DomainId, donors)), token, names, host, attempt, state_format)
+
+    # Alias for release 0.1.0.
+    gives_way = is_preemptible
 
 
 def choose_donors(

@@ -282,7 +282,7 @@ class Feed:
         self.state_point = 0
         return True
 
-    def on_state_given(self, point: int) -> None:
+    def on_snapshot_sent(self, point: int) -> None:
         """The last part of the state at `point` has come."""
         if point == self.state_point:
             self.state_point = 0
@@ -489,3 +489,6 @@ class Feed:
         self.applying_count = len(batch.updates)
         self.cursor = batch.up_to + 1
         return True
+
+    # Alias for release 0.1.0.
+    on_state_given = on_snapshot_sent

@@ -25,9 +25,9 @@ class RequestRecord:
 
     __slots__ = (
         "client",
+        "crashes_tolerated",
         "dead_on",
         "deadly_at",
-        "deaths_borne",
         "failure",
         "first_vote_ms",
         "is_complete",
@@ -78,7 +78,7 @@ class RequestRecord:
         """Position at which the cell learned that a domain ended while it executed this; 0: none has."""
         self.dead_on: frozenset[int] = frozenset()
         """Servers of which a domain may have ended of it."""
-        self.deaths_borne = 0
+        self.crashes_tolerated = 0
         """`f'` when the first of them ended."""
         self.scouts: frozenset[DomainId] = frozenset()
         """Who alone are fed it, while nobody else is left to show whether it kills."""

@@ -83,7 +83,7 @@ class Retention:
 
     def report(self) -> Progress | None:
         """Return what to tell the cell; None: nothing worth an entry."""
-        if not self._cell.mode.has_sleepers:
+        if not self._cell.mode.has_passive_replicas:
             self._requests_held = self._count_requests()
         prefix, durable = self._buffer.prefix, self.durable
         position = max(self._digests, default=0)
@@ -150,7 +150,7 @@ class Retention:
     @property
     def held(self) -> Held:
         """What the slowest domain of this server has everybody keep; of requests as of the last report."""
-        if self._cell.mode.has_sleepers:
+        if self._cell.mode.has_passive_replicas:
             return Held(self._buffer.entry_count, self._buffer.byte_count, "updates")
         return self._requests_held
 
@@ -159,7 +159,7 @@ class Retention:
         values = sum(len(reply) + len(update) for one in waiting for reply, update in one.values.values())
         return Held(len(waiting), values + sum(one.payload_bytes for one in waiting), "requests")
 
-    def laggard(self, entries_max: int, bytes_max: int) -> DomainId | None:
+    def lagging_replica(self, entries_max: int, bytes_max: int) -> DomainId | None:
         """Return the domain for which far more is kept than the bounds allow, if there is one."""
         if not self.held.exceeds(entries_max, bytes_max):
             return None
@@ -168,3 +168,6 @@ class Retention:
             return None
         slowest = min(self._present(), key=lambda feed: feed.needed_from(self._buffer), default=None)
         return None if slowest is None else slowest.domain
+
+    # Alias for release 0.1.0.
+    laggard = lagging_replica

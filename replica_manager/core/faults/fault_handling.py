@@ -161,7 +161,7 @@ class FaultHandling:
             return True
         # One of each server, for the bound counts servers, and a hypervisor that ends may take both its domains along.
         able = list({one.server: one.domain for one in active if one.server not in record.dead_on}.values())
-        allowed = record.deaths_borne + 1 - len(record.dead_on)
+        allowed = record.crashes_tolerated + 1 - len(record.dead_on)
         if allowed > 0 and (able or not active):
             if record.scouted_ms is None and able:
                 record.scouted_ms = now_ms

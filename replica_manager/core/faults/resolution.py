@@ -57,7 +57,7 @@ class Resolving:
             record.dead_on |= {effect.server}
             if not record.deadly_at:
                 # Who took the place of the first one to die must not meet it because a second one died.
-                record.deadly_at, record.deaths_borne = self._cell.sequence, self._cell.f_prime
+                record.deadly_at, record.crashes_tolerated = self._cell.sequence, self._cell.f_prime
 
     def objection_to(self, sequence: int, action: str) -> str:
         """Return why an operator's order would have no effect, as far as this server knows; or an empty text."""

@@ -22,7 +22,7 @@ others down, so that the next one is suspected.
 """
 WAIT_HALVING_MS = 30_000
 """The time that the cell has waited for votes, and that domains have worked, count half after this."""
-PATIENCE_MS = 10_000
+TIMEOUT_MS = 10_000
 """The cell may have waited for so long of late, as `WAIT_HALVING_MS` has it: a quarter of the time, if it goes on."""
 MS_PER_MIB = 200
 """Added to the limit for each full MiB of a request and its result."""
@@ -84,7 +84,7 @@ class StallClock:
         return self._limit_ms(self._waited_ms)
 
     def _limit_ms(self, waited_ms: float) -> int:
-        if waited_ms >= PATIENCE_MS and waited_ms > SLOWNESS_MAX * self._worked_ms:
+        if waited_ms >= TIMEOUT_MS and waited_ms > SLOWNESS_MAX * self._worked_ms:
             return self._start_ms
         longest_ms = max(self._former_lag_ms, max(self._longest_lags_ms.values(), default=0.0))
         return int(min(self._max_ms, max(self._start_ms, LAG_FACTOR * longest_ms)))

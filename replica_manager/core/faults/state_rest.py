@@ -18,7 +18,7 @@ from collections.abc import Collection
 from replica_manager.core.cell.state_points import StatePoint
 from replica_manager.protocol.identifiers import DomainId
 
-PATIENCE_FACTOR = 2
+TIMEOUT_FACTOR = 2
 """A domain may take this many times as long for its state as `T` others."""
 
 
@@ -43,14 +43,14 @@ class StateRest:
         self._missing_count = threshold
         self._began_ms, self._until_ms = now_ms, now_ms + self._limit_ms
 
-    def on_given(self, domain: DomainId, point: int, now_ms: int) -> None:
+    def on_snapshot_complete(self, domain: DomainId, point: int, now_ms: int) -> None:
         """A domain, of whichever server, has given its whole state."""
         if point != self._point or domain not in self._giving:
             return
         self._giving.remove(domain)
         self._missing_count -= 1
         if self._missing_count == 0:
-            enough_ms = self._began_ms + PATIENCE_FACTOR * (now_ms - self._began_ms)
+            enough_ms = self._began_ms + TIMEOUT_FACTOR * (now_ms - self._began_ms)
             self._until_ms = min(self._until_ms, enough_ms)
 
     def end(self, point: int) -> None:
@@ -74,3 +74,6 @@ class StateRest:
     def lag_of(self, lag_ms: int, now_ms: int) -> int:
         """Return how much of a vote's lag behind the first one the domain itself is to blame for."""
         return min(lag_ms, now_ms - self._rested_ms)
+
+    # Alias for release 0.1.0.
+    on_given = on_snapshot_complete

@@ -6,7 +6,7 @@ from itertools import combinations
 
 from agreement.identifiers import MemberId
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import Mode
 from replica_manager.protocol.version import NEWEST_VERSION
 
@@ -22,7 +22,7 @@ class Facts:
 
     own: MemberId
     mode: Mode
-    standing: Standing = Standing.SERVING
+    standing: MemberState = MemberState.SERVING
     is_starting: bool = False
     """Whether its first domains boot, its ports are not open yet, or it has never known a leader."""
     has_left: bool = False
@@ -67,7 +67,7 @@ class Facts:
 def judge(facts: Facts) -> Health:
     """Return the health of the server that knows `facts`."""
     warnings = tuple(Condition(Effect.WARNING, *one) for one in _warnings(facts))
-    if facts.standing is not Standing.SERVING:
+    if facts.standing is not MemberState.SERVING:
         return Health(facts.standing.value, 0, warnings)
     network = _Network(facts)
     gaps = tuple(Condition(Effect.DEGRADED, *one) for one in _gaps(facts, network))
@@ -136,7 +136,7 @@ def _gaps(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
     for one, other in combinations(network.present, 2):
         if not network.is_linked(one, other):
             yield Kind.LINK_MISSING, f"{_name(other)} has no link to {_name(one)}"
-    role = "passive" if facts.mode.has_sleepers else "active"
+    role = "passive" if facts.mode.has_passive_replicas else "active"
     for server in facts.servers:
         if server in facts.lacking:
             yield Kind.REPLICA_MISSING, f"server {server} has no clean {role} replica"

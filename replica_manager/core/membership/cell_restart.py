@@ -20,7 +20,7 @@ from replica_manager.core.faults.resolution import held_data
 from replica_manager.core.membership.lost_domains import LostDomains
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId, server_of
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Returned
 from replica_manager.protocol.roles import DomainRecord, Role
 
@@ -49,7 +49,7 @@ class CellRestart:
         self._requests = requests
         self._buffer = buffer
         self._make_feed = make_feed
-        self._present: dict[int, Standing] = {}
+        self._present: dict[int, MemberState] = {}
         self._delivered: dict[int, int] = {}
         """How far each peer had read the order when it first said what it is now."""
         self._token = 0
@@ -66,9 +66,9 @@ class CellRestart:
         self._begun_at = 0
         """Position of the first order to restart since the last restart that ended."""
 
-    def note_peer(self, server: int, standing: Standing, delivered: int = 0) -> None:
+    def note_peer(self, server: int, standing: MemberState, delivered: int = 0) -> None:
         """A peer says what it is; one that starts once more has lost what it answered."""
-        if standing is Standing.RETURNING:
+        if standing is MemberState.RETURNING:
             self._begin_anew()
             self.lost.forget_peer(server)
         if self._present.get(server) is not standing:
@@ -85,7 +85,7 @@ class CellRestart:
 
     def learning_peers(self) -> set[int]:
         """Return the peers that say that they are learning; that they left may still be on its way here."""
-        return {server for server, standing in self._present.items() if standing is Standing.LEARNING}
+        return {server for server, standing in self._present.items() if standing is MemberState.LEARNING}
 
     def has_missed_the_cell(self) -> bool:
         """Whether a live server serves, and the cell went on without this one.
@@ -100,7 +100,7 @@ class CellRestart:
         ongoing = self._cell.restarting
         if ongoing is not None and ongoing.token == self._answered:
             return False
-        serving = [server for server in self._cell.live_servers if self._present.get(server) is Standing.SERVING]
+        serving = [server for server in self._cell.live_servers if self._present.get(server) is MemberState.SERVING]
         if is_reviving(self._cell):
             # Its domains may have ended in a part of the order that is not read here yet.
             serving = [server for server in serving if self._delivered[server] <= self._cell.sequence]
@@ -109,13 +109,13 @@ class CellRestart:
 
     def serving(self) -> Sequence[int]:
         """Return the peers that say that they serve, whatever this server has read of the order so far."""
-        return [server for server, standing in self._present.items() if standing is Standing.SERVING]
+        return [server for server, standing in self._present.items() if standing is MemberState.SERVING]
 
     @property
     def missing(self) -> list[int]:
         """Return the live servers that have not started again, as far as is known here."""
         others = [server for server in self._cell.live_servers if server != self._server]
-        together = (Standing.RETURNING, Standing.RESTARTING)
+        together = (MemberState.RETURNING, MemberState.RESTARTING)
         return [server for server in others if self._present.get(server) not in together]
 
     @property
@@ -225,7 +225,7 @@ class CellRestart:
         for record in self._requests.records(1):
             if record.sequence > survived:
                 break
-            is_borne = not record.is_held and len(record.dead_on) <= record.deaths_borne
+            is_borne = not record.is_held and len(record.dead_on) <= record.crashes_tolerated
             # What a former restart has settled in doubt was taken for stable then, whoever had lived through it.
             was_in_doubt = record.is_held and record.is_settled
             vouched = shown if was_in_doubt else max(shown, effect.agreed_through)

@@ -31,7 +31,7 @@ class LagSettings:
     """Beyond either bound, a server that has not reached yet what was stable here so long ago is too far behind."""
 
 
-class Laggards:
+class LagMonitor:
     """Watches the other servers of one cell."""
 
     def __init__(self, server: int, settings: LagSettings, cell: CellState, requests: RequestLog) -> None:

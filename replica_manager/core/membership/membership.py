@@ -15,11 +15,12 @@ from replica_manager.core.membership.lost_domains import FIRST_VERSION_THAT_TELL
 from replica_manager.core.membership.reboot import Rebooting
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.recovery.fresh_need import FreshNeed
-from replica_manager.protocol.member_state import Standing
-from replica_manager.protocol.peer_messages import Presence, Relay
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.peer_messages import Relay, StatusMessage
 from replica_manager.protocol.roles import Role
 
-JOIN_AGAIN_MS = RELAY_AGAIN_MS = 1_000
+JOIN_AGAIN_MS = 1_000
+RELAY_AGAIN_MS = 1_000
 ASK_AGAIN_MS = 1_000
 PAUSED_MS = 2_000
 """How long a paused server waits for the `Paused` of the others: one that has crashed orders none."""
@@ -36,7 +37,7 @@ class Membership:
     def __init__(
         self,
         server: int,
-        standing: Standing,
+        standing: MemberState,
         patience_ms: int,
         cell: CellState,
         need: FreshNeed,
@@ -66,7 +67,7 @@ class Membership:
         self._on_learners = on_learners
         self._rebooting = rebooting
         self._now_ms = 0
-        self.learners = {server} if standing is Standing.LEARNING else set()
+        self.learners = {server} if standing is MemberState.LEARNING else set()
         """Servers in no quorum that follow the order, this one perhaps among them: they get what live servers get."""
         self._abandonment = Abandonment(server, patience_ms, cell, self.learners)
         self._has_asked_to_leave = False
@@ -75,18 +76,18 @@ class Membership:
         self._relayed: dict[bytes, None] = {}
         """What others were asked to order and have not ordered yet, in order."""
         self._relay_at_ms = 0
-        need.is_joining = standing is Standing.LEARNING
+        need.is_joining = standing is MemberState.LEARNING
 
     @property
     def is_coming_back(self) -> bool:
         """Whether it is not known yet what becomes of this server's memory and domains."""
-        return self.standing in (Standing.RETURNING, Standing.RESTARTING)
+        return self.standing in (MemberState.RETURNING, MemberState.RESTARTING)
 
     @property
     def is_current(self) -> bool:
         """Whether this server has read the order up to the present, or at least up to where a serving peer was."""
-        if self.standing is not Standing.LEARNING:
-            return self.standing is Standing.SERVING
+        if self.standing is not MemberState.LEARNING:
+            return self.standing is MemberState.SERVING
         through = self._need.former_lives_through
         return through is not None and self._cell.sequence >= through and not self._cell.is_live(self._server)
 
@@ -98,7 +99,7 @@ class Membership:
         """Whether a peer says that it learns: it may have read that its former self left before this server has."""
         return server in self._restart.learning_peers()
 
-    def _stand(self, standing: Standing, output: CoreOutput) -> None:
+    def _stand(self, standing: MemberState, output: CoreOutput) -> None:
         former, self.standing = self.standing, standing
         output.has_new_standing = True
         self._say_presence_to_all(output)
@@ -106,33 +107,33 @@ class Membership:
 
     # -- peers -------------------------------------------------------------------------------------------------
 
-    def say_presence(self, server: int, output: CoreOutput) -> None:
+    def send_status(self, server: int, output: CoreOutput) -> None:
         """Tell a peer what this server is: once per connection, and when it has changed."""
-        output.sends.append((server, Presence(self.standing.value, self._cell.sequence)))
-        if self.standing is Standing.RESTARTING and self._cell.version >= FIRST_VERSION_THAT_TELLS:
+        output.sends.append((server, StatusMessage(self.standing.value, self._cell.sequence)))
+        if self.standing is MemberState.RESTARTING and self._cell.version >= FIRST_VERSION_THAT_TELLS:
             output.sends.append((server, self._restart.report()))
 
     def _say_presence_to_all(self, output: CoreOutput) -> None:
         for server in sorted(self._cell.members):
             if server != self._server:
-                self.say_presence(server, output)
+                self.send_status(server, output)
 
     def maybe_ask(self, now_ms: int, output: CoreOutput) -> None:
         """Who does not serve says so again and again: what is said back may be lost, and this server waits for it."""
-        if self.standing is not Standing.SERVING and now_ms >= self._ask_at_ms:
+        if self.standing is not MemberState.SERVING and now_ms >= self._ask_at_ms:
             self._ask_at_ms = now_ms + ASK_AGAIN_MS
             self._say_presence_to_all(output)
 
-    def on_presence(self, server: int, standing: Standing, delivered: int, output: CoreOutput) -> None:
+    def on_status_message(self, server: int, standing: MemberState, delivered: int, output: CoreOutput) -> None:
         """A peer says what it is, and how far it had read the order then.
 
         What former lives of this server did is ordered before that, or on its way.
         """
         self._restart.note_peer(server, standing, delivered)
-        if standing is Standing.SERVING and self._need.former_lives_through is None:
+        if standing is MemberState.SERVING and self._need.former_lives_through is None:
             self._need.former_lives_through = delivered
-        if standing is not Standing.SERVING and self.standing is Standing.SERVING:
-            self.say_presence(server, output)
+        if standing is not MemberState.SERVING and self.standing is MemberState.SERVING:
+            self.send_status(server, output)
         self._note_learners()
 
     def on_peer_down(self, server: int) -> None:
@@ -144,7 +145,7 @@ class Membership:
         """Whoever learns and is not live (any more) gets what live servers get."""
         self.learners.clear()
         self.learners.update(self._restart.learning_peers().difference(self._cell.live_servers))
-        if self.standing is Standing.LEARNING:
+        if self.standing is MemberState.LEARNING:
             # Even where the order, as far as it is read here, has this server among the live ones: in a former life.
             self.learners.add(self._server)
         self._on_learners()
@@ -155,9 +156,9 @@ class Membership:
         """A server left or joined."""
         own = self._cell.members[self._server]
         # A learner reads of its former lives too, in which it joined, or was there from the start.
-        if self.standing is Standing.LEARNING and own.is_live and own.incarnation == self.incarnation:
+        if self.standing is MemberState.LEARNING and own.is_live and own.incarnation == self.incarnation:
             self._need.is_joining = False
-            self._stand(Standing.SERVING, output)
+            self._stand(MemberState.SERVING, output)
             # What nobody has ordered for this server it orders itself: a domain may have ended since it was named.
             output.proposals.extend(self._relayed)
             self._relayed.clear()
@@ -172,7 +173,7 @@ class Membership:
 
     def relay(self, output: CoreOutput) -> None:
         """Have others order what a server in no quorum cannot."""
-        if self.standing is not Standing.LEARNING:
+        if self.standing is not MemberState.LEARNING:
             return
         wanted = [payload for payload in output.proposals if isinstance(decode_entry(payload), RELAYED)]
         self._relayed.update(dict.fromkeys(wanted))
@@ -190,7 +191,7 @@ class Membership:
 
     def _relay_again(self, now_ms: int, output: CoreOutput) -> None:
         """A message may be lost, its receiver may end before it forwards it; an entry that comes twice is void."""
-        if self._relayed and self.standing is Standing.LEARNING and now_ms >= self._relay_at_ms:
+        if self._relayed and self.standing is MemberState.LEARNING and now_ms >= self._relay_at_ms:
             self._relay_at_ms = now_ms + RELAY_AGAIN_MS
             self._send_to_one(self._relayed, output)
 
@@ -206,9 +207,9 @@ class Membership:
             return
         if self._restart.has_missed_the_cell():
             output.must_rejoin = True
-        if self.standing is Standing.RETURNING and self._restart.is_together:
-            self._stand(Standing.RESTARTING, output)
-        if self.standing is Standing.RESTARTING:
+        if self.standing is MemberState.RETURNING and self._restart.is_together:
+            self._stand(MemberState.RESTARTING, output)
+        if self.standing is MemberState.RESTARTING:
             self._restart.maybe_begin(now_ms, self._cell.sequence + 1, output)
             self._restart.see_to_lost(now_ms, output)
             if self._cell.restarting is not None:
@@ -219,9 +220,9 @@ class Membership:
         is_ours = self._restart.on_restarted(effect, output)
         data = {"settled_through": effect.settled_through, "cursors": dict(effect.cursors)}
         output.events.append(NamedEvent("cell_restarted", data))
-        if self.standing is not Standing.RESTARTING or not is_ours or self._server not in self._cell.live_servers:
+        if self.standing is not MemberState.RESTARTING or not is_ours or self._server not in self._cell.live_servers:
             return False
-        self._stand(Standing.SERVING, output)
+        self._stand(MemberState.SERVING, output)
         return True
 
     # -- going -------------------------------------------------------------------------------------------------
@@ -229,7 +230,7 @@ class Membership:
     def maybe_leave(self, output: CoreOutput) -> None:
         """A server none of whose domains can vote counts as crashed, unless it is the last one (`L3`)."""
         live = self._cell.live_servers
-        if self._has_asked_to_leave or self.standing is not Standing.SERVING:
+        if self._has_asked_to_leave or self.standing is not MemberState.SERVING:
             return
         if live == (self._server,) or self._server not in live:
             return
@@ -244,7 +245,7 @@ class Membership:
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
         """A tick of a server that serves or learns."""
         self._now_ms = now_ms
-        if self.standing is Standing.SERVING:
+        if self.standing is MemberState.SERVING:
             self._abandonment.on_timer(now_ms, output)
             if is_reviving(self._cell):
                 self.maybe_leave(output)
@@ -261,4 +262,8 @@ class Membership:
         if paused_ms is None:
             return
         if self._cell.revival.paused.keys() >= set(self._cell.live_servers) or now_ms - paused_ms >= PAUSED_MS:
-            self._stand(Standing.RETURNING, output)
+            self._stand(MemberState.RETURNING, output)
+
+    # Aliases for release 0.1.0.
+    say_presence = send_status
+    on_presence = on_status_message

@@ -115,7 +115,7 @@ class Booting:
         fresh.booted_ordered_ms = 0
         current = self._cell.state_point
         if not fresh.is_spare or (self._settings.is_immediate and need.is_there):
-            if current is None or current.gives_way or (current.kind, current.host) == (REPAIR, self._server):
+            if current is None or current.is_preemptible or (current.kind, current.host) == (REPAIR, self._server):
                 self.order_point(fresh, now_ms, output)
         elif not recoveries.debt:
             self._discard(fresh, now_ms, output)

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from replica_manager.core.transfer.deadlines import GivingPace
+from replica_manager.core.transfer.deadlines import TransferDeadline
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.protocol.identifiers import DomainId
@@ -29,7 +29,7 @@ class FreshDomain:
     """Points that were tried before the one that counts now."""
     vote: StateVote | None = None
     """On the state that it gets."""
-    pace: GivingPace | None = None
+    pace: TransferDeadline | None = None
     """Of those who give theirs."""
     filling: Filling | None = None
     is_ready_ordered: bool = False

@@ -160,7 +160,7 @@ class ProactiveRecovery:
 
     def _maybe_order_point(self, current: Recovery, now_ms: int, output: CoreOutput) -> None:
         point = self._cell.state_point
-        if current.point or not current.is_booted or (point is not None and not point.gives_way):
+        if current.point or not current.is_booted or (point is not None and not point.is_preemptible):
             return
         if self._may_order(("point", current.number), now_ms):
             output.proposals.append(encode_entry(RecoveryPoint(RECOVERY, self._cell.sequence, current.number)))

@@ -43,13 +43,13 @@ from replica_manager.core.recovery.learner_watch import LearnerWatch
 from replica_manager.core.transfer.agreed_parts import (
     EXCEEDED,
     ask_for_parts,
-    convict,
     has_open_dissent,
     is_exceeded,
-    may_still_give,
+    mark_proven_faulty,
+    may_still_send,
     take_part,
 )
-from replica_manager.core.transfer.deadlines import FILL_FACTOR, GivingPace
+from replica_manager.core.transfer.deadlines import FILL_FACTOR, TransferDeadline
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.transfer.state_vote import StateVote
@@ -127,7 +127,7 @@ class Repair:
             self._buffer.restart_at(point.point - 1)
         fresh.vote, fresh.pace, fresh.filling = (
             StateVote(point),
-            GivingPace(now_ms, self._settings.patience_ms, FILL_FACTOR),
+            TransferDeadline(now_ms, self._settings.patience_ms, FILL_FACTOR),
             None,
         )
         fresh.is_abort_ordered = False
@@ -175,7 +175,7 @@ class Repair:
         if is_exceeded(vote, cell, output):
             self._try_again(fresh, EXCEEDED, output)
             return
-        convict(vote, cell, output)
+        mark_proven_faulty(vote, cell, output)
         if fresh.failure:
             return  # what still comes tells who is wrong, and is no further failure
         # Half a state cannot be taken back.  A recovery that ends early costs a boot ahead; a repair that does, time.
@@ -280,7 +280,7 @@ class Repair:
             return True  # for ever: it is about to be given up
         if vote.point.kind != RECOVERY:
             return has_open_dissent(vote, self._cell)
-        return any(may_still_give(domain, self._cell) for domain in vote.missing)
+        return any(may_still_send(domain, self._cell) for domain in vote.missing)
 
     # -- ends --------------------------------------------------------------------------------------------------
 
@@ -306,7 +306,7 @@ class Repair:
         """A domain is suspected: if it has not given its state, nobody waits for it any more."""
         vote = None if self._need.fresh is None else self._need.fresh.vote
         if vote is not None and domain in vote.point.donors and not vote.is_exceeded:
-            convict(vote, self._cell, output)
+            mark_proven_faulty(vote, self._cell, output)
 
     def on_filled(self, domain: DomainId, output: CoreOutput) -> None:
         """The cell knows that a fresh domain of this server, which waits for its role, holds its state."""
@@ -393,7 +393,7 @@ class Repair:
         moved = (
             fresh.attempt,
             fresh.is_ordered,
-            fresh.pace.movement(fresh.vote, fresh.filling, now_ms) if fresh.vote and fresh.pace else None,
+            fresh.pace.progress(fresh.vote, fresh.filling, now_ms) if fresh.vote and fresh.pace else None,
             self._cell.open_point,
         )
         if moved != self._moved:
@@ -432,12 +432,12 @@ class Repair:
         elif filling.waits_for_votes:
             self._suspect_missing(fresh, output)
             self._try_again(fresh, "states do not come in time", output)
-        elif not filling.waits_for_giver:
+        elif not filling.waits_for_sender:
             self._try_again(fresh, "the fresh domain does not take its state in", output)
         elif filling.has_tried_all:
             self._try_again(fresh, "no copy of the agreed state can be read", output)
         else:
-            filling.change_giver()
+            filling.change_sender()
             self._advance(fresh, output)
 
     def _suspect_missing(self, fresh: FreshDomain, output: CoreOutput) -> None:
@@ -457,5 +457,5 @@ class Repair:
         vote = fresh.vote
         if vote is None or vote.is_exceeded:
             return False
-        awaited = [donor for donor in vote.missing if may_still_give(donor, self._cell)]
+        awaited = [donor for donor in vote.missing if may_still_send(donor, self._cell)]
         return bool(awaited) and all(self._may_be_cancelled(donor, vote) for donor in awaited)

@@ -38,7 +38,7 @@ def _is_heard(domain: DomainId, cell: CellState) -> bool:
     return int(server_of(domain)) in cell.live_servers
 
 
-def convict(vote: StateVote, cell: CellState, output: CoreOutput) -> None:
+def mark_proven_faulty(vote: StateVote, cell: CellState, output: CoreOutput) -> None:
     """Have everybody retired who gave something else than what is agreed, and of whom that can be said by now."""
     assert not vote.is_exceeded, "those who are agreed may be the liars"
     point = vote.point.point
@@ -57,12 +57,12 @@ def _is_open(vote: StateVote, cell: CellState, dissenter: DomainId) -> bool:
     """Whether more than `f'` may still turn out to differ; a suspected donor, which may never answer, is left out."""
     index = vote.first_difference(dissenter)
     assert index is not None
-    silent = [domain for domain in vote.silent_at(index) if may_still_give(domain, cell)]
+    silent = [domain for domain in vote.silent_at(index) if may_still_send(domain, cell)]
     dissent = sum(1 for domain in vote.dissenters() if _is_heard(domain, cell))
     return bool(silent) and dissent + len(silent) > cell.f_prime
 
 
-def may_still_give(donor: DomainId, cell: CellState) -> bool:
+def may_still_send(donor: DomainId, cell: CellState) -> bool:
     """Whether a donor that has not given its state is waited for."""
     record = cell.table.present(donor)
     return record is not None and not record.suspicion
@@ -84,5 +84,5 @@ def take_part(filling: Filling, part: Part, output: CoreOutput) -> bool:
     # Not what its domain gave: the disk that kept it is to blame, or its size is not what it was.
     data = {"point": part.point, "domain": part.domain, "part": part.index}
     output.events.append(NamedEvent("state_part_damaged", data))
-    filling.change_giver()
+    filling.change_sender()
     return False

@@ -10,7 +10,7 @@ domain that takes the agreed state in has some times as long: it is as much to b
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.state_vote import StateVote
 
-PATIENCE_FACTOR = 2
+TIMEOUT_FACTOR = 2
 """A domain may take this many times as long for its state as the first one that is whole."""
 SLOWEST_FACTOR = 10
 """So many times the patience with a standstill, or the time of the first whole state, may all of it take."""
@@ -18,7 +18,7 @@ FILL_FACTOR = 10
 """Databases index what they take in: measured, twice as long as to give it."""
 
 
-class GivingPace:
+class TransferDeadline:
     """The giving of states at one point."""
 
     def __init__(self, now_ms: int, patience_ms: int, fill_factor: int | None = None) -> None:
@@ -40,12 +40,12 @@ class GivingPace:
         """Nobody can give anything yet."""
         self._began_ms = now_ms
 
-    def movement(self, vote: StateVote, filling: Filling | None, now_ms: int) -> tuple[object, ...]:
+    def progress(self, vote: StateVote, filling: Filling | None, now_ms: int) -> tuple[object, ...]:
         """Return what differs from the last time if states still come, and go into `filling`, as they should."""
         if not vote.has_whole_state:
             self._patient_until_ms = None
         elif self._patient_until_ms is None:
-            self._patient_until_ms = self._began_ms + PATIENCE_FACTOR * (now_ms - self._began_ms)
+            self._patient_until_ms = self._began_ms + TIMEOUT_FACTOR * (now_ms - self._began_ms)
         if vote.has_any_whole and self._gives_until_ms is None:
             longest_ms = max(self._patience_ms, now_ms - self._began_ms)
             self._gives_until_ms = self._began_ms + SLOWEST_FACTOR * longest_ms
@@ -58,3 +58,6 @@ class GivingPace:
         is_moving = is_filled_in_time if vote.is_whole else is_patient
         filled = filling.moved if filling is not None and is_moving else 0
         return vote.missing, vote.part_count if is_patient else 0, filled
+
+    # Alias for release 0.1.0.
+    movement = progress

@@ -22,12 +22,12 @@ from replica_manager.core.output import CoreOutput, ExportFailed, NamedEvent
 from replica_manager.core.transfer.agreed_parts import (
     EXCEEDED,
     ask_for_parts,
-    convict,
     has_open_dissent,
     is_exceeded,
+    mark_proven_faulty,
     take_part,
 )
-from replica_manager.core.transfer.deadlines import GivingPace
+from replica_manager.core.transfer.deadlines import TransferDeadline
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.transfer.state_vote import StateVote
@@ -38,7 +38,7 @@ from replica_manager.protocol.roles import Role
 
 FILE = DomainId("file")
 """Takes the place of the fresh domain of a repair."""
-EVERYBODY = 1
+ALL_DONORS_ATTEMPT = 1
 """The attempt at which every domain gives its state, and the last one."""
 
 
@@ -55,7 +55,7 @@ class Export:
         """Of the export under way; 0: none."""
         self._attempt = 0
         self._vote: StateVote | None = None
-        self._pace = GivingPace(0, settings.patience_ms)
+        self._pace = TransferDeadline(0, settings.patience_ms)
         self.filling: Filling | None = None
         """What the file gets, once a part is agreed on."""
         self.service_time_us = 0
@@ -127,7 +127,7 @@ class Export:
         """A point was delivered."""
         is_own = (point.kind, point.host, point.token) == (EXPORT, self._server, self._token)
         if is_own and point.attempt == self._attempt:
-            self._vote, self._pace = StateVote(point), GivingPace(self._looked_ms, self._settings.patience_ms)
+            self._vote, self._pace = StateVote(point), TransferDeadline(self._looked_ms, self._settings.patience_ms)
             self.service_time_us = self._cell.last_timestamp_us
 
     def on_state_digests(self, report: StateDigests, output: CoreOutput) -> None:
@@ -154,7 +154,7 @@ class Export:
         if is_exceeded(vote, cell, output):
             self._try_again(EXCEEDED, output)
             return
-        convict(vote, cell, output)
+        mark_proven_faulty(vote, cell, output)
         if isinstance(outcome, Diverged | Exceeded):
             self._try_again("the states that were given differ, or are too few", output)
         elif vote.agreed:
@@ -205,7 +205,7 @@ class Export:
             self._end(output)
 
     def _try_again(self, reason: str, output: CoreOutput) -> None:
-        if self._attempt >= EVERYBODY:
+        if self._attempt >= ALL_DONORS_ATTEMPT:
             self._fail(reason, output)
             return
         self._attempt += 1
@@ -227,7 +227,7 @@ class Export:
             self._pace.wait(now_ms)
         moved = (
             self._attempt,
-            None if vote is None else self._pace.movement(vote, filling, now_ms),
+            None if vote is None else self._pace.progress(vote, filling, now_ms),
         )
         if moved != self._moved or is_waiting:
             self._moved, self._moved_ms = moved, now_ms
@@ -241,10 +241,10 @@ class Export:
             self._fail("its position was not ordered in time", output)
         elif filling is None or filling.waits_for_votes or self._has_open_dissent:
             self._try_again("states do not come in time", output)
-        elif not filling.waits_for_giver:
+        elif not filling.waits_for_sender:
             self._fail("the file does not take the state in", output)
         elif filling.has_tried_all:
             self._try_again("no copy of the agreed state can be read", output)
         else:
-            filling.change_giver()
+            filling.change_sender()
             self._advance(filling, output)

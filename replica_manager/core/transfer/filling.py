@@ -62,7 +62,7 @@ class Filling:
         self.moved = 0
         """Grows with every part that comes or is consumed; if it stands still, something is wrong."""
 
-    def giver_of(self, index: int) -> DomainId:
+    def sender_of(self, index: int) -> DomainId:
         """Return whose copy of a part is asked for next."""
         holders = self._copies(index)
         return holders[self.changes % len(holders)]
@@ -79,14 +79,14 @@ class Filling:
         """Parts that the service has consumed, of how many that are agreed on."""
         return self._consumed, len(self._digests)
 
-    def change_giver(self) -> None:
+    def change_sender(self) -> None:
         """What was asked for does not come: ask another copy, for everything that has not arrived."""
         self.changes += 1
         self._asked = min([self._handed + len(self._arrived), *self._missing()])
         self._givers.clear()
 
     @property
-    def waits_for_giver(self) -> bool:
+    def waits_for_sender(self) -> bool:
         """Whether parts were asked for and have not come; else it is the fresh domain that takes nothing in."""
         return bool(self._missing())
 
@@ -103,7 +103,7 @@ class Filling:
         last = min(len(self._digests), self._consumed + PARTS_IN_FLIGHT)
         indexes = [index for index in range(self._asked, last) if index not in self._arrived]
         self._asked = max(self._asked, last)
-        asked = {index: self.giver_of(index) for index in indexes}
+        asked = {index: self.sender_of(index) for index in indexes}
         self._givers.update(asked)
         return list(asked.items())
 
@@ -157,3 +157,8 @@ class Filling:
         self.is_set = True
         self.moved += 1
         return True
+
+    # Aliases for release 0.1.0.
+    giver_of = sender_of
+    change_giver = change_sender
+    waits_for_giver = waits_for_sender

@@ -23,7 +23,7 @@ def cut(network: str, direction: str) -> None:
     install_filter(cut_rules(network, direction))
 
 
-def mend() -> None:
+def heal_partitions() -> None:
     """Remove all cuts in the calling thread's namespace; idempotent.
 
     Raises:

@@ -11,20 +11,20 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.network.cell_network import network_of
 from replica_manager.lab.supervisor.key_renewal import keep_renewed
-from replica_manager.lab.supervisor.supervisor import Keeper, Report
+from replica_manager.lab.supervisor.supervisor import Report, Supervisor
 from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.system.signals import end_signals
 
-KEEPER = -1
+SUPERVISOR = -1
 """Stands where an event names its server: the keeper is none."""
 
 
 @contextlib.asynccontextmanager
-async def keeper_events(config: Config) -> AsyncIterator[Report]:
+async def supervisor_events(config: Config) -> AsyncIterator[Report]:
     """Give what records the keeper's events until the end of the block."""
-    log = EventLog(KEEPER, lambda: time.time_ns() // 1000, EventFile(CellPaths.of(config).keeper_event_file))
+    log = EventLog(SUPERVISOR, lambda: time.time_ns() // 1000, EventFile(CellPaths.of(config).supervisor_event_file))
     hook = AlarmHook(config.alarm, config.cell.name, log) if config.alarm.command else None
 
     def report(kind: str, data: Mapping[str, Any]) -> None:
@@ -47,8 +47,8 @@ async def keep(config: Config) -> int:
 
     Returns the exit code.
     """
-    async with keeper_events(config) as report:
-        keeper = Keeper(config, network_of(config), report)
+    async with supervisor_events(config) as report:
+        keeper = Supervisor(config, network_of(config), report)
         for number in (signal.SIGINT, *end_signals()):
             asyncio.get_running_loop().add_signal_handler(number, keeper.stop)
         renewing = asyncio.create_task(keep_renewed(config, report))

@@ -56,7 +56,7 @@ class RestartDelay:
         return DELAY_S_MIN * min(DELAY_S_MAX / DELAY_S_MIN, factor)
 
 
-class Keeper:
+class Supervisor:
     """Watches the members of one cell; for one event loop."""
 
     def __init__(

@@ -63,7 +63,7 @@ class AuditRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return content_of(self.kind, self.data)
 
     @property
-    def is_birth(self) -> bool:
+    def is_bootstrap(self) -> bool:
         """Whether a new cell begins here, whose positions begin anew."""
         return self.kind == LOG_OPENED and self.data.get("standing") == BORN
 
@@ -71,6 +71,9 @@ class AuditRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return a number of the evidence; 0 if there is none: the file may have been changed by anybody."""
         value = self.data.get(key)
         return value if isinstance(value, int) else 0
+
+    # Alias for release 0.1.0.
+    is_birth = is_bootstrap
 
 
 class Line(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ from replica_manager.core.cell.copies import copies, has_enough_without
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import DomainRecord, Role
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.replica import ReplicaServer
@@ -22,7 +22,7 @@ EFFECT_S = 10.0
 """An order that has shown no effect in this time had none: a round or a change of members came first."""
 
 
-class OperatorOrders:
+class OperatorCommands:
     """Orders to one running server."""
 
     def __init__(self, server: ReplicaServer, leave: Callable[[], None]) -> None:
@@ -84,7 +84,7 @@ class OperatorOrders:
             raise RequestRefused("bad_request", f"kind is {LIGHTWEIGHT} or {RESILIENT}")
         self._require_serving()
         mode = self._server.core.cell.mode
-        if not mode.has_sleepers:
+        if not mode.has_passive_replicas:
             reason = f'mode = "{mode.name}" has no passive domains, and so no proactive recovery'
             raise RequestRefused("no_effect", reason, "it is a baseline, to be measured against")
         asked, token = self._server.core.recovery.asked, self._server.order_recovery(str(kind))
@@ -152,7 +152,7 @@ class OperatorOrders:
 
     def _require_serving(self) -> None:
         standing = self._server.core.standing
-        if standing is not Standing.SERVING:
+        if standing is not MemberState.SERVING:
             raise RequestRefused("not_ready", f"this server is {standing.value}", "wait until it serves")
 
     def _domain(self, parameters: dict[str, Any], *roles: Role) -> DomainRecord:

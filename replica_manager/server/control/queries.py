@@ -12,7 +12,7 @@ from replica_manager.config.key_files import member_files
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import events_handler
 from replica_manager.server.control.status import cell_report, domain_reports, explanation
@@ -149,7 +149,7 @@ class ServerHandlers:
     async def checkpoint(self, _parameters: dict[str, Any]) -> dict[str, Any]:
         """Order a checkpoint and wait until every domain has given its state."""
         standing = self._server.core.standing
-        if standing is not Standing.SERVING:
+        if standing is not MemberState.SERVING:
             # What it orders nobody takes, and nobody would end the waiting.
             raise RequestRefused("not_ready", f"this server is {standing.value}", "wait until it serves")
         return await self._server.checkpoint()

@@ -15,10 +15,10 @@ from replica_manager.core.voting.split_votes import VOID, is_disputed
 from replica_manager.core.voting.voter import Contradiction
 from replica_manager.hypervisor.interface import DomainObservation
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import DomainRecord, Role
 
-COMING_BACK = (Standing.RETURNING, Standing.RESTARTING)
+COMING_BACK = (MemberState.RETURNING, MemberState.RESTARTING)
 
 
 def cell_report(core: ManagerCore) -> dict[str, Any]:

@@ -208,7 +208,7 @@ class AuditLog:
             self._file.close()
 
     def _learn(self, record: AuditRecord) -> None:
-        if record.is_birth:
+        if record.is_bootstrap:
             self._forget_former_cell()
         elif record.kind == ROLES_READ:
             self._known.newest = max(self._known.newest, record.number_in("through"))

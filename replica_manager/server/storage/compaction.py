@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from agreement.storage import Write
 from replica_manager.core.cell.state import CellState
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.storage.snapshots import delete_checkpoints_before, put_checkpoint
 
 
@@ -45,7 +45,7 @@ class LogKeeping:
         They are woken for updates: large requests that change nothing would let the log grow for hours meanwhile.
         """
 
-    def next_step(self, cell: CellState, standing: Standing, durable_here: int, log_bytes: int) -> LogStep | None:
+    def next_step(self, cell: CellState, standing: MemberState, durable_here: int, log_bytes: int) -> LogStep | None:
         """Return what is to be done now: a new checkpoint, or the log cut where every domain's disk covers it (A4).
 
         Args:
@@ -58,7 +58,7 @@ class LogKeeping:
             if log_bytes - self._compacted_bytes >= 2 * self._interval_bytes:
                 self.wanted_on_disk = self._written
             # Of a learner the cell expects nothing yet; but when it has joined its domains come back by its own log.
-            is_covered = self._written <= cell.durable_all or standing is Standing.LEARNING
+            is_covered = self._written <= cell.durable_all or standing is MemberState.LEARNING
             return self._compact() if is_covered and self._written <= durable_here else None
         is_long = log_bytes - self._compacted_bytes >= self._interval_bytes
         if not self._is_writing and (is_long or cell.sequence - self._compacted >= self._interval_entries):

@@ -13,16 +13,16 @@ from agreement.storage import StableStorage
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.health.outage import NOT_SYNCED
 from replica_manager.protocol.large_values import ValueBuffer, view_of
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.storage.snapshots import read_checkpoint
 
 EMPTY = "the log is empty"
 
 
-class Memory(NamedTuple):
+class StartState(NamedTuple):
     """What a server starts with."""
 
-    standing: Standing
+    standing: MemberState
     identity: Identity | None = None
     """Whose log is there, to be read by agreement alone; None: nobody's that may be used."""
     cell: CellState | None = None
@@ -31,7 +31,7 @@ class Memory(NamedTuple):
     """Why a server that was to return with its memory cannot."""
 
 
-def recall(storage: StableStorage, standing: Standing, *, is_complete: bool) -> Memory:
+def recall(storage: StableStorage, standing: MemberState, *, is_complete: bool) -> StartState:
     """Return with what a server starts that was to start as `standing`.
 
     Without its complete memory it takes part as somebody new, or not at all (`S4`).
@@ -41,19 +41,19 @@ def recall(storage: StableStorage, standing: Standing, *, is_complete: bool) -> 
         standing: what was wanted; only `RETURNING` needs a memory.
         is_complete: whether nothing of what was relied on can be missing.
     """
-    if standing is not Standing.RETURNING:
-        return Memory(standing)
+    if standing is not MemberState.RETURNING:
+        return StartState(standing)
     if next(storage.scan(PREFIX, PREFIX_END), None) is None:
-        return Memory(Standing.LEARNING, objection=EMPTY)
+        return StartState(MemberState.LEARNING, objection=EMPTY)
     if not is_complete:
-        return Memory(Standing.LEARNING, objection=NOT_SYNCED)
+        return StartState(MemberState.LEARNING, objection=NOT_SYNCED)
     identity = read_head(storage).identity
     if identity is None:
-        return Memory(Standing.LEARNING, objection="the log is nobody's")
+        return StartState(MemberState.LEARNING, objection="the log is nobody's")
     try:
-        return Memory(standing, identity, read_checkpoint(storage))
+        return StartState(standing, identity, read_checkpoint(storage))
     except LookupError as error:
-        return Memory(Standing.LEARNING, objection=str(error))
+        return StartState(MemberState.LEARNING, objection=str(error))
 
 
 def read_log(storage: StableStorage, buffer: ValueBuffer) -> Iterator[tuple[bytes, bytes]]:

@@ -15,7 +15,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import ExportFailed
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.state_disk import StateFileWriter
 from replica_manager.records.state_files.state_file import StateHead
@@ -104,7 +104,7 @@ class StateExport:
             RequestRefused: it cannot be; nothing was written.
         """
         path = self._path(parameters)
-        if self._core.standing is not Standing.SERVING:
+        if self._core.standing is not MemberState.SERVING:
             raise RequestRefused("not_ready", f"this server is {self._core.standing.value}", "wait until it serves")
         if self._writer is not None:
             raise RequestRefused("under_way", f"this server exports to {self._writer.path}", "see spare status")

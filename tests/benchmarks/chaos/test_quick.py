@@ -19,7 +19,7 @@ from replica_manager.system.processes import find_processes
 pytestmark = [pytest.mark.netns, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(900)]
 
 KINDS = 17
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 
 
 def chaos(directory: Path, file: str, *words: str) -> "subprocess.CompletedProcess[str]":
@@ -69,7 +69,7 @@ def test_ctrl_c_in_the_middle_leaves_nothing(tmp_path: Path) -> None:
     lines = iter(process.stderr.readline, "")
     assert any("shown by" in line for line in lines)
     process.send_signal(signal.SIGINT)
-    rest = process.communicate(timeout=PATIENCE_S)[1]
+    rest = process.communicate(timeout=TIMEOUT_S)[1]
     assert process.returncode == ExitCode.INTERRUPTED, rest
     assert not [name for name in namespaces.names() if "chaos-quick" in name]
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()

@@ -23,7 +23,7 @@ from replica_manager.protocol.modes import mode_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 ROOT = Path(__file__).parents[3]
-PATIENCE_S = 240.0
+TIMEOUT_S = 240.0
 WORDS = (
     "bench", "run", "--part", "load", "--service", "key-value", "--mode", "alone", "--mode", "spare",
     "--rounds", "2", "--session-s", "1", "--timeline-s", "2", "--saturating-clients", "4",
@@ -50,7 +50,7 @@ def start(directory: Path, *more: str) -> "subprocess.Popen[str]":
 def bench(directory: Path, *more: str) -> tuple[str, str]:
     """Run the command to its end; return what it printed and what it told meanwhile."""
     with start(directory, *more) as process:
-        output, told = process.communicate(timeout=PATIENCE_S)
+        output, told = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 0, told
     return output, told
 
@@ -82,7 +82,7 @@ def test_an_interrupted_run_goes_on_with_the_same_command_and_measures_nothing_t
         assert process.stderr is not None
         assert any(f"2/{POINTS} " in line for line in process.stderr)
         process.send_signal(number)
-        process.communicate(timeout=PATIENCE_S)
+        process.communicate(timeout=TIMEOUT_S)
     if number is signal.SIGINT:
         assert process.returncode == ExitCode.INTERRUPTED
         assert not traces(directory)
@@ -112,13 +112,13 @@ def test_cells_that_a_killed_run_has_left_are_taken_down_also_if_nobody_needs_th
         # Now the long session of SPARE alone is missing.
         assert any("3/4 " in line for line in process.stderr)
         process.kill()
-        process.communicate(timeout=PATIENCE_S)
+        process.communicate(timeout=TIMEOUT_S)
     assert any("crash-key-value" in line for line in traces(directory))
     with start(directory, *words) as process:
         assert process.stderr is not None
         assert any("starting spare-key-value" in line for line in process.stderr)
         assert not any("crash-key-value" in line for line in traces(directory))
-        process.communicate(timeout=PATIENCE_S)
+        process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 0
     assert not traces(directory)
 
@@ -147,7 +147,7 @@ def check_report(directory: Path, runs: int) -> None:
 def test_a_directory_in_memory_is_refused_and_not_made() -> None:
     place = Path(f"/dev/shm/spare-evaluation-{os.getpid()}")
     with start(place) as process:
-        _, complaints = process.communicate(timeout=PATIENCE_S)
+        _, complaints = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == ExitCode.ERROR
     assert "writes would cost nothing" in complaints
     assert not place.exists()

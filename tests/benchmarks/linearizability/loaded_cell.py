@@ -15,7 +15,7 @@ from replica_manager.protocol.addresses import parse_address
 REQUESTS_BEFORE = 250
 """Replies before it happens."""
 REQUESTS_MAX = 550
-PATIENCE_S = 180.0
+TIMEOUT_S = 180.0
 KEYS = 5
 
 
@@ -36,7 +36,7 @@ async def _load_and_hurt(cell: NullCell, path: Path, hurt: Callable[[NullCell], 
         [(address.host, address.port) for address in map(parse_address, cell.addresses)],
         clients=clients,
         keys=KEYS,
-        session_s=PATIENCE_S,
+        session_s=TIMEOUT_S,
         requests_max=REQUESTS_MAX,
         pause_s=0.005,
     )

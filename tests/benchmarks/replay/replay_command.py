@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-PATIENCE_S = 900.0
+TIMEOUT_S = 900.0
 """For what takes a minute on an idle machine."""
 
 
@@ -21,7 +21,7 @@ class ReplayCommand:
 
     def result(self) -> dict[str, Any]:
         """Wait for its end; return its report, which is one of equality."""
-        output, _ = self._process.communicate(timeout=PATIENCE_S)
+        output, _ = self._process.communicate(timeout=TIMEOUT_S)
         assert self._process.returncode == 0, output
         report: dict[str, Any] = json.loads(self._report.read_text())
         assert report["is_equal"], output

@@ -16,7 +16,7 @@ from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, R
 from replica_manager.protocol.requests import Outcome
 from tests.replica_manager.client.false_server import Behaviour, FalseServer, Honest, Peer, never
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 QUICK = FailoverSettings(deadline_ms=20_000, attempt_ms=100, hangup_ms=300, connect_ms=500)
 
 
@@ -30,7 +30,7 @@ def run(behaviours: list[Behaviour], scenario: Callable[..., Coroutine[Any, Any,
         settings = options.get("settings", QUICK)
         client = FailoverClient(addresses, settings, generator=random.Random(1), on_note=notes.append)
         try:
-            async with asyncio.timeout(PATIENCE_S), client:
+            async with asyncio.timeout(TIMEOUT_S), client:
                 await scenario(client, servers)
         finally:
             for server in servers:

@@ -18,7 +18,7 @@ import pytest
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.protocol.addresses import Address
-from tests.replica_manager.client.web_cell import PATIENCE_S, WebCell, restarted_server, spare_proxy, web_cell
+from tests.replica_manager.client.web_cell import TIMEOUT_S, WebCell, restarted_server, spare_proxy, web_cell
 from tests.replica_manager.intake.certificates import issue
 
 pytestmark = pytest.mark.slow
@@ -81,7 +81,7 @@ def get(address: Address, target: str, tls: ssl.SSLContext | None = None, **head
 def status_of_head_alone(address: Address, request_bytes: int) -> bytes:
     """Announce a request of so many bytes in all, and send none of its body."""
     head = b"PUT /a HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: %8d\r\n\r\n"
-    with socket.create_connection(address, PATIENCE_S) as link:
+    with socket.create_connection(address, TIMEOUT_S) as link:
         link.sendall(head % (request_bytes - len(head % 0)))
         return link.recv(4096).split(b" ")[1]
 

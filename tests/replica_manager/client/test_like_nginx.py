@@ -25,7 +25,7 @@ from exec_wrapper.adapters.http_exchange import accepts_connections
 from replica_manager.protocol.addresses import Address
 from tests.replica_manager.client.request_forms import FILE_MODIFIED_S, FORMS, Form, get
 from tests.replica_manager.client.test_front_door_cell import until
-from tests.replica_manager.client.web_cell import PATIENCE_S, spare_proxy, web_cell
+from tests.replica_manager.client.web_cell import TIMEOUT_S, spare_proxy, web_cell
 
 pytestmark = pytest.mark.slow
 
@@ -105,7 +105,7 @@ class Replies:
 
 
 def ask(address: Address, form: Form) -> list[Reply]:
-    with socket.create_connection(address, PATIENCE_S) as link, link.makefile("rb") as stream:
+    with socket.create_connection(address, TIMEOUT_S) as link, link.makefile("rb") as stream:
         link.sendall(form.sent)
         if form.after_continue:
             assert stream.readline() + stream.readline() == b"HTTP/1.1 100 Continue\r\n\r\n"

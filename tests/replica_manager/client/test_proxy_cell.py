@@ -15,7 +15,7 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.requests import Outcome
 from tests.replica_manager.client.web_cell import (
-    PATIENCE_S,
+    TIMEOUT_S,
     Proxy,
     WebCell,
     browse,
@@ -83,7 +83,7 @@ class Crowd:
 
     async def answer_more(self, count: int) -> None:
         """Wait until so many more are answered."""
-        wanted, deadline_s = self.answered + count, time.monotonic() + PATIENCE_S
+        wanted, deadline_s = self.answered + count, time.monotonic() + TIMEOUT_S
         while self.answered < wanted:
             assert time.monotonic() < deadline_s, "the crowd is not answered any more"
             await asyncio.sleep(0.02)
@@ -98,7 +98,7 @@ async def tokens_of(address: Address) -> list[bytes]:
 
 async def until_told(proxy: Proxy, *words: str) -> None:
     """Wait until the proxy has said all these."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     while not all(word in proxy.lines for word in words):
         assert time.monotonic() < deadline_s, proxy.lines
         await asyncio.sleep(0.02)
@@ -153,7 +153,7 @@ def test_both_servers_are_killed_in_turn_and_no_client_notices(cell: WebCell, pr
 
 async def until_state(cell: WebCell, servers: list[int], key: str, value: object) -> None:
     """Wait until these servers say this of themselves."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     while True:
         try:
             statuses = [await asyncio.to_thread(cell.status, server) for server in servers]

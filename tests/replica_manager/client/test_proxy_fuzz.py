@@ -19,7 +19,7 @@ from tests.fuzz.mutations import Mutator
 from tests.replica_manager.client.false_server import FalseServer, Honest, Peer
 from tests.replica_manager.client.web_cell import browse
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 REQUEST_BYTES_MAX = 10_000
 CONNECTIONS_MAX = 100
 SETTINGS = FailoverSettings(attempt_ms=100, hangup_ms=300, backoff_ms=1, backoff_ms_max=5)
@@ -32,7 +32,7 @@ async def proxied(
     addresses = [await server.open() for server in servers]
     loop = asyncio.get_running_loop()
     try:
-        async with asyncio.timeout(PATIENCE_S), FailoverClient(addresses, SETTINGS) as client:
+        async with asyncio.timeout(TIMEOUT_S), FailoverClient(addresses, SETTINGS) as client:
             listener = HttpListener(
                 ProxyPort(client, loop.call_soon),
                 REQUEST_BYTES_MAX,

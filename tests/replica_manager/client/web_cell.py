@@ -22,7 +22,7 @@ from replica_manager.lab.up import bring_up
 from replica_manager.protocol.addresses import Address, parse_address
 
 ROOT = Path(__file__).resolve().parents[3]
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 
 TEMPLATE = """[cell]
 name = "web-{pid}"
@@ -75,7 +75,7 @@ def restarted_server(cell: "WebCell", server: int) -> Iterator[int]:
         yield process.pid
     finally:
         process.terminate()
-        process.wait(PATIENCE_S)
+        process.wait(TIMEOUT_S)
 
 
 @contextmanager
@@ -145,7 +145,7 @@ class Proxy:
     def end(self, number: signal.Signals = signal.SIGTERM) -> int:
         """End it by a signal; return its exit code."""
         self.process.send_signal(number)
-        return self.process.wait(PATIENCE_S)
+        return self.process.wait(TIMEOUT_S)
 
 
 @contextmanager
@@ -165,12 +165,12 @@ def spare_proxy(file: Path, *options: str, host: str = "127.0.0.1") -> Iterator[
     finally:
         if process.poll() is None:
             process.kill()
-        process.wait(PATIENCE_S)
+        process.wait(TIMEOUT_S)
 
 
 def until_listening(proxy: Proxy) -> None:
     """Wait for its first line."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     while "listening for HTTP" not in proxy.lines:
         assert proxy.process.poll() is None, proxy.lines
         assert time.monotonic() < deadline_s, proxy.lines
@@ -187,7 +187,7 @@ class Browser:
     async def ask(self, method: bytes, target: bytes, head: bytes = b"") -> tuple[int, bytes]:
         """Send a request; return status and body of the reply."""
         self._writer.write(b"%s %s HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n%s\r\n" % (method, target, head))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             reply_head = await self._reader.readuntil(b"\r\n\r\n")
             lengths = [int(line[15:]) for line in reply_head.split(b"\r\n") if line.startswith(b"Content-Length:")]
             if not lengths:

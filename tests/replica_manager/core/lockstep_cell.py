@@ -49,7 +49,7 @@ def core_settings(
 ) -> CoreSettings:
     """Small bounds for tests."""
     mode = mode_of(mode_name, f)
-    feed = replace(feed, has_updates=mode.has_sleepers)
+    feed = replace(feed, has_updates=mode.has_passive_replicas)
     faults = replace(faults, extra_active=mode.extra_active(faults.extra_active))
     return CoreSettings(
         server=server,
@@ -66,7 +66,7 @@ def core_settings(
         faults=faults,
         watch=WatchSettings(applied_timeout_ms=5_000, state_timeout_ms=5_000, execution_limit_ms=20_000),
         repair=RepairSettings(
-            is_immediate=is_repairing and mode.has_sleepers,
+            is_immediate=is_repairing and mode.has_passive_replicas,
             patience_ms=10_000,
             feed=feed,
             domains_to_join=len(mode.first_roles),

@@ -10,9 +10,9 @@ from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.settings import CoreSettings
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName
-from replica_manager.protocol.peer_messages import Presence
+from replica_manager.protocol.peer_messages import StatusMessage
 from tests.replica_manager.core.lockstep_cell import LockstepCell, core_settings
 from tests.simulation.fake_domain import FakeDomain
 
@@ -69,7 +69,7 @@ class RestartedCell(LockstepCell):
         self.order.extend(self._tail)
         for _ in range(limit_ms // 50):
             self.tick(50)
-            if all(core.standing is Standing.SERVING for core in self.cores):
+            if all(core.standing is MemberState.SERVING for core in self.cores):
                 return
         raise AssertionError(f"servers are {[core.standing.value for core in self.cores]}")
 
@@ -90,7 +90,7 @@ class RestartedCell(LockstepCell):
             for peer in range(len(self.cores)):
                 if peer != server:
                     self.cores[peer].on_peer_message(
-                        server, Presence(core.standing.value, core.cell.sequence), self.now_ms
+                        server, StatusMessage(core.standing.value, core.cell.sequence), self.now_ms
                     )
 
     def _serve(self, core: ManagerCore, output: CoreOutput) -> None:
@@ -114,7 +114,7 @@ def _recalled(settings: CoreSettings, agreed: Sequence[Entry | Change], base: in
     cell = CellState(settings.mode.f, CLIENTS_MAX, mode=settings.mode.name)
     for sequence, entry in enumerate(agreed[:base], 1):
         cell.apply(sequence, entry)
-    core = ManagerCore(settings, 0, Standing.RETURNING, CellState.decode(cell.encode()), life)
+    core = ManagerCore(settings, 0, MemberState.RETURNING, CellState.decode(cell.encode()), life)
     for sequence, entry in enumerate(agreed[base:], base + 1):
         core.deliver(sequence, entry)
     return core

@@ -6,8 +6,8 @@ from replica_manager.core.cell.state import encode_joiners
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
-from replica_manager.protocol.peer_messages import Position, Presence
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.peer_messages import Position, StatusMessage
 from tests.replica_manager.core.lockstep_cell import core_settings
 
 OWN, PEER = 1, 0
@@ -16,7 +16,7 @@ FORMER_LIFE, THIS_LIFE = 77, 78
 
 def learner() -> ManagerCore:
     """Return server 1, which knows nothing."""
-    core = ManagerCore(core_settings(OWN, 1), 0, Standing.LEARNING)
+    core = ManagerCore(core_settings(OWN, 1), 0, MemberState.LEARNING)
     core.membership.incarnation = THIS_LIFE
     return core
 
@@ -33,10 +33,10 @@ def test_a_join_of_a_former_life_makes_nobody_serve() -> None:
     core.deliver(1, ServerLeft(OWN, False))
     core.deliver(2, join(FORMER_LIFE, 3))
     core.deliver(3, ServerLeft(OWN, False))
-    assert core.standing is Standing.LEARNING
+    assert core.standing is MemberState.LEARNING
     assert OWN in core.membership.learners
     core.deliver(4, join(THIS_LIFE, 5))
-    assert core.standing is Standing.SERVING
+    assert core.standing is MemberState.SERVING
     assert OWN not in core.membership.learners
 
 
@@ -56,23 +56,23 @@ def test_what_nobody_has_ordered_for_a_learner_it_orders_itself_once_it_serves()
 
 
 def test_who_was_there_from_the_start_and_reads_that_another_one_left_goes_on_learning() -> None:
-    core = ManagerCore(core_settings(OWN, 2), 0, Standing.LEARNING)
+    core = ManagerCore(core_settings(OWN, 2), 0, MemberState.LEARNING)
     core.membership.incarnation = THIS_LIFE
     core.deliver(1, ServerLeft(2, False))
-    assert core.standing is Standing.LEARNING
+    assert core.standing is MemberState.LEARNING
 
 
 def presences(output: CoreOutput) -> list[tuple[int, str]]:
     """Return what a core tells others about itself."""
-    return [(server, message.standing) for server, message in output.sends if isinstance(message, Presence)]
+    return [(server, message.standing) for server, message in output.sends if isinstance(message, StatusMessage)]
 
 
 def test_who_serves_answers_one_that_asks_again() -> None:
     """What was said when the link came up may be lost, and a server that returned would wait for it for ever."""
     core = ManagerCore(core_settings(PEER, 1), 0)
-    core.on_peer_message(OWN, Presence(Standing.RETURNING.value, 0), 0)
+    core.on_peer_message(OWN, StatusMessage(MemberState.RETURNING.value, 0), 0)
     assert presences(core.take_output()) == [(OWN, "serving")]
-    core.on_peer_message(OWN, Presence(Standing.SERVING.value, 1), 0)
+    core.on_peer_message(OWN, StatusMessage(MemberState.SERVING.value, 1), 0)
     assert presences(core.take_output()) == []
 
 
@@ -81,7 +81,7 @@ def test_only_peers_that_say_so_take_entries_of_a_learner() -> None:
     core = learner()
     core.deliver(1, ServerLeft(PEER, False))
     assert core.restart.serving() == []
-    core.on_peer_message(PEER, Presence(Standing.SERVING.value, 1), 0)
+    core.on_peer_message(PEER, StatusMessage(MemberState.SERVING.value, 1), 0)
     assert core.restart.serving() == [PEER]
 
 
@@ -90,7 +90,7 @@ def test_a_learner_begins_once_it_has_read_what_its_peer_had_read_even_if_nobody
     core = learner()
     core.deliver(1, ServerLeft(OWN, False))
     core.on_peer_message(PEER, Position(2, 2), 0)
-    core.on_peer_message(PEER, Presence(Standing.SERVING.value, 2), 0)
+    core.on_peer_message(PEER, StatusMessage(MemberState.SERVING.value, 2), 0)
     core.on_timer(1000)
     assert core.take_output().boots == []
     core.deliver(2, Entry(PEER, 1, 1, encode_entry(Suspected("s0.g2", "it is slow", 1))))
@@ -102,6 +102,6 @@ def test_a_peer_that_does_not_serve_tells_nothing_of_former_lives() -> None:
     """A learner may itself be behind what this server's former lives have done."""
     core = learner()
     core.deliver(1, ServerLeft(OWN, False))
-    core.on_peer_message(PEER, Presence(Standing.LEARNING.value, 1), 0)
+    core.on_peer_message(PEER, StatusMessage(MemberState.LEARNING.value, 1), 0)
     core.on_timer(1000)
     assert core.take_output().boots == []

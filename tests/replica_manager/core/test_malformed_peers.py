@@ -15,9 +15,9 @@ from exec_wrapper.protocol.wire import WrapperHello
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import FetchResult, PeerMessage, StableNotice, Votes
-from replica_manager.protocol.version import ProgramTooOld
+from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
 from replica_manager.server.ordering.agreement_driver import AgreementDriver
@@ -36,10 +36,10 @@ from tests.simulation.fake_storage import FakeStableStorage
 class OneServer:
     """The shell of server 0 with a real node, on a network in memory."""
 
-    def __init__(self, standing: Standing = Standing.SERVING) -> None:
+    def __init__(self, standing: MemberState = MemberState.SERVING) -> None:
         self.events = EventLog(0, lambda: 0)
         self.stopped: list[str] = []
-        self.outdated: list[ProgramTooOld] = []
+        self.outdated: list[ReleaseTooOld] = []
         self.network = FakePeerNetwork()
         self.server = server = ReplicaServer(
             ManagerCore(core_settings(0, 1), 0, standing),
@@ -53,7 +53,7 @@ class OneServer:
             PeerMessage, handler, lambda peer_handler: self.network.transport(S0, peer_handler)
         )
         members = [Identity(member, 1) for member in (S0, S1, W0)]
-        node = Node.born(members[0], AgreementSettings(), members, random.Random(1), monotonic_ms())
+        node = Node.bootstrap(members[0], AgreementSettings(), members, random.Random(1), monotonic_ms())
         self.driver = AgreementDriver(
             node,
             FakeStableStorage(),

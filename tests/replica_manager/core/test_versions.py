@@ -25,8 +25,8 @@ from replica_manager.core.cell.state import CellState, encode_joiners
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.version_upgrade import VersionRaising
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
-from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, ProgramTooOld
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, ReleaseTooOld
 from replica_manager.server.storage.snapshots import put_checkpoint, put_version, read_checkpoint, require_readable
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_storage import FakeStableStorage
@@ -157,29 +157,29 @@ def test_at_version_1_the_state_has_the_bytes_that_it_always_had() -> None:
 # -- who cannot go on ------------------------------------------------------------------------------------------------
 
 
-def held_back(standing: Standing = Standing.SERVING, cell: CellState | None = None) -> ManagerCore:
+def held_back(standing: MemberState = MemberState.SERVING, cell: CellState | None = None) -> ManagerCore:
     """Return a server that may speak version 1 only, as a program that knows no other one."""
     return ManagerCore(replace(core_settings(1, 1), newest_version=1), 0, standing, cell)
 
 
 def test_a_server_that_reads_in_the_order_that_the_cell_speaks_what_it_does_not_ends() -> None:
     """By an error of its own, with both versions."""
-    with pytest.raises(ProgramTooOld, match="the agreed order is of version 2, and this program goes up to version 1"):
+    with pytest.raises(ReleaseTooOld, match="the agreed order is of version 2, and this program goes up to version 1"):
         held_back().deliver(1, Entry(0, 1, 1, encode_entry(RAISED)))
 
 
 def test_a_server_starts_with_no_state_of_a_newer_version() -> None:
     """Of its own disk, or of a peer."""
     state = order(CellState(1, 10), RAISED)
-    with pytest.raises(ProgramTooOld, match="on the disk"):
-        held_back(Standing.RETURNING, state)
-    with pytest.raises(ProgramTooOld, match="of a peer"):
-        held_back(Standing.LEARNING).install_snapshot(1, state)
+    with pytest.raises(ReleaseTooOld, match="on the disk"):
+        held_back(MemberState.RETURNING, state)
+    with pytest.raises(ReleaseTooOld, match="of a peer"):
+        held_back(MemberState.LEARNING).install_snapshot(1, state)
 
 
 def test_a_cell_state_that_a_newer_program_wrote_is_refused_before_anything_else_in_it_is_read() -> None:
     control = [["whatever"], 1, 2, 3, 4, NEWEST_VERSION + 1, {"new": "things"}]
-    with pytest.raises(ProgramTooOld, match=f"version {NEWEST_VERSION + 1}"):
+    with pytest.raises(ReleaseTooOld, match=f"version {NEWEST_VERSION + 1}"):
         CellState.decode(msgspec.msgpack.encode([control, b"", b""]))
 
 
@@ -189,7 +189,7 @@ def test_a_log_that_a_newer_program_wrote_is_refused() -> None:
     require_readable(storage, OLDEST_VERSION)
     storage.write([put_version(2), put_checkpoint(0, order(CellState(1, 10), RAISED))])
     require_readable(storage, 2)
-    with pytest.raises(ProgramTooOld, match="the log on the disk is of version 2"):
+    with pytest.raises(ReleaseTooOld, match="the log on the disk is of version 2"):
         require_readable(storage, 1)
     assert read_checkpoint(storage) is None, "the log begins with the cell"
 

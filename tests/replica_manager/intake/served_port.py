@@ -11,7 +11,7 @@ from replica_manager.intake.http_listener import HttpListener
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 REQUEST_BYTES_MAX = 10_000
 CONNECTIONS_MAX = 4
 ResultT = TypeVar("ResultT")
@@ -120,12 +120,12 @@ class Client:
 
     async def receive(self, byte_count: int) -> bytes:
         """Return exactly so many bytes."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return await self.reader.readexactly(byte_count)
 
     async def line(self) -> bytes:
         """Return a line without its end."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return (await self.reader.readuntil(b"\r\n"))[:-2]
 
     async def reply(self) -> tuple[int, dict[bytes, bytes], bytes]:
@@ -140,7 +140,7 @@ class Client:
     async def rest(self) -> bytes:
         """Return everything up to the end of the connection, which a reset ends too."""
         data = b""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             try:
                 while piece := await self.reader.read(65536):
                     data += piece
@@ -157,7 +157,7 @@ class Client:
 
 async def until(condition: Callable[[], bool]) -> None:
     """Poll until `condition` holds."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline_s, "waited too long"
         await asyncio.sleep(0.002)

@@ -28,7 +28,7 @@ from replica_manager.records.processes import ProcessRecords
 
 pytestmark = [pytest.mark.disk, pytest.mark.slow]
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 SIZE_MIB = 64
 SPARE = (sys.executable, "-m", "replica_manager")
 FILE = """\
@@ -79,13 +79,13 @@ class Cell:
     def spare(self, *arguments: str) -> str:
         """Run a command of the operator; return what it said."""
         command = [*SPARE, "-c", str(self.file), *arguments]
-        done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=PATIENCE_S)
+        done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=TIMEOUT_S)
         assert done.returncode == 0, done.stderr
         return done.stderr
 
     def leaves_nothing(self) -> bool:
         """Wait until no mount and no loop device of the cell is left; the kernel frees devices by and by."""
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while str(self.file.parent) in _mounts() + _loop_files():
             if time.monotonic() > deadline:
                 return False

@@ -22,13 +22,13 @@ from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.open_answers import SPOOLED_BYTES_LIMIT, OpenAnswers
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.faults.stall_clock import StallClock
-from replica_manager.core.fragmentation import Fragmenting, FragmentSettings
+from replica_manager.core.fragmentation import Fragmenter, FragmentSettings
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.transfer.results import ResultTransfer
 from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import LARGE_BYTES, MemoryBuffer, collect, is_equal, is_view, view_of
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Result, ResultPart, ResultReceived
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.server.domains.large_frames import LargeFrameDecoder, frame_parts
@@ -123,9 +123,9 @@ def test_a_vote_on_megabytes_may_be_later_but_not_beyond_the_maximum() -> None:
 def test_a_checkpoint_waits_for_a_gap_between_large_entries_but_not_for_ever() -> None:
     cell, keeping = CellState(1, 10), LogKeeping(1_000, 100)
     cell.partials.add(0, Fragment(1, 1, 9 * len(LARGE), 0, 0, 2 * LARGE))
-    assert keeping.next_step(cell, Standing.SERVING, 0, 199) is None
+    assert keeping.next_step(cell, MemberState.SERVING, 0, 199) is None
     assert keeping.awaits_gap
-    assert keeping.next_step(cell, Standing.SERVING, 0, 200) is not None
+    assert keeping.next_step(cell, MemberState.SERVING, 0, 200) is not None
     assert not keeping.awaits_gap
 
 
@@ -146,7 +146,7 @@ def queue_of(version: int) -> tuple[LargeRequests, Admission, CoreOutput]:
     cell.version = version
     admission = Admission(cell, 10, len(LARGE))
     admission.small_bytes_max = LARGE_BYTES
-    queue = LargeRequests(cell, admission, Fragmenting(0, 1, FragmentSettings(), cell), 2 * len(LARGE))
+    queue = LargeRequests(cell, admission, Fragmenter(0, 1, FragmentSettings(), cell), 2 * len(LARGE))
     for client in CLIENTS:
         cell.clients.open(client, 1)
         queue.submit(RecordingSink(), Submission(client, 1, LARGE), 1, bytes(16), output)

@@ -17,18 +17,18 @@ MODES: tuple[ModeName, ...] = ("spare", "crash", "appbft")
 
 @pytest.mark.parametrize("f", [1, 2, 3])
 @pytest.mark.parametrize(
-    ("name", "servers_per_fault", "domains", "is_voting", "has_sleepers"),
+    ("name", "servers_per_fault", "domains", "is_voting", "has_passive_replicas"),
     [("spare", 1, 2, True, True), ("crash", 1, 1, False, False), ("appbft", 2, 1, True, False)],
 )
 def test_servers_and_domains(
-    f: int, name: ModeName, servers_per_fault: int, domains: int, is_voting: bool, has_sleepers: bool
+    f: int, name: ModeName, servers_per_fault: int, domains: int, is_voting: bool, has_passive_replicas: bool
 ) -> None:
     """f + 1 servers with two domains, f + 1 with one, 2f + 1 with one."""
     mode = mode_of(name, f)
     state = CellState(f, 10, mode=name)
     assert len(state.live_servers) == mode.server_count == servers_per_fault * f + 1
     assert [len(state.domains_of(server)) for server in state.live_servers] == [domains] * mode.server_count
-    assert (mode.is_voting, mode.has_sleepers) == (is_voting, has_sleepers)
+    assert (mode.is_voting, mode.has_passive_replicas) == (is_voting, has_passive_replicas)
     assert mode.is_baseline == (name != "spare")
     assert state.has_all_roles
 

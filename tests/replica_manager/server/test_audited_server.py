@@ -6,7 +6,7 @@ from pathlib import Path
 from agreement.changes import Entry
 from agreement.output import Delivery, SnapshotInstalled
 from replica_manager.core.cell.entries import Suspected, encode_entry
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from tests.replica_manager.core.test_malformed_peers import OneServer
 from tests.replica_manager.records.audit.logs import ServerLog, cell_at
 
@@ -20,7 +20,7 @@ def test_agreed_changes_are_recorded_at_their_positions_and_a_snapshot_is_a_gap(
     """A learner reads a piece of the order, is given the state of a peer, and reads on."""
 
     async def scenario() -> None:
-        one = OneServer(Standing.LEARNING)
+        one = OneServer(MemberState.LEARNING)
         one.server.audit = log.start("learning")
         one.server.on_deliveries([suspicion(1)])
         await asyncio.sleep(0)
@@ -47,7 +47,7 @@ def test_a_server_whose_domains_would_miss_what_a_snapshot_covers_applies_nothin
     """It rejoins; what comes until its process ends is behind a gap."""
 
     async def scenario() -> None:
-        one = OneServer(Standing.SERVING)
+        one = OneServer(MemberState.SERVING)
         one.server.on_deliveries([suspicion(1)])
         one.server.on_agreement_events([SnapshotInstalled(40, cell_at(40).encode())])
         one.server.on_deliveries([suspicion(41)])

@@ -23,7 +23,7 @@ class Watched:
         self.cell, self.sink = LockstepCell(), RecordingSink()
         self.monitor = HealthMonitor(self.cell.cores[0])
         members = [Identity(member, 1) for member in (S0, S1, W0)]
-        self.node = Node.born(members[0], AgreementSettings(), members, random.Random(1), 0)
+        self.node = Node.bootstrap(members[0], AgreementSettings(), members, random.Random(1), 0)
         self.posted: list[MemberId] = []
         self.now_ms = 0
 

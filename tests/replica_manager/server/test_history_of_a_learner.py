@@ -3,7 +3,7 @@
 from agreement.changes import ServerJoined, ServerLeft
 from replica_manager.core.cell.state import encode_joiners
 from replica_manager.core.manager import ManagerCore
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from tests.replica_manager.core.lockstep_cell import core_settings
 
 OWN, PEER = 1, 0
@@ -12,7 +12,7 @@ NEW_LIFE = 1_700_000_000_000_000
 
 def learner() -> ManagerCore:
     """Return the manager of a server without a memory."""
-    core = ManagerCore(core_settings(OWN, 1), 0, Standing.LEARNING)
+    core = ManagerCore(core_settings(OWN, 1), 0, MemberState.LEARNING)
     core.membership.incarnation = NEW_LIFE
     return core
 
@@ -22,7 +22,7 @@ def test_the_entry_with_which_a_peer_left_does_not_make_a_learner_serve() -> Non
     core = learner()
     core.deliver(1, ServerLeft(PEER, fenced=False))
     assert OWN in core.cell.live_servers
-    assert core.standing is Standing.LEARNING
+    assert core.standing is MemberState.LEARNING
 
 
 def test_the_entry_with_which_a_former_self_joined_does_not_make_a_learner_serve() -> None:
@@ -31,4 +31,4 @@ def test_the_entry_with_which_a_former_self_joined_does_not_make_a_learner_serve
     core.deliver(1, ServerLeft(OWN, fenced=False))
     core.deliver(2, ServerJoined(OWN, 2, encode_joiners("s1.g3", "s1.g4")))
     assert OWN in core.cell.live_servers
-    assert core.standing is Standing.LEARNING
+    assert core.standing is MemberState.LEARNING

@@ -24,7 +24,7 @@ from replica_manager.server.assembly import run_server
 from replica_manager.system import event_loop
 
 pytestmark = pytest.mark.slow
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 TEMPLATE = """[cell]
 name = "failing"
@@ -70,14 +70,14 @@ async def run_until(config: Config, awaited: str, act: Callable[[], None]) -> in
     """Run server 0; let `act` happen in its loop once it has recorded `awaited`; return its exit code."""
 
     async def watch() -> None:
-        deadline_s = time.monotonic() + PATIENCE_S
+        deadline_s = time.monotonic() + TIMEOUT_S
         while awaited not in [kind for kind, _ in events_of(config)]:
             assert time.monotonic() < deadline_s, events_of(config)
             await asyncio.sleep(0.05)
         asyncio.get_running_loop().call_soon(act)
 
     watching = asyncio.create_task(watch())
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         exit_code = await run_server(config, 0, is_born=True)
     await watching
     return exit_code

@@ -17,7 +17,7 @@ from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.requests import Outcome
 
 pytestmark = pytest.mark.slow
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ async def write_values(cell: NullCell, server: int, count: int, prefix: bytes) -
 
 
 def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline, "it did not come to be in time"
         time.sleep(0.05)

@@ -23,7 +23,7 @@ from replica_manager.protocol.requests import Outcome
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 COMMAND = treacherous_command("exec_wrapper", "--link", "unix:{channel}", "exec_wrapper.examples.key_value")
 ACTIVE, PASSIVE = "s1.g1", "s1.g2"
 REFRESH_UPDATES = 10
@@ -71,7 +71,7 @@ class User:
 
     def ask(self, requests: Sequence[bytes]) -> list[bytes]:
         """Return the replies."""
-        return asyncio.run(asyncio.wait_for(self._ask(requests), PATIENCE_S))
+        return asyncio.run(asyncio.wait_for(self._ask(requests), TIMEOUT_S))
 
     async def _ask(self, requests: Sequence[bytes]) -> list[bytes]:
         connection = await FramedClient.connect(*self._address)
@@ -95,7 +95,7 @@ def writes_and_reads(count: int) -> tuple[list[bytes], list[bytes]]:
 
 def until(condition: Callable[[], bool], what: str) -> None:
     """Wait for `condition`."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline, f"not in time: {what}"
         time.sleep(0.05)

@@ -62,7 +62,7 @@ class Cluster:
         self.older_copy_count = 0
         """How many were noticed."""
         for identity in self.members:
-            self._start(identity, Start.BORN)
+            self._start(identity, Start.BOOTSTRAP)
 
     # --- the schedule ------------------------------------------------------------------------------------------
 
@@ -191,7 +191,7 @@ class Cluster:
 
     def _start_without_memory(self, identity: Identity) -> Start:
         is_first = identity.incarnation == 1 or self.keeps_identity_without_memory
-        return Start.BORN if is_first else Start.AMNESIAC
+        return Start.BOOTSTRAP if is_first else Start.WITHOUT_STATE
 
     def lose_memory(self, member: MemberId) -> None:
         """Replace a member's disk by an empty one and start it again, as somebody new."""

@@ -55,7 +55,7 @@ class Model:
     def __init__(self, history: History, mode: Mode, client_table_entries_max: int) -> None:
         """Replay the longest order."""
         state = CellState(mode.f, client_table_entries_max, mode=mode.name, determinism=mode.determinism)
-        self._has_updates = mode.has_sleepers
+        self._has_updates = mode.has_passive_replicas
         rows: dict[bytes, bytes] = {}
         self.replies: dict[tuple[bytes, int], tuple[int, bytes]] = {}
         self.writes: list[tuple[int, bytes, bytes]] = []

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.requests import Outcome, Submission
 from tests.simulation.cell.history import History, Operation
 from tests.simulation.cell.nondeterminism import CHOICES
@@ -144,7 +144,7 @@ class SimulatedClient:
         Who joins, or starts again from its disk, is not given replies to what was before; nobody may be left who has
         this one.  A server that has not joined yet is still on its way back.
         """
-        members = (one for one in self._servers if one.is_up and one.core.standing is not Standing.LEARNING)
+        members = (one for one in self._servers if one.is_up and one.core.standing is not MemberState.LEARNING)
         return all(server.started_us > operation.invoked_us for server in members)
 
     def _finish(self) -> None:

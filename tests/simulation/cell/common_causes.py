@@ -10,7 +10,7 @@ from typing import TypeVar
 from agreement.changes import ServerLeft
 from replica_manager.core.cell.copies import copies, has_enough_without
 from replica_manager.core.cell.revival import is_reviving
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.client import SimulatedClient
 from tests.simulation.cell.member import SimulatedWitness
@@ -126,7 +126,7 @@ class CommonCauses:
         servers, witnesses = self._budget.remaining, [one for one in self._witnesses if one.is_up]
         stops = [partial(self._stop, server) for server in servers]
         down_us = self._spread([*self._kills(), *stops, *(witness.crash for witness in witnesses)])
-        starts = [partial(server.start, Standing.RETURNING) for server in servers]
+        starts = [partial(server.start, MemberState.RETURNING) for server in servers]
         for start in (*starts, *(partial(self._start_witness, witness) for witness in witnesses)):
             self._after(down_us + self._draw.randrange(*START_US), start)
         return down_us + START_US[1]

@@ -64,7 +64,7 @@ class DomainFaults:
         server, name = found
         draw = self._world.random
         kinds = KINDS[draw.choice(self._options.kinds)]
-        if not self._options.mode.has_sleepers:
+        if not self._options.mode.has_passive_replicas:
             # A domain that is merely slow is not replaced there, and what waits for it is kept.
             kinds = tuple(one for one in kinds if one is not Stall)
         kind = draw.choice(kinds)

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, SetPart, SetState, Sync, TakeState, ToWrapper
-from replica_manager.core.domain_answers import GAVE_UP
+from replica_manager.core.domain_answers import WRAPPER_FAILED
 from replica_manager.core.execution.feed import PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from tests.simulation.cell.copy_checkers import check_copies_remain
@@ -188,7 +188,7 @@ class HostedDomains:
                 history.faulty[domain] = history.ended[domain] = reason
             disk = self.running.pop(domain).disk
             if self._server.keeps_disks:
-                is_clean = reason.startswith(GAVE_UP)
+                is_clean = reason.startswith(WRAPPER_FAILED)
                 disk.lose(0 if is_clean else self._server.world.random.randint(0, disk.unsynced_count))
             self._server.core.on_domain_gone(domain, reason)
             self._server.touch()
@@ -249,7 +249,7 @@ class HostedDomains:
             self._frozen[domain] += 1
             return
         if reason := self._gives_up(domain):
-            self.kill(domain, f"{GAVE_UP}: {reason}")
+            self.kill(domain, f"{WRAPPER_FAILED}: {reason}")
             return
         if not self._server.history.commits_lethal and self._meets_its_end(domain):
             self.kill(domain, KILLED_BY_REQUEST)
@@ -294,7 +294,9 @@ class HostedDomains:
         server, lethal = self._server, self._server.history.lethal
         for index, frame in enumerate(self._handed[domain] if lethal else ()):
             if isinstance(frame, Execute) and frame.payload in lethal:
-                loses_answers = server.core.cell.mode.has_sleepers and server.world.random.random() < LOST_ANSWER_CHANCE
+                loses_answers = (
+                    server.core.cell.mode.has_passive_replicas and server.world.random.random() < LOST_ANSWER_CHANCE
+                )
                 return index == 0 or loses_answers
         return False
 

@@ -21,7 +21,7 @@ class SimulatedMember:
     """Runs a node or a witness, one process after the other, on one disk."""
 
     def __init__(self, world: World, network: Network, own: MemberId) -> None:
-        """Prepare; `begin_life` starts the first process."""
+        """Prepare; `begin_process_run` starts the first process."""
         self.world = world
         self.network = network
         self.own = own
@@ -33,7 +33,7 @@ class SimulatedMember:
         self.on_deliveries: Callable[[Any], None] = lambda _: None
         self.on_events: Callable[[Any], None] = lambda _: None
 
-    def begin_life(self, core: Node | Witness) -> None:
+    def begin_process_run(self, core: Node | Witness) -> None:
         """A process starts."""
         assert not self.is_up
         self.life += 1
@@ -172,7 +172,7 @@ class SimulatedWitness(SimulatedMember):
         super().__init__(world, network, own)
         self._settings = settings
         self._members = members
-        self.begin_life(Witness.born(Identity(own, 1), settings, members, 0))
+        self.begin_process_run(Witness.bootstrap(Identity(own, 1), settings, members, 0))
 
     def restart(self) -> None:
         """Come back with what the disk holds."""
@@ -181,5 +181,5 @@ class SimulatedWitness(SimulatedMember):
         if content:
             core = Witness.recovered(identity, self._settings, self._members, content, self.world.now_ms)
         else:
-            core = Witness.born(identity, self._settings, self._members, self.world.now_ms)
-        self.begin_life(core)
+            core = Witness.bootstrap(identity, self._settings, self._members, self.world.now_ms)
+        self.begin_process_run(core)

@@ -167,7 +167,7 @@ class Options:
             ),
             watch=WatchSettings(applied_timeout_ms=3_000, state_timeout_ms=2_000, execution_limit_ms=8_000),
             repair=RepairSettings(
-                is_immediate=self.mode.has_sleepers,
+                is_immediate=self.mode.has_passive_replicas,
                 patience_ms=2_000,
                 feed=self.feed_settings(),
                 domains_to_join=len(self.mode.first_roles),
@@ -196,7 +196,7 @@ class Options:
             refresh_lag_max=200,
             batch_bytes_max=4_000,
             is_passive_kept_running=False,
-            has_updates=self.mode.has_sleepers,
+            has_updates=self.mode.has_passive_replicas,
         )
 
 
@@ -329,7 +329,7 @@ def draw_pinned_options(seed: int, mode_name: ModeName = "spare") -> Options:
     drawn = replace(drawn, still_servers=1 if is_faulty and draw.random() < 0.2 else 0)
     drawn = replace(drawn, is_blocking=draw.random() < 0.25)
     drawn = replace(drawn, extra_active=1 if draw.random() < 0.15 else 0)
-    if drawn.mode.has_sleepers:
+    if drawn.mode.has_passive_replicas:
         # They are two faults.
         return replace(drawn, common_defects=1 if is_faulty and f > 1 and draw.random() < 0.2 else 0)
     # There each fault takes its server with it.  One that leaves for want of history, through no fault of its own,

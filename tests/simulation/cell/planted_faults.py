@@ -24,7 +24,7 @@ from replica_manager.core.faults.fault_handling import FaultHandling
 from replica_manager.core.faults.resolution import Resolving
 from replica_manager.core.faults.watch import DomainWatch
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.membership.lag_monitor import Laggards
+from replica_manager.core.membership.lag_monitor import LagMonitor
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.membership.version_upgrade import VersionRaising
 from replica_manager.core.output import CoreOutput, NamedEvent
@@ -299,7 +299,7 @@ def say_nothing_twice(server: SimulatedServer) -> None:
     server.core.catch_up.__class__ = HelpsNobodyEver
 
 
-class GivesUpNobody(Laggards):
+class GivesUpNobody(LagMonitor):
     """A server that stands still is waited for."""
 
     def on_timer(self, now_ms: int, stable_request: int, output: CoreOutput) -> None:

@@ -19,7 +19,7 @@ from replica_manager.core.recovery.repair import Repair
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 from replica_manager.server.storage.compaction import LogKeeping, LogStep
 from tests.simulation.cell.canary import Canary, Plant, in_part
@@ -31,7 +31,7 @@ class FeedsEarly(ManagerCore):
     """Feeds domains before all are back."""
 
     def _pump(self) -> None:
-        standing, self.membership.standing = self.membership.standing, Standing.SERVING
+        standing, self.membership.standing = self.membership.standing, MemberState.SERVING
         super()._pump()
         self.membership.standing = standing
 
@@ -109,7 +109,7 @@ class ServesTooSoon(Membership):
 class CutsAhead(LogKeeping):
     """Cuts the log where it is now, and not where the cell state was written."""
 
-    def next_step(self, cell: CellState, standing: Standing, durable_here: int, log_bytes: int) -> LogStep | None:
+    def next_step(self, cell: CellState, standing: MemberState, durable_here: int, log_bytes: int) -> LogStep | None:
         """Cut too far."""
         step = super().next_step(cell, standing, durable_here, log_bytes)
         return step._replace(compact_through=cell.sequence) if step is not None and step.compact_through else step
@@ -118,9 +118,9 @@ class CutsAhead(LogKeeping):
 class CutsWhatDisksLack(LogKeeping):
     """Cuts the log as soon as the cell state is written."""
 
-    def next_step(self, cell: CellState, standing: Standing, durable_here: int, log_bytes: int) -> LogStep | None:
+    def next_step(self, cell: CellState, standing: MemberState, durable_here: int, log_bytes: int) -> LogStep | None:
         """Cut without asking how far disks are."""
-        return super().next_step(cell, Standing.LEARNING, cell.sequence, log_bytes)
+        return super().next_step(cell, MemberState.LEARNING, cell.sequence, log_bytes)
 
 
 class ForgetsWhoIsFilled(Retention):

@@ -9,7 +9,7 @@ from replica_manager.core.cell.entries import Progress, Suspected, decode_entry
 from replica_manager.core.execution.feed import Feed, Power
 from replica_manager.core.faults.role_plan import plan_roles
 from replica_manager.core.manager import ManagerCore
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.rules import require
@@ -30,7 +30,7 @@ def unrest(server: "SimulatedServer", options: Options) -> str | None:
     unordered = server.agreement.undelivered_count if isinstance(server.agreement, Node) else 0
     is_lowest = server.number == min(core.cell.live_servers)
     found = {
-        f"it is still {core.standing.value}": core.standing is not Standing.SERVING,
+        f"it is still {core.standing.value}": core.standing is not MemberState.SERVING,
         f"{unordered} own entries are not ordered": unordered > 0,
         f"stable up to {core.buffer.prefix} of {core.requests.last}": core.buffer.prefix < core.requests.last,
         f"checkpoint {core.cell.open_point} is open": core.cell.open_point > 0,
@@ -79,7 +79,7 @@ def missing_redundancy(core: ManagerCore) -> str | None:
     """
     cell, extra = core.cell, core.settings.faults.extra_active
     active = cell.domains_in(Role.ACTIVE)
-    if not cell.mode.has_sleepers:
+    if not cell.mode.has_passive_replicas:
         # Suspicion has no consequence there: nobody could step in.
         lacking = set(cell.live_servers) ^ {record.server for record in active}
         return f"servers {sorted(lacking)} have no active domain" if lacking else None

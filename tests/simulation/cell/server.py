@@ -23,14 +23,14 @@ from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
-from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position, Presence
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position, StatusMessage
 from replica_manager.protocol.requests import ReplySink, Submission
-from replica_manager.protocol.version import ProgramTooOld
+from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.server.settings import lower_timestamp
 from replica_manager.server.storage.compaction import LogKeeping, LogStep
 from replica_manager.server.storage.snapshots import delete_all_checkpoints
-from replica_manager.server.storage.stored_state import Memory, recall
+from replica_manager.server.storage.stored_state import StartState, recall
 from tests.simulation.cell.checkers import SKEW_US
 from tests.simulation.cell.domain_checkers import check_can_go_on, check_log_is_kept
 from tests.simulation.cell.exported import ExportedFile
@@ -87,11 +87,11 @@ class SimulatedServer(SimulatedMember):
         self._former_incarnation = 0
         self.on_deliveries = self._deliver
         self.on_events = self._hear
-        self.start(Standing.SERVING)
+        self.start(MemberState.SERVING)
 
     # -- life --------------------------------------------------------------------------------------------------
 
-    def start(self, wanted: Standing) -> None:
+    def start(self, wanted: MemberState) -> None:
         """A process starts, as production's `run_server` has it."""
         self.started_us = self.world.now_us
         memory = recall(self.storage, wanted, is_complete=True)
@@ -99,7 +99,7 @@ class SimulatedServer(SimulatedMember):
             self.history.event(self.number, "memory lost")
         if self.options.is_upgraded and self.life:
             self.newest_version = self.options.new_version
-        if memory.standing is Standing.LEARNING and self.keeps_disks:
+        if memory.standing is MemberState.LEARNING and self.keeps_disks:
             self.storage = FakeStableStorage(is_synced=False)  # its log is set aside
         settings = replace(self.options.core_settings(self.number), newest_version=self.newest_version)
         self.core = ManagerCore(settings, self.world.now_ms, memory.standing, memory.cell, life=self.life + 1)
@@ -111,19 +111,19 @@ class SimulatedServer(SimulatedMember):
         self.log = LogKeeping(self.options.checkpoint_entries, self.options.log_bytes_max)
         self._is_core_armed = False
         self._missed: deque[Callable[[], None]] | None = None
-        self._keeps_for_itself = memory.standing is not Standing.SERVING
+        self._keeps_for_itself = memory.standing is not MemberState.SERVING
         """Whether fresh domains are filled here, or domains execute the log again: they need requests too."""
         self._keeps_for_others = False
         """Whether a server has come that is to join."""
         self._told: dict[int, Position] = {}
         self.history.begin_order(self.number)
-        self.begin_life(self._make_node(memory))
+        self.begin_process_run(self._make_node(memory))
         assert isinstance(self.agreement, Node)
         self.core.membership.incarnation = self.agreement.identity.incarnation
-        if memory.standing is Standing.LEARNING:
+        if memory.standing is MemberState.LEARNING:
             self.write((delete_all_checkpoints(),), lambda: None)
-        self.hosted.open(keep_disks=memory.standing is Standing.RETURNING or self.keeps_disks)
-        if memory.standing is Standing.SERVING:
+        self.hosted.open(keep_disks=memory.standing is MemberState.RETURNING or self.keeps_disks)
+        if memory.standing is MemberState.SERVING:
             images = first_images(list(self.core.feeds), self.options)
             for domain in self.core.feeds:
                 self.core.note_image(domain, images.get(domain, ""))
@@ -134,16 +134,16 @@ class SimulatedServer(SimulatedMember):
             self._connect(peer)
         self.later(TICK_US, self._tick)
 
-    def _make_node(self, memory: Memory) -> Node:
+    def _make_node(self, memory: StartState) -> Node:
         settings, draw, now_ms = self.options.agreement_settings(), self.world.random, self.world.now_ms
-        if memory.standing is Standing.SERVING:
-            return Node.born(Identity(self.own, 1), settings, self._members, draw, now_ms, self._admit)
+        if memory.standing is MemberState.SERVING:
+            return Node.bootstrap(Identity(self.own, 1), settings, self._members, draw, now_ms, self._admit)
         known = memory.identity
         if known is not None:
             content = self.storage.scan(PREFIX, PREFIX_END)
             return Node.recovered(known, settings, self._members, content, draw, now_ms, self._admit)
         fresh = Identity(self.own, max(self.wall_us, self._former_incarnation + 1))
-        return Node.amnesiac(fresh, settings, self._members, draw, now_ms, self._admit)
+        return Node.without_state(fresh, settings, self._members, draw, now_ms, self._admit)
 
     def _connect(self, peer: "SimulatedServer") -> None:
         if peer is not self and peer.is_up and not self.network.is_cut(self.own, peer.own):
@@ -196,9 +196,9 @@ class SimulatedServer(SimulatedMember):
         assert self.agreement is not None
         self._former_incarnation = max(latest, self.agreement.identity.incarnation)
         self.history.event(self.number, "rejoining")
-        self._start_again(Standing.LEARNING)
+        self._start_again(MemberState.LEARNING)
 
-    def _start_again(self, standing: Standing) -> None:
+    def _start_again(self, standing: MemberState) -> None:
         self.end_life()
         self.storage.sync(self.storage.unsynced_count)
         self.hosted.end()
@@ -219,7 +219,7 @@ class SimulatedServer(SimulatedMember):
     @property
     def is_serving(self) -> bool:
         """Whether clients can connect."""
-        return self.is_up and self.core.standing is Standing.SERVING
+        return self.is_up and self.core.standing is MemberState.SERVING
 
     def _admit(self, payload: bytes) -> bytes:
         self.history.leader_clock_us = max(self.history.leader_clock_us, self.wall_us)
@@ -322,7 +322,7 @@ class SimulatedServer(SimulatedMember):
                 proving = "" if rolling is None else rolling.proving
                 try:
                     self.core.deliver(delivery.sequence, delivery.entry)
-                except ProgramTooOld as error:
+                except ReleaseTooOld as error:
                     raise RuleBroken(f"version: server {self.number}: {error}") from error
                 if self.options.is_best_effort:
                     self._note_best_effort(delivery.sequence, proving)
@@ -355,7 +355,7 @@ class SimulatedServer(SimulatedMember):
                     cell = self.core.cell
                     self.agreement.provide_snapshot(member, cell.sequence, cell.encode(), self.world.now_ms)
                 case SnapshotInstalled(sequence=sequence, application=application):
-                    if self.core.standing is not Standing.LEARNING:
+                    if self.core.standing is not MemberState.LEARNING:
                         self.rejoin()
                         return
                     self.history.begin_order(self.number)
@@ -431,7 +431,7 @@ class SimulatedServer(SimulatedMember):
             for message in output.broadcasts:
                 self.post(MemberId.server(peer), message)
         for peer, message in output.sends:
-            if isinstance(message, Presence):
+            if isinstance(message, StatusMessage):
                 self.network.send_in_order(self.own, MemberId.server(peer), message)
             else:
                 self.post(MemberId.server(peer), message)
@@ -461,7 +461,7 @@ class SimulatedServer(SimulatedMember):
         if output.must_rejoin:
             self.rejoin()
         elif output.must_restart:
-            self._start_again(Standing.RETURNING)
+            self._start_again(MemberState.RETURNING)
         else:
             self._arm_core()
 

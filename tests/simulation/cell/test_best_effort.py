@@ -7,7 +7,7 @@ from itertools import chain
 import pytest
 
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 from replica_manager.server.control.status import explanation
 from tests.simulation.cell.misbehaviour import Silence, WrongReply, WrongUpdate
@@ -76,7 +76,7 @@ def test_a_restart_may_put_more_updates_into_the_buffer_than_its_bound():
         for server in run.servers:
             server.lose_power()
         for server in run.servers:
-            server.start(Standing.RETURNING)
+            server.start(MemberState.RETURNING)
 
     def plant(server):
         if server.life > 1:

@@ -18,10 +18,10 @@ from exec_wrapper.links import open_link
 from exec_wrapper.main import USAGE_EXIT_CODE, load_adapter
 from exec_wrapper.service_adapter import ServiceAdapter
 
-from .channel_faults import TreacherousLink
+from .channel_faults import FaultyLink
 from .order_file import OrderFile
-from .service_faults import TreacherousAdapter
-from .treachery import Treachery
+from .service_faults import FaultyAdapter
+from .treachery import FaultInjector
 
 Serve = Callable[[ServiceAdapter, str, str], int]
 """Adapter, link and name of the image; returns the exit code when the adapter fails."""
@@ -40,9 +40,9 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
 
 def run(adapter: ServiceAdapter, link_spec: str, image: str, domain: str, orders: OrderFile) -> int:
     """Serve `adapter` treacherously until it fails; the counterpart of `exec_wrapper.main.run`."""
-    treachery = Treachery(domain)
-    treacherous = TreacherousAdapter(adapter, treachery, orders)
-    return HostLink(treacherous, TreacherousLink(open_link(link_spec), treachery), image).serve()
+    treachery = FaultInjector(domain)
+    treacherous = FaultyAdapter(adapter, treachery, orders)
+    return HostLink(treacherous, FaultyLink(open_link(link_spec), treachery), image).serve()
 
 
 def wrapper_main(arguments: List[str], serve: Serve) -> int:

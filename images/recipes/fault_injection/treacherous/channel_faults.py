@@ -13,7 +13,7 @@ from exec_wrapper.protocol.wire import Applied, Executed, FromWrapper, Pong, Sta
 
 from .orders import FaultKind, FaultOrder
 from .service_faults import with_flipped_bit
-from .treachery import Treachery
+from .treachery import FaultInjector
 
 ANY_FRAME_BYTES = (1 << 32) - 1
 """The frames come from our own wrapper, which keeps the manager's limit."""
@@ -22,20 +22,20 @@ _KINDS = (FaultKind.STALLED_STATE, FaultKind.LATE_EQUIVOCATION, FaultKind.WRONG_
 """What this layer counts by itself; the rest is staged with the answers."""
 
 
-class TreacherousLink:
+class FaultyLink:
     """Gives one treacherous channel after another."""
 
-    def __init__(self, honest: Link, treachery: Treachery) -> None:
+    def __init__(self, honest: Link, treachery: FaultInjector) -> None:
         """Wrap `honest`."""
         self._honest = honest
         self._frames = FrameFaults(treachery)
 
     def open_channel(self) -> Channel:
         """See `Link`."""
-        return TreacherousChannel(self._honest.open_channel(), self._frames)
+        return FaultyChannel(self._honest.open_channel(), self._frames)
 
 
-class TreacherousChannel:
+class FaultyChannel:
     """One connection whose frames pass through `FrameFaults`."""
 
     def __init__(self, honest: Channel, frames: "FrameFaults") -> None:
@@ -60,7 +60,7 @@ class TreacherousChannel:
 class FrameFaults:
     """Changes frames as ordered.  Remembers across connections what was answered last."""
 
-    def __init__(self, treachery: Treachery) -> None:
+    def __init__(self, treachery: FaultInjector) -> None:
         """Follow the orders of `treachery`."""
         self._treachery = treachery
         self._last: Optional[Executed] = None
@@ -138,3 +138,8 @@ def flood(answer: FromWrapper, order: FaultOrder) -> Iterator[bytes]:
         count -= at_once
     while True:
         yield unasked * (FLOOD_WRITE_BYTES // len(unasked))
+
+
+# Aliases for release 0.1.0.
+TreacherousChannel = FaultyChannel
+TreacherousLink = FaultyLink

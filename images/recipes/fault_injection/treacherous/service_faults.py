@@ -10,7 +10,7 @@ from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdat
 
 from .order_file import OrderFile
 from .orders import FaultKind
-from .treachery import Treachery
+from .treachery import FaultInjector
 
 CRASH_EXIT_CODE = 86
 _STATE_KINDS = (FaultKind.WRONG_PART, FaultKind.SHORT_STATE, FaultKind.ENDLESS_STATE)
@@ -18,13 +18,13 @@ _STATE_KINDS = (FaultKind.WRONG_PART, FaultKind.SHORT_STATE, FaultKind.ENDLESS_S
 _logger = logging.getLogger("treacherous")
 
 
-class TreacherousAdapter:
+class FaultyAdapter:
     """Passes everything on to an honest adapter, as long as no order says otherwise.
 
     An order acts from the request behind its own on: all domains answer its own alike.
     """
 
-    def __init__(self, honest: ServiceAdapter, treachery: Treachery, orders: OrderFile) -> None:
+    def __init__(self, honest: ServiceAdapter, treachery: FaultInjector, orders: OrderFile) -> None:
         """Take the orders of a former process of this domain."""
         self._honest = honest
         self._treachery = treachery
@@ -93,7 +93,7 @@ class TreacherousAdapter:
         return outcome
 
 
-def changed_parts(parts: Iterator[bytes], treachery: Treachery) -> Iterator[bytes]:
+def changed_parts(parts: Iterator[bytes], treachery: FaultInjector) -> Iterator[bytes]:
     """Yield the parts of a state as the orders want them; closes `parts`."""
     part = b""
     try:
@@ -115,3 +115,6 @@ def with_flipped_bit(data: bytes) -> bytes:
     """Return `data` with one bit in its middle changed; of nothing, one byte."""
     middle = len(data) // 2
     return data[:middle] + bytes([data[middle] ^ 1]) + data[middle + 1 :] if data else b"\0"
+
+
+TreacherousAdapter = FaultyAdapter  # alias for release 0.1.0

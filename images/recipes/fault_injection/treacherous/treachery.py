@@ -24,7 +24,7 @@ class _Armed:
         return True
 
 
-class Treachery:
+class FaultInjector:
     """The orders of one domain.
 
     Each kind is asked for by one thread; a thread that streams a state may do so beside the main one.
@@ -73,3 +73,6 @@ class Treachery:
 
     def _is_mine(self, order: FaultOrder) -> bool:
         return order.target in (self._domain, self._server) and order.number not in self._numbers
+
+
+Treachery = FaultInjector  # alias for release 0.1.0

@@ -69,12 +69,12 @@ def apply_stopped(cell: "CellState", sequence: int, entry: Stopped) -> tuple[Eff
     return tuple(effects)
 
 
-def apply_convicted(cell: "CellState", sequence: int, entry: Convicted) -> tuple[Effect, ...]:
+def apply_proven_faulty(cell: "CellState", sequence: int, entry: Convicted) -> tuple[Effect, ...]:
     """A domain is proven faulty: it is retired, and its votes do not count any more."""
     record = cell.domains.get(DomainId(entry.domain))
     if record is None or not record.is_counted:
         return ()
-    effects: list[Effect] = [cell.table.convict(record, f"convicted: {entry.reason}", sequence)]
+    effects: list[Effect] = [cell.table.mark_proven_faulty(record, f"convicted: {entry.reason}", sequence)]
     effects += release_point(cell, record.domain)
     if cell.restarting is not None:
         cell.restarting.note_gone(record.domain)
@@ -84,7 +84,7 @@ def apply_convicted(cell: "CellState", sequence: int, entry: Convicted) -> tuple
 
 def apply_stalled(cell: "CellState", sequence: int, entry: Stalled) -> tuple[Effect, ...]:
     """A vote cannot end: open a round, and suspect who is late."""
-    if entry.sequence <= cell.stable_all or entry.count < 1 or cell.rounds.is_void(entry):
+    if entry.sequence <= cell.stable_all or entry.count < 1 or cell.rounds.is_obsolete(entry):
         return ()
     effects: list[Effect] = []
     for record in cell.domains_in(Role.ACTIVE):
@@ -117,7 +117,12 @@ def apply_promote(cell: "CellState", sequence: int, entry: Promote) -> tuple[Eff
 def apply_demote(cell: "CellState", sequence: int, entry: Demote) -> tuple[Effect, ...]:
     """An active domain goes to sleep, as the planner wishes; never below `T`, nor where nobody sleeps."""
     record = cell.table.present(entry.domain)
-    if record is None or record.role is not Role.ACTIVE or cell.is_overtaken(entry.seen) or not cell.mode.has_sleepers:
+    if (
+        record is None
+        or record.role is not Role.ACTIVE
+        or cell.is_overtaken(entry.seen)
+        or not cell.mode.has_passive_replicas
+    ):
         return ()
     if len(cell.lasting) <= cell.threshold:
         return ()
@@ -182,9 +187,9 @@ def _is_superfluous(cell: "CellState", entry: Resolve) -> bool:
     return is_doubtful or cell.restarting is not None
 
 
-def give_up_skips(cell: "CellState") -> tuple[Effect, ...]:
+def abort_skips(cell: "CellState") -> tuple[Effect, ...]:
     """End the asking for consent: a server that left may have told its client what the others would skip."""
-    ended = cell.poison.give_up_skipping()
+    ended = cell.poison.abort_skipping()
     return tuple(RequestResolved(number, "skip", token, objection) for number, token, objection in ended)
 
 

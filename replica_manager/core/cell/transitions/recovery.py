@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 def apply_begun(cell: "CellState", sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:
     """A recovery begins, unless one is under way; where nobody sleeps nobody could take over."""
     recoveries = cell.recoveries
-    if recoveries.current is not None or cell.restarting is not None or not cell.mode.has_sleepers:
+    if recoveries.current is not None or cell.restarting is not None or not cell.mode.has_passive_replicas:
         return (RecoveryRefused(entry.token),)
     if entry.number != recoveries.begun_count + 1:
         return (RecoveryRefused(entry.token),) if entry.token else ()  # ordered twice
@@ -73,7 +73,7 @@ def apply_recovery_point(cell: "CellState", sequence: int, number: int) -> tuple
     current, former = cell.recoveries.current, cell.state_point
     if current is None or current.number != number or current.point or not current.is_booted:
         return ()
-    if former is not None and not former.gives_way:
+    if former is not None and not former.is_preemptible:
         return ()
     effects: list[Effect] = []
     if former is not None:

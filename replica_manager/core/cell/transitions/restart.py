@@ -57,7 +57,7 @@ def _begin_restart(cell: "CellState", sequence: int, token: int) -> tuple[Effect
     if cell.version >= FIRST_VERSION_IN_DOUBT and token <= cell.restarted_at:
         return ()  # ordered while a restart went on that is complete by now: nobody would answer
     cell.restart_token = token
-    cell.poison.give_up_skipping()  # votes that are lost decide nothing about it any more
+    cell.poison.abort_skipping()  # votes that are lost decide nothing about it any more
     effects: list[Effect] = []
     for record in cell.domains_in(Role.STARTING):
         effects.append(cell.table.change(record, Role.RETIRED, "the cell stopped before it was filled", sequence))

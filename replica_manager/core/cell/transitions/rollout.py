@@ -75,7 +75,7 @@ def apply_roll_out(cell: "CellState", sequence: int, entry: RollOutBegun) -> tup
 
 def _objection(cell: "CellState", wanted: dict[int, str]) -> str:
     current = cell.roll_outs.current
-    if not cell.mode.has_sleepers and cell.version > 1:
+    if not cell.mode.has_passive_replicas and cell.version > 1:
         return "without passive domains nobody would step in for a new image that is wrong"
     if current is not None:
         return f"roll-out {current.number} is under way"
@@ -145,7 +145,7 @@ def _take_out(cell: "CellState", sequence: int, domain: str) -> tuple[Effect, ..
     others = [*active, *(one for one in cell.domains_in(Role.PASSIVE) if one.is_clean_passive)]
     if record is None or sum(1 for one in others if one.domain != domain) < cell.threshold:
         return ()
-    effects = (cell.table.convict(record, UNPROVEN, sequence), *release_point(cell, record.domain))
+    effects = (cell.table.mark_proven_faulty(record, UNPROVEN, sequence), *release_point(cell, record.domain))
     if cell.restarting is None or cell.version == 1:
         return effects
     cell.restarting.note_gone(record.domain)
@@ -180,7 +180,7 @@ def _give_up_step(cell: "CellState", sequence: int, reason: str) -> tuple[Effect
     if recovery is None or recovery.place is None:
         return ()
     for renewal in [one for one in recovery.renewals if not one.is_leaving]:
-        recovery.give_up(renewal, reason)
+        recovery.skip_server(renewal, reason)
         record = cell.table.present(renewal.fresh)
         if record is not None:
             effects.append(cell.table.change(record, Role.RETIRED, f"roll-out halted: {reason}", sequence))

@@ -69,7 +69,7 @@ def _apply_export(cell: "CellState", sequence: int, server: int, entry: Recovery
 def apply_closed(cell: "CellState", server: int, point: int, digests: list[tuple[str, bytes]]) -> tuple[Effect, ...]:
     """Every domain has given its state at a checkpoint, or is gone; or an export has ended, as its server says."""
     current = cell.state_point
-    if current is None or current.point != point or not current.gives_way:
+    if current is None or current.point != point or not current.is_preemptible:
         return ()
     if current.kind == EXPORT:
         return end_export(cell, server)
@@ -99,10 +99,10 @@ def apply_repair(cell: "CellState", sequence: int, entry: RepairPoint) -> tuple[
         return (RepairRefused(tuple(entry.domains)),)
     host = int(server_of(DomainId(entry.domains[0])))
     former = cell.state_point
-    if former is not None and not former.gives_way and former.host != host:
+    if former is not None and not former.is_preemptible and former.host != host:
         return (RepairRefused(tuple(entry.domains)),)
     effects: list[Effect] = [] if former is None else [StateEnded(former.point)]
-    if former is not None and former.gives_way:
+    if former is not None and former.is_preemptible:
         effects.append(StateRefused(former.token, sequence))
     effects += cell.table.begin(entry.domains, "to be filled", sequence, entry.image, entry.state_format)
     active, passive = cell.domains_in(Role.ACTIVE), cell.domains_in(Role.PASSIVE)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from replica_manager.core.cell.effects import Effect, VersionRaisedTo
 from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.core.cell.revival import FIRST_VERSION_OF_REVIVAL
-from replica_manager.core.cell.transitions.faults import give_up_skips
+from replica_manager.core.cell.transitions.faults import abort_skips
 
 if TYPE_CHECKING:
     from replica_manager.core.cell.state import CellState
@@ -26,4 +26,4 @@ def apply_raised(cell: "CellState", entry: VersionRaised) -> tuple[Effect, ...]:
         cell.revival.doubtful_through = cell.sequence  # older versions do not track it
     cell.version = entry.version
     # Whoever answers an operator's question now does so in another way.
-    return (VersionRaisedTo(entry.version), *give_up_skips(cell))
+    return (VersionRaisedTo(entry.version), *abort_skips(cell))

@@ -47,7 +47,7 @@ MakeSubject = Callable[[], Subject]
 
 
 def content(subject: Subject) -> list[bytes]:
-    return list(subject.store.give_state())
+    return list(subject.store.snapshot_records())
 
 
 def parts_of(state: ServiceState) -> list[bytes]:
@@ -119,7 +119,7 @@ class StoreContract:
             taker.change(100 + seed)
         giver.store.capture()
         taker.change_unsupported()
-        taker.store.take_state(giver.store.give_state())
+        taker.store.take_state(giver.store.snapshot_records())
         assert taker.store.capture().update == b""
         assert content(taker) == content(giver)
         self._assert_continue_equally(giver, taker)

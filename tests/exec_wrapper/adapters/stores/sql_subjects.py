@@ -173,5 +173,5 @@ class Servers:
         if self._first_state:
             subject.store.take_state(iter(self._first_state))
         else:
-            self._first_state = list(subject.store.give_state())
+            self._first_state = list(subject.store.snapshot_records())
         subject.store.close()

@@ -138,7 +138,7 @@ def test_excluded_paths_are_not_state_and_survive_a_state(pair) -> None:
     (root / "cache/tmp/file").write_text("text")
     os.mkfifo(root / "cache/a.lock")
     assert store.capture().update == b""
-    store.take_state(pair[1].store.give_state())
+    store.take_state(pair[1].store.snapshot_records())
     assert (root / "cache/tmp/file").read_text() == "text"
 
 

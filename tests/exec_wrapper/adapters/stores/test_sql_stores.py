@@ -83,7 +83,7 @@ class SqlContract(StoreContract):
         )
         executed = unordered_reads(active)
         assert unordered_reads(other) == executed
-        other.store.take_state(active.store.give_state())
+        other.store.take_state(active.store.snapshot_records())
         assert unordered_reads(other) == executed
 
     def test_large_values_and_many_rows_are_replicated(self, opened: Opened) -> None:
@@ -123,9 +123,9 @@ class SqlContract(StoreContract):
         subject.run("INSERT INTO posts (title) VALUES ('true')")
         changed = subject.store.describe_update(subject.store.capture().update)
         assert next(label for label, value in changed if b"true" in value).endswith("posts, row 1")
-        before = dict(subject.store.describe_state(subject.store.give_state()))
+        before = dict(subject.store.describe_state(subject.store.snapshot_records()))
         subject.run_unlogged("UPDATE posts SET title = 'false'")
-        after = dict(subject.store.describe_state(subject.store.give_state()))
+        after = dict(subject.store.describe_state(subject.store.snapshot_records()))
         [label] = [label for label in after if after[label] != before[label]]
         assert label.endswith("posts, row 1")
 
@@ -176,7 +176,7 @@ class SqlContract(StoreContract):
         replicate_and_undo(active, passive, insert, "INSERT INTO every (id) VALUES (2)", "UPDATE every SET id = id + 5")
         replicate_and_undo(active, passive, "UPDATE every SET id = id + 5")
         expected = repr(active.run("SELECT * FROM every ORDER BY id"))
-        passive.store.take_state(active.store.give_state())
+        passive.store.take_state(active.store.snapshot_records())
         assert repr(passive.run("SELECT * FROM every ORDER BY id")) == expected
         for subject in (active, passive):
             subject.run("UPDATE every SET id = id + 5")

@@ -13,7 +13,7 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.system import event_loop
 from tests.replica_manager.client.false_server import FalseServer, Peer
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 PAGE_BYTES = 20_000_000
 """Far more than the system's own buffers take."""
@@ -48,7 +48,7 @@ async def stop_under_way(*, is_answered: bool) -> bytes:
             is_listening.set()
 
     proxy = FailoverProxy(ProxySettings([await server.open()], 10_000), tell)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         serving = asyncio.create_task(proxy.serve(listening))
         await is_listening.wait()
         address = listening.getsockname()

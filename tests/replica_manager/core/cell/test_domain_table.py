@@ -104,7 +104,7 @@ def test_a_convicted_domain_counts_no_more_and_a_stopped_one_does() -> None:
     table = DomainTable([0, 1])
     table.change(table.records[ACTIVE], Role.RETIRED, "killed", 3)
     assert table.records[ACTIVE].is_counted
-    table.convict(table.records[ACTIVE], "differs", 4)
+    table.mark_proven_faulty(table.records[ACTIVE], "differs", 4)
     assert not table.records[ACTIVE].is_counted
 
 
@@ -145,7 +145,7 @@ def test_all_of_it_travels() -> None:
 def test_why_a_domain_was_retired_stays_when_its_server_leaves() -> None:
     """A conviction is to be read also after that: a server whose only domain was convicted leaves at once."""
     table = DomainTable([0, 1])
-    table.convict(table.records[DomainId("s0.g1")], "convicted: its vote on 3 differs", 4)
+    table.mark_proven_faulty(table.records[DomainId("s0.g1")], "convicted: its vote on 3 differs", 4)
     assert [changed.domain for changed in table.leave(0, 5)] == ["s0.g2"]
     reasons = [record.reason for record in table.of_server(0)]
     assert reasons == ["convicted: its vote on 3 differs", "server 0 left"]

@@ -21,7 +21,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.fragmentation import Fragmenting, FragmentSettings
+from replica_manager.core.fragmentation import Fragmenter, FragmentSettings
 from replica_manager.protocol.large_values import LARGE_BYTES, encode_in_parts, is_view
 from replica_manager.server.settings import lower_timestamp
 
@@ -116,7 +116,7 @@ def test_a_large_field_is_neither_copied_to_be_encoded_nor_to_be_decoded() -> No
 def test_an_entry_arrives_once_despite_refusals_and_dropped_fragments(seed: int) -> None:
     draw = random.Random(seed)
     cell, entry = cell_with_request()
-    sender = Fragmenting(0, 1, TINY, cell)
+    sender = Fragmenter(0, 1, TINY, cell)
     proposals, ordered, effects = [entry, entry], deque[bytes](), list[Effect]()
     while proposals or sender.queue:
         for payload in sender.route(proposals):
@@ -138,7 +138,7 @@ def test_an_entry_arrives_once_despite_refusals_and_dropped_fragments(seed: int)
 
 def test_small_requests_overtake_a_large_entry_and_settlements_do_not() -> None:
     cell, small = cell_with_request(b"read")
-    sender = Fragmenting(0, 1, TINY, cell)
+    sender = Fragmenter(0, 1, TINY, cell)
     large, later = encode_entry(Settle(1, "", b"", UPLOAD)), encode_entry(Settle(2, "", b"", b"x"))
     ordered, whole = deque(sender.route([large, later, small])), []
     while ordered:
@@ -156,7 +156,7 @@ def test_small_requests_overtake_a_large_entry_and_settlements_do_not() -> None:
 
 def test_a_paused_server_finishes_its_entry_and_begins_no_other() -> None:
     cell, entry = cell_with_request(bytes(3 * LARGE_BYTES))
-    sender = Fragmenting(0, 1, FragmentSettings(), cell)
+    sender = Fragmenter(0, 1, FragmentSettings(), cell)
     ordered, effects = deque(sender.route([], [decode_entry(entry)] * 2)), list[Effect]()
     sender.is_paused = True
     while ordered:
@@ -173,4 +173,4 @@ def test_a_paused_server_finishes_its_entry_and_begins_no_other() -> None:
 def test_a_cell_of_version_2_orders_no_fragments() -> None:
     cell, entry = cell_with_request()
     cell.version = 2
-    assert Fragmenting(0, 1, TINY, cell).route([entry]) == [entry]
+    assert Fragmenter(0, 1, TINY, cell).route([entry]) == [entry]

@@ -185,7 +185,7 @@ def test_a_step_of_a_roll_out_that_a_restart_interrupts_has_not_failed() -> None
 def test_all_of_it_travels_in_a_snapshot() -> None:
     recoveries, recovery = begun()
     recovery.point = 50
-    recovery.give_up(renewal_of(recovery, 1), "late")
+    recovery.skip_server(renewal_of(recovery, 1), "late")
     again = Recoveries.of_rows(recoveries.rows())
     assert again.current == recovery
     assert again.rows() == recoveries.rows()

@@ -15,8 +15,8 @@ def test_a_second_stalled_of_the_same_number_by_who_had_not_seen_the_round_is_vo
     """Every server orders one; one round is enough."""
     rounds = Rounds()
     rounds.open(5, 1, position=10)
-    assert rounds.is_void(stalled(5, seen=9))
-    assert not rounds.is_void(stalled(5, seen=10)), "who had seen it wants another one"
+    assert rounds.is_obsolete(stalled(5, seen=9))
+    assert not rounds.is_obsolete(stalled(5, seen=10)), "who had seen it wants another one"
 
 
 def test_an_accepted_offer_for_a_lower_number_helps_a_higher_one_and_not_the_other_way_round() -> None:
@@ -24,10 +24,10 @@ def test_an_accepted_offer_for_a_lower_number_helps_a_higher_one_and_not_the_oth
     rounds = Rounds()
     opened = rounds.open(5, 2, position=10)
     assert rounds.maybe_accept(opened.number, position=12)
-    assert rounds.is_void(stalled(6, seen=11))
-    assert rounds.is_void(stalled(5, seen=11))
-    assert not rounds.is_void(stalled(4, seen=11))
-    assert not rounds.is_void(stalled(6, seen=12))
+    assert rounds.is_obsolete(stalled(6, seen=11))
+    assert rounds.is_obsolete(stalled(5, seen=11))
+    assert not rounds.is_obsolete(stalled(4, seen=11))
+    assert not rounds.is_obsolete(stalled(6, seen=12))
 
 
 def test_an_accepted_offer_of_a_round_for_every_number_helps_each() -> None:
@@ -35,14 +35,14 @@ def test_an_accepted_offer_of_a_round_for_every_number_helps_each() -> None:
     rounds = Rounds()
     opened = rounds.open(0, 1, position=10)
     rounds.maybe_accept(opened.number, position=12)
-    assert rounds.is_void(stalled(1, seen=11))
+    assert rounds.is_obsolete(stalled(1, seen=11))
 
 
 def test_a_round_for_another_number_does_not_void() -> None:
     """L2: only an accepted offer of it would help."""
     rounds = Rounds()
     rounds.open(4, 1, position=10)
-    assert not rounds.is_void(stalled(5, seen=9))
+    assert not rounds.is_obsolete(stalled(5, seen=9))
 
 
 def test_offers_are_accepted_as_many_as_asked_for_of_the_current_round_only() -> None:

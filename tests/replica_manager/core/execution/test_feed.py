@@ -517,7 +517,7 @@ def test_after_a_point_the_refreshes_are_staggered_again() -> None:
     assert bench.pump() == [ApplyUpdates(1, 2, ((2, b"u"),))]
     bench.feed.on_applied(2)
     assert bench.pump() == [TakeState(2, 3, 1)]
-    bench.feed.on_state_given(3)
+    bench.feed.on_snapshot_sent(3)
     bench.settle(b"u")
     assert len(bench.pump()) == 1
 
@@ -740,7 +740,7 @@ def test_a_domain_is_held_up_while_its_service_blocks_for_the_state_that_it_give
     assert not bench.feed.is_held_up
     bench.feed.on_executed(1, has_update=False)
     assert bench.feed.is_held_up
-    bench.feed.on_state_given(1)
+    bench.feed.on_snapshot_sent(1)
     assert not bench.feed.is_held_up
 
 
@@ -752,7 +752,7 @@ def test_a_domain_owes_a_state_from_when_it_is_wanted_until_it_is_given() -> Non
     bench.pump()
     assert bench.feed.owes_state(1)
     assert not bench.feed.owes_state(2)
-    bench.feed.on_state_given(1)
+    bench.feed.on_snapshot_sent(1)
     assert not bench.feed.owes_state(1)
 
 
@@ -760,9 +760,9 @@ def test_the_end_of_a_state_is_the_end_of_that_state() -> None:
     bench = Bench(Role.ACTIVE)
     bench.feed.request_state(1, 1)
     bench.pump()
-    bench.feed.on_state_given(9)
+    bench.feed.on_snapshot_sent(9)
     assert bench.feed.state_point == 1
-    bench.feed.on_state_given(1)
+    bench.feed.on_snapshot_sent(1)
     assert bench.feed.state_point == 0
 
 

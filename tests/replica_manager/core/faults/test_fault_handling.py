@@ -428,7 +428,7 @@ def test_a_number_is_held_once_nobody_is_left_to_survive_it_and_let_go_when_a_la
     """The dead had come to different numbers, as it seemed, so that none was held by their count."""
     bench = Bench(1)
     record = bench.request()
-    record.deadly_at, record.dead_on, record.deaths_borne = 2, frozenset({0, 1}), 1
+    record.deadly_at, record.dead_on, record.crashes_tolerated = 2, frozenset({0, 1}), 1
     bench.look(NOW_MS)
     assert not record.is_held, "those that are active since before are still there"
     bench.order(Stopped(A0, "killed", 1, 0))
@@ -448,7 +448,7 @@ def test_one_domain_goes_ahead_where_those_that_died_may_have_been_a_single_faul
     """A server had two active domains, and its hypervisor crashed.  Or the request kills: then only one more dies."""
     bench = Bench(1)
     record = bench.request()
-    record.deadly_at, record.dead_on, record.deaths_borne = 2, frozenset({0}), 1
+    record.deadly_at, record.dead_on, record.crashes_tolerated = 2, frozenset({0}), 1
     bench.order(Stopped(A0, "killed", 1, 0))
     bench.order(Stopped(A1, "killed", 1, 0))
     bench.look(NOW_MS)

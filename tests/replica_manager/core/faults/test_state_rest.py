@@ -34,7 +34,7 @@ def test_before_the_first_point_nobody_rests() -> None:
 def test_who_has_given_its_state_is_waited_for_no_longer_than_usual() -> None:
     """Also when others still give theirs: the one that is through holds the number up."""
     rest = rest_of()
-    rest.on_given(A0, POINT, BEGAN_MS + 100)
+    rest.on_snapshot_complete(A0, POINT, BEGAN_MS + 100)
     assert not rest.is_resting(POINT, [A0, A1], BEGAN_MS + 200)
     assert rest.is_resting(POINT, [A1], BEGAN_MS + 200)
 
@@ -47,10 +47,10 @@ def test_where_nobody_is_awaited_nobody_rests() -> None:
 def test_nobody_needs_much_longer_than_as_many_as_have_to_agree() -> None:
     """One quick liar shortens nothing: the second state comes from a correct domain, or later than one."""
     rest = rest_of()
-    rest.on_given(A0, POINT, BEGAN_MS + 1)
-    rest.on_given(A0, POINT, BEGAN_MS + 2)
+    rest.on_snapshot_complete(A0, POINT, BEGAN_MS + 1)
+    rest.on_snapshot_complete(A0, POINT, BEGAN_MS + 2)
     assert rest.is_resting(POINT, [A1], BEGAN_MS + 3_999)
-    rest.on_given(P0, POINT, BEGAN_MS + 4_000)
+    rest.on_snapshot_complete(P0, POINT, BEGAN_MS + 4_000)
     assert rest.is_resting(POINT, [A1], BEGAN_MS + 8_000 - 1)
     assert not rest.is_resting(POINT, [A1], BEGAN_MS + 8_000)
 
@@ -62,7 +62,7 @@ def test_nobody_is_waited_for_longer_than_the_limit() -> None:
 def test_a_point_that_has_ended_excuses_nobody_and_an_older_one_ends_nothing() -> None:
     rest = rest_of()
     rest.end(POINT - 10)
-    rest.on_given(A1, POINT - 10, BEGAN_MS)
+    rest.on_snapshot_complete(A1, POINT - 10, BEGAN_MS)
     assert rest.is_resting(POINT, [A1], BEGAN_MS)
     rest.end(POINT)
     assert not rest.is_resting(POINT, [A1], BEGAN_MS)

@@ -11,7 +11,7 @@ import pytest
 from agreement.identifiers import MemberId
 from replica_manager.core.health.judgement import Facts, judge
 from replica_manager.protocol.health import Kind, takes_commands
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.records.events.alarms import alarm_of
 from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
@@ -86,7 +86,7 @@ TABLE = {
     "full": (cell(is_stalled=True, is_intake_full=True), "not_serving", 0, "intake_full"),
     "paused": (cell(is_intake_paused=True), "not_serving", 0, "intake_paused"),
     "starting": (cell(dead="s1", is_starting=True, leader=None), "starting", 0, "server_missing"),
-    "learning": (cell(standing=Standing.LEARNING, active_count=0), "learning", 0, ""),
+    "learning": (cell(standing=MemberState.LEARNING, active_count=0), "learning", 0, ""),
     "version 2": (cell(version=2, version_max=2), "serving", 1, "version_held_back"),
     "version 1": (cell(version=1), "serving", 1, "version_held_back version_defects"),
     "emulation": (cell(emulation_reason="no /dev/kvm"), "serving", 1, "emulation"),

@@ -14,7 +14,7 @@ from replica_manager.core.membership.abandonment import Abandonment
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 
-PATIENCE_MS, NOW_MS = 1_000, 9_000
+TIMEOUT_MS, NOW_MS = 1_000, 9_000
 DONOR = DomainId("s0.g2")
 FRESH = (DomainId("s1.g3"), DomainId("s1.g4"))
 
@@ -27,7 +27,7 @@ class Bench:
         self.cell.apply(1, ServerLeft(1, True))
         self.cell.state_point = StatePoint(1, kind, (DONOR,), 0, FRESH, host)
         self.learners: set[int] = set()
-        self.abandonment = Abandonment(server, PATIENCE_MS, self.cell, self.learners)
+        self.abandonment = Abandonment(server, TIMEOUT_MS, self.cell, self.learners)
 
     def tick(self, now_ms: int) -> list[CellEntry]:
         output = CoreOutput()
@@ -40,27 +40,27 @@ def test_the_lowest_live_server_gives_up_the_domains_of_one_that_has_vanished_an
     reason = "server 1, which was to join, has vanished"
     given_up = [Stopped(domain, reason, 1) for domain in FRESH]
     assert bench.tick(NOW_MS) == []
-    assert bench.tick(NOW_MS + PATIENCE_MS - 1) == []
-    assert bench.tick(NOW_MS + PATIENCE_MS) == given_up
-    assert bench.tick(NOW_MS + 2 * PATIENCE_MS - 1) == []
-    assert bench.tick(NOW_MS + 2 * PATIENCE_MS) == given_up
+    assert bench.tick(NOW_MS + TIMEOUT_MS - 1) == []
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == given_up
+    assert bench.tick(NOW_MS + 2 * TIMEOUT_MS - 1) == []
+    assert bench.tick(NOW_MS + 2 * TIMEOUT_MS) == given_up
 
 
 def test_the_others_leave_it_to_the_lowest() -> None:
     bench = Bench(server=2)
     bench.tick(NOW_MS)
-    assert bench.tick(NOW_MS + PATIENCE_MS) == []
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == []
 
 
 def test_whoever_is_there_again_begins_anew() -> None:
     bench = Bench()
     bench.tick(NOW_MS)
     bench.learners.add(1)
-    assert bench.tick(NOW_MS + PATIENCE_MS) == []
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == []
     bench.learners.clear()
-    assert bench.tick(NOW_MS + PATIENCE_MS + 1) == []
-    assert bench.tick(NOW_MS + 2 * PATIENCE_MS) == []
-    assert len(bench.tick(NOW_MS + 2 * PATIENCE_MS + 1)) == 2
+    assert bench.tick(NOW_MS + TIMEOUT_MS + 1) == []
+    assert bench.tick(NOW_MS + 2 * TIMEOUT_MS) == []
+    assert len(bench.tick(NOW_MS + 2 * TIMEOUT_MS + 1)) == 2
 
 
 @pytest.mark.parametrize(("kind", "host"), [(RECOVERY, 1), (REPAIR, 2), (REPAIR, 0)])
@@ -68,7 +68,7 @@ def test_other_points_and_those_of_live_servers_are_left_alone(kind: str, host: 
     """A live server that vanishes leaves the cell, and its point ends with that."""
     bench = Bench(kind=kind, host=host)
     bench.tick(NOW_MS)
-    assert bench.tick(NOW_MS + PATIENCE_MS) == []
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == []
 
 
 def test_a_roll_out_waits_for_no_server_that_has_vanished() -> None:
@@ -77,19 +77,19 @@ def test_a_roll_out_waits_for_no_server_that_has_vanished() -> None:
     bench.cell.state_point = None
     list(bench.cell.table.begin(FRESH[:1], "to be filled", 1))
     bench.tick(NOW_MS)
-    assert bench.tick(NOW_MS + PATIENCE_MS) == [], "nobody waits for it"
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == [], "nobody waits for it"
     bench.cell.roll_outs.settled[1] = "old"
     bench.cell.roll_outs.begin(7, {1: "new"}, 1)
     bench.tick(NOW_MS)
     reason = "server 1, which was to join, has vanished"
-    assert bench.tick(NOW_MS + PATIENCE_MS) == [Stopped(FRESH[0], reason, 1)]
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == [Stopped(FRESH[0], reason, 1)]
 
 
 def test_without_a_point_there_is_nothing_to_give_up() -> None:
     bench = Bench()
     bench.cell.state_point = None
     bench.tick(NOW_MS)
-    assert bench.tick(NOW_MS + PATIENCE_MS) == []
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == []
 
 
 def test_who_vanishes_for_a_moment_is_not_given_up_with_who_has_been_away_for_long() -> None:
@@ -99,7 +99,7 @@ def test_who_vanishes_for_a_moment_is_not_given_up_with_who_has_been_away_for_lo
         cell.apply(position, ServerLeft(server, False))
         list(cell.table.begin([f"s{server}.g3"], "to join", 2))
     cell.roll_outs.current = RollOut(1, 5, 2, {1: "next", 2: "next"}, {1: "former", 2: "former"})
-    abandonment = Abandonment(0, PATIENCE_MS, cell, learners)
+    abandonment = Abandonment(0, TIMEOUT_MS, cell, learners)
 
     def given_up(now_ms: int) -> list[CellEntry]:
         output = CoreOutput()
@@ -108,4 +108,4 @@ def test_who_vanishes_for_a_moment_is_not_given_up_with_who_has_been_away_for_lo
 
     assert given_up(NOW_MS) == []
     learners.clear()
-    assert [entry.domain for entry in given_up(NOW_MS + PATIENCE_MS) if isinstance(entry, Stopped)] == ["s1.g3"]
+    assert [entry.domain for entry in given_up(NOW_MS + TIMEOUT_MS) if isinstance(entry, Stopped)] == ["s1.g3"]

@@ -16,7 +16,7 @@ from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.membership.cell_restart import ORDER_AGAIN_MS, CellRestart
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import ClientId, DomainId
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
@@ -81,14 +81,14 @@ def restarted(settled: int, *lives: tuple[DomainId, int]) -> CellRestarted:
     ("standing", "is_together"),
     [
         (None, False),
-        (Standing.RETURNING, True),
-        (Standing.RESTARTING, True),
-        (Standing.SERVING, False),
-        (Standing.LEARNING, False),
+        (MemberState.RETURNING, True),
+        (MemberState.RESTARTING, True),
+        (MemberState.SERVING, False),
+        (MemberState.LEARNING, False),
     ],
 )
 def test_the_cell_restarts_when_every_live_server_has_started_again(
-    standing: Standing | None, is_together: bool
+    standing: MemberState | None, is_together: bool
 ) -> None:
     bench = Bench()
     if standing is not None:
@@ -106,7 +106,7 @@ def test_who_has_left_is_not_waited_for() -> None:
 
 def test_a_peer_whose_link_broke_is_not_there() -> None:
     bench = Bench()
-    bench.restart.note_peer(1, Standing.RETURNING)
+    bench.restart.note_peer(1, MemberState.RETURNING)
     bench.restart.forget_peer(1)
     bench.restart.forget_peer(1)
     assert bench.restart.missing == [1]
@@ -114,7 +114,7 @@ def test_a_peer_whose_link_broke_is_not_there() -> None:
 
 def test_peers_that_serve_or_learn_are_told_apart() -> None:
     bench = Bench()
-    for server, standing in ((1, Standing.SERVING), (2, Standing.LEARNING), (3, Standing.RETURNING)):
+    for server, standing in ((1, MemberState.SERVING), (2, MemberState.LEARNING), (3, MemberState.RETURNING)):
         bench.restart.note_peer(server, standing)
     assert bench.restart.serving() == [1]
     assert bench.restart.learning_peers() == {2}
@@ -123,7 +123,7 @@ def test_peers_that_serve_or_learn_are_told_apart() -> None:
 def test_a_live_server_that_serves_shows_that_the_cell_went_on() -> None:
     bench = Bench()
     assert not bench.restart.has_missed_the_cell()
-    bench.restart.note_peer(1, Standing.SERVING)
+    bench.restart.note_peer(1, MemberState.SERVING)
     assert bench.restart.has_missed_the_cell()
     bench.cell.apply(1, ServerLeft(1, True))
     assert not bench.restart.has_missed_the_cell()
@@ -133,9 +133,9 @@ def test_a_server_keeps_its_state_until_it_has_read_what_the_serving_peer_had_re
     """The peer's domains may have ended meanwhile, and then the disks here hold the only state."""
     bench = Bench()
     bench.cell.version = 3
-    bench.restart.note_peer(1, Standing.SERVING, 1)
+    bench.restart.note_peer(1, MemberState.SERVING, 1)
     assert not bench.restart.has_missed_the_cell()
-    bench.restart.note_peer(1, Standing.SERVING, 9)  # a busy cell is always ahead
+    bench.restart.note_peer(1, MemberState.SERVING, 9)  # a busy cell is always ahead
     bench.cell.sequence = 1
     assert bench.restart.has_missed_the_cell()
 
@@ -144,7 +144,7 @@ def test_a_peer_that_has_read_the_end_of_this_restart_before_shows_nothing() -> 
     """This server reads it next."""
     bench = Bench()
     bench.answer()
-    bench.restart.note_peer(1, Standing.SERVING)
+    bench.restart.note_peer(1, MemberState.SERVING)
     assert bench.restart.has_missed_the_cell()
     bench.cell.restarting = Restarting(TOKEN, [A0])
     assert not bench.restart.has_missed_the_cell()
@@ -155,7 +155,7 @@ def test_a_peer_that_has_read_the_end_of_this_restart_before_shows_nothing() -> 
 def test_a_restart_that_this_process_has_not_answered_is_no_excuse_for_a_peer_that_serves() -> None:
     """Also the first one that there can be: of a cell in which nothing had been ordered."""
     bench = Bench()
-    bench.restart.note_peer(1, Standing.SERVING)
+    bench.restart.note_peer(1, MemberState.SERVING)
     bench.cell.restarting = Restarting(1, [A0])
     assert bench.restart.has_missed_the_cell()
 
@@ -163,7 +163,7 @@ def test_a_restart_that_this_process_has_not_answered_is_no_excuse_for_a_peer_th
 def test_a_server_that_serves_without_a_domain_is_no_cell_that_went_on() -> None:
     """It joined right behind the order to restart, which had given up its fresh domains: it has no state."""
     bench = Bench()
-    bench.restart.note_peer(1, Standing.SERVING)
+    bench.restart.note_peer(1, MemberState.SERVING)
     for record in bench.cell.domains_of(1):
         bench.cell.table.change(record, Role.RETIRED, "the cell restarts", 1)
     assert not bench.restart.has_missed_the_cell()
@@ -174,7 +174,7 @@ def test_a_server_that_serves_without_a_domain_is_no_cell_that_went_on() -> None
 
 def test_the_lowest_live_server_orders_the_restart_and_again_if_that_is_lost() -> None:
     bench = Bench()
-    bench.restart.note_peer(1, Standing.RETURNING)
+    bench.restart.note_peer(1, MemberState.RETURNING)
     assert bench.begin(token=TOKEN) == [RestartBegun(TOKEN)]
     assert bench.begin(NOW_MS + ORDER_AGAIN_MS - 1, TOKEN + 1) == []
     assert bench.begin(NOW_MS + ORDER_AGAIN_MS, TOKEN + 2) == [RestartBegun(TOKEN + 2)]
@@ -182,13 +182,13 @@ def test_the_lowest_live_server_orders_the_restart_and_again_if_that_is_lost() -
 
 def test_the_others_wait_for_the_lowest() -> None:
     bench = Bench(server=1)
-    bench.restart.note_peer(0, Standing.RETURNING)
+    bench.restart.note_peer(0, MemberState.RETURNING)
     assert bench.begin() == []
 
 
 def test_a_restart_that_this_process_has_answered_is_not_ordered_again() -> None:
     bench = Bench()
-    bench.restart.note_peer(1, Standing.RESTARTING)
+    bench.restart.note_peer(1, MemberState.RESTARTING)
     bench.begin()
     bench.answer()
     assert bench.begin(NOW_MS + 10 * ORDER_AGAIN_MS, TOKEN + 1) == []
@@ -196,7 +196,7 @@ def test_a_restart_that_this_process_has_answered_is_not_ordered_again() -> None
 
 def test_one_that_another_process_had_ordered_does_not_stand_for_the_own_one() -> None:
     bench = Bench()
-    bench.restart.note_peer(1, Standing.RESTARTING)
+    bench.restart.note_peer(1, MemberState.RESTARTING)
     bench.begin()
     bench.answer(TOKEN - 1)
     assert bench.begin(NOW_MS + ORDER_AGAIN_MS, TOKEN + 1) == [RestartBegun(TOKEN + 1)]
@@ -205,12 +205,12 @@ def test_one_that_another_process_had_ordered_does_not_stand_for_the_own_one() -
 def test_a_peer_that_starts_once_more_has_lost_what_it_answered() -> None:
     """So the cell restarts anew, at once."""
     bench = Bench()
-    bench.restart.note_peer(1, Standing.RETURNING)
+    bench.restart.note_peer(1, MemberState.RETURNING)
     bench.begin()
     bench.answer()
-    bench.restart.note_peer(1, Standing.RESTARTING)
+    bench.restart.note_peer(1, MemberState.RESTARTING)
     assert bench.begin(NOW_MS + 1, TOKEN + 1) == []
-    bench.restart.note_peer(1, Standing.RETURNING)
+    bench.restart.note_peer(1, MemberState.RETURNING)
     assert bench.begin(NOW_MS + 1, TOKEN + 1) == [RestartBegun(TOKEN + 1)]
 
 
@@ -227,7 +227,7 @@ def test_every_domain_that_is_not_retired_boots_from_its_own_disk_once() -> None
 
 def test_a_domain_that_is_back_says_from_where_it_goes_on() -> None:
     bench = Bench()
-    bench.restart.note_peer(1, Standing.RETURNING)
+    bench.restart.note_peer(1, MemberState.RETURNING)
     assert bench.link(A0, 5) == [], "nobody has asked yet"
     bench.answer()
     assert bench.link(P0, 6) == [Restarted(P0, 6, TOKEN, LIFE)]
@@ -266,7 +266,7 @@ def test_what_was_skipped_is_not_held_again_whatever_it_had_ended() -> None:
     bench = Bench()
     held, skipped = (bench.request() for _ in range(2))
     for record in (held, skipped):
-        record.is_held, record.dead_on, record.deaths_borne = True, frozenset({0, 1}), 1
+        record.is_held, record.dead_on, record.crashes_tolerated = True, frozenset({0, 1}), 1
     skipped.is_skipped = True
     bench.cell.sequence = 2
     bench.answer()
@@ -308,7 +308,7 @@ def test_the_end_of_an_earlier_restart_is_not_the_one_of_this_process(
 ) -> None:
     """The log may tell of it, when the power went again."""
     bench = Bench()
-    bench.restart.note_peer(1, Standing.RESTARTING)
+    bench.restart.note_peer(1, MemberState.RESTARTING)
     bench.begin()
     bench.answer()
     assert bench.restart.on_restarted(restarted(0, *lives), bench.output) is is_ours

@@ -9,12 +9,12 @@ from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.restarting import Restarting
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestLog
-from replica_manager.core.membership.lag_monitor import Laggards, LagSettings
+from replica_manager.core.membership.lag_monitor import LagMonitor, LagSettings
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 
-REQUESTS_MAX, BYTES_MAX, PATIENCE_MS, NOW_MS = 5, 100, 1_000, 50_000
-SETTINGS = LagSettings(REQUESTS_MAX, BYTES_MAX, PATIENCE_MS)
+REQUESTS_MAX, BYTES_MAX, TIMEOUT_MS, NOW_MS = 5, 100, 1_000, 50_000
+SETTINGS = LagSettings(REQUESTS_MAX, BYTES_MAX, TIMEOUT_MS)
 
 
 class Bench:
@@ -28,7 +28,7 @@ class Bench:
         self.requests.kept_count, self.requests.kept_bytes = kept, size
         for number, stable in ((0, 6), (1, 6), (2, 2)):
             self.cell.members[number].stable = stable
-        self.laggards = Laggards(server, settings, self.cell, self.requests)
+        self.laggards = LagMonitor(server, settings, self.cell, self.requests)
         self.output = CoreOutput()
 
     def tick(self, now_ms: int, stable: int = 6) -> list[int]:
@@ -40,14 +40,14 @@ class Bench:
 
     def watch(self) -> list[int]:
         """Two looks, as far apart as need be; return who is to leave."""
-        return self.tick(NOW_MS) + self.tick(NOW_MS + PATIENCE_MS)
+        return self.tick(NOW_MS) + self.tick(NOW_MS + TIMEOUT_MS)
 
 
 def test_a_server_that_has_not_reached_what_was_stable_here_so_long_ago_is_to_leave() -> None:
     bench = Bench()
     assert bench.tick(NOW_MS) == []
-    assert bench.tick(NOW_MS + PATIENCE_MS - 1) == []
-    assert bench.tick(NOW_MS + PATIENCE_MS) == [2]
+    assert bench.tick(NOW_MS + TIMEOUT_MS - 1) == []
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == [2]
     (event,) = bench.output.events
     assert (event.kind, event.data["lagging"], event.data["stable"]) == ("server_lags", 2, 2)
     assert (event.data["kept_requests"], event.data["objection"]) == (REQUESTS_MAX + 1, "")
@@ -88,8 +88,8 @@ def test_who_has_reached_it_is_not_behind() -> None:
     bench = Bench()
     bench.tick(NOW_MS, stable=3)
     bench.cell.members[2].stable = 3
-    assert bench.tick(NOW_MS + PATIENCE_MS) == []
-    assert bench.tick(NOW_MS + 2 * PATIENCE_MS) == [2]
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == []
+    assert bench.tick(NOW_MS + 2 * TIMEOUT_MS) == [2]
 
 
 def test_the_lowest_server_that_keeps_up_says_it_and_of_two_the_one_that_is_farther_behind_goes_first() -> None:

@@ -26,7 +26,7 @@ from replica_manager.protocol.state_digest import part_digest
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH, NEXT, OTHER_FRESH = DomainId("s0.g3"), DomainId("s0.g4"), DomainId("s1.g3")
-PATIENCE_MS, SETTLE_MS, NOW_MS = 1_000, 200, 10_000
+TIMEOUT_MS, SETTLE_MS, NOW_MS = 1_000, 200, 10_000
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)
 GOOD, BAD = [b"part 0", b"part 1"], [b"part 0", b"other"]
 
@@ -42,7 +42,7 @@ class Bench:
         }
         for feed in self.feeds.values():
             feed.on_linked(1, 0)
-        settings = RepairSettings(is_immediate, PATIENCE_MS, FEED, settle_ms=SETTLE_MS)
+        settings = RepairSettings(is_immediate, TIMEOUT_MS, FEED, settle_ms=SETTLE_MS)
         self.need = FreshNeed(server, settings, self.cell, self.feeds, self.buffer)
         self.booting = Booting(server, settings, self.cell, self.feeds, self.need)
         self.repair = Repair(server, settings, self.cell, self.feeds, self.buffer, self.need, self.booting)

@@ -35,8 +35,8 @@ from tests.replica_manager.core.recovery.repair_bench import (
     OTHER_FRESH,
     P0,
     P1,
-    PATIENCE_MS,
     SETTLE_MS,
+    TIMEOUT_MS,
     Bench,
     begin_recovery,
 )
@@ -54,12 +54,12 @@ def test_a_server_without_a_sleeper_boots_a_fresh_domain_when_things_have_settle
     bench.tick(1)
     assert (bench.booted(), bench.repair.fresh, bench.told()) == ([FRESH], FRESH, ["repair_began"])
     assert (bench.feeds[FRESH].role, bench.feeds[FRESH].power) == (Role.STARTING, Power.STARTING)
-    bench.tick(10 * PATIENCE_MS)
+    bench.tick(10 * TIMEOUT_MS)
     assert bench.booted() == [], "one at a time"
 
 
 def test_half_a_second_is_how_long_unless_told() -> None:
-    assert RepairSettings(True, PATIENCE_MS, FEED).settle_ms == 500
+    assert RepairSettings(True, TIMEOUT_MS, FEED).settle_ms == 500
 
 
 def test_a_need_that_is_over_settles_anew() -> None:
@@ -179,7 +179,7 @@ def test_when_the_fresh_domain_is_there_its_point_is_ordered_once() -> None:
     assert bench.link(fresh) == [RepairPoint([fresh], 0, 1)]
     assert bench.repair.has_announced(fresh)
     assert not bench.repair.has_announced(A0)
-    assert bench.tick(5 * PATIENCE_MS) == [], "it is on its way through agreement"
+    assert bench.tick(5 * TIMEOUT_MS) == [], "it is on its way through agreement"
 
 
 def test_the_cell_is_told_the_image_that_was_wanted_and_without_one_what_was_booted() -> None:
@@ -248,7 +248,7 @@ def test_the_hello_of_another_domain_orders_nothing() -> None:
 def test_a_boot_has_its_own_time_limit() -> None:
     bench = Bench()
     fresh = bench.boot()
-    assert bench.tick(100 * PATIENCE_MS) == []
+    assert bench.tick(100 * TIMEOUT_MS) == []
     assert bench.link(fresh) == [RepairPoint([fresh], 0, 1)]
 
 
@@ -268,7 +268,7 @@ def test_while_another_servers_point_is_open_none_is_ordered() -> None:
     fresh = bench.boot()
     bench.order(RepairPoint([OTHER_FRESH], 0, 1))
     assert bench.link(fresh) == []
-    assert bench.tick(5 * PATIENCE_MS) == []
+    assert bench.tick(5 * TIMEOUT_MS) == []
     bench.order(Stopped(OTHER_FRESH, "given up", 0, 0))
     assert bench.tick() == [RepairPoint([fresh], 0, bench.cell.sequence)]
 
@@ -306,7 +306,7 @@ def test_a_name_that_a_former_life_has_used_for_another_image_is_given_up_though
     assert bench.asked() == []
     bench.order(point)
     bench.repair.on_refused([fresh])
-    assert bench.tick(PATIENCE_MS) == [Stopped(fresh, "a former life of its server has used its name", 3)]
+    assert bench.tick(TIMEOUT_MS) == [Stopped(fresh, "a former life of its server has used its name", 3)]
 
 
 def refuse(bench: Bench, entry: CellEntry) -> None:

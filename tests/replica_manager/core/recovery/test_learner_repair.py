@@ -17,7 +17,7 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.execution.feed import Power
 from replica_manager.core.recovery.boot import BACKOFF_MS_MIN
 from replica_manager.protocol.identifiers import DomainId
-from tests.replica_manager.core.recovery.repair_bench import FEED, FRESH, GOOD, P1, PATIENCE_MS, Bench
+from tests.replica_manager.core.recovery.repair_bench import FEED, FRESH, GOOD, P1, TIMEOUT_MS, Bench
 
 
 def joining(former_through: int | None = 1) -> Bench:
@@ -118,10 +118,10 @@ def test_fresh_domains_of_a_former_life_are_given_up_again_and_again() -> None:
     bench.order(RepairPoint([FRESH], 0, 1))
     given_up = [Stopped(FRESH, "given up", 2)]
     assert bench.tick() == given_up
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert bench.tick(1) == given_up
     bench.order(Stopped(FRESH, "given up", 2))
-    assert bench.tick(PATIENCE_MS) == []
+    assert bench.tick(TIMEOUT_MS) == []
 
 
 def test_nobody_joins_with_an_image_that_was_rolled_back_since_it_booted() -> None:
@@ -169,7 +169,7 @@ def test_a_learner_whose_point_is_not_ordered_starts_over() -> None:
     (fresh,) = bench.booted()
     bench.link(fresh)
     bench.told()
-    bench.tick(PATIENCE_MS - 1)
+    bench.tick(TIMEOUT_MS - 1)
     assert not bench.output.must_rejoin
     bench.tick(1)
     assert bench.output.must_rejoin
@@ -181,7 +181,7 @@ def test_a_learner_whose_point_is_not_ordered_starts_over() -> None:
 def test_a_member_whose_point_is_not_ordered_does_not() -> None:
     bench = Bench()
     bench.link(bench.boot())
-    bench.tick(10 * PATIENCE_MS)
+    bench.tick(10 * TIMEOUT_MS)
     assert not bench.output.must_rejoin
 
 
@@ -190,12 +190,12 @@ def test_a_learner_that_misses_a_value_which_the_others_have_dropped_starts_over
     fill_one(bench, P1)
     bench.tick()
     bench.order(OpenClient(bytes(16), 0), is_stable=False)
-    bench.tick(PATIENCE_MS - 1)
+    bench.tick(TIMEOUT_MS - 1)
     assert not bench.output.must_rejoin
     bench.tick(1)
     assert bench.output.must_rejoin
     bench.output.must_rejoin = False
-    bench.tick(PATIENCE_MS - 1)
+    bench.tick(TIMEOUT_MS - 1)
     assert not bench.output.must_rejoin
 
 
@@ -203,12 +203,12 @@ def test_a_learner_whose_prefix_moves_or_is_complete_goes_on() -> None:
     bench = joining()
     fill_one(bench, P1)
     bench.tick()
-    bench.tick(2 * PATIENCE_MS)
+    bench.tick(2 * TIMEOUT_MS)
     for _ in range(4):
         bench.order(OpenClient(bytes(16), 0), is_stable=False)
         bench.order(OpenClient(bytes(16), 0), is_stable=False)
         bench.buffer.take_in(bench.buffer.prefix + 1, b"")
-        bench.tick(PATIENCE_MS - 1)
+        bench.tick(TIMEOUT_MS - 1)
     assert not bench.output.must_rejoin
 
 
@@ -266,7 +266,7 @@ def test_of_a_learner_the_message_that_a_domain_is_ready_may_be_lost() -> None:
     bench.repair.on_frame(fresh, StateSet(point), bench.output)
     bench.sync()
     assert bench.tick() == [DomainReady(fresh, point, point)]
-    bench.tick(PATIENCE_MS)
+    bench.tick(TIMEOUT_MS)
     assert bench.tick() == [DomainReady(fresh, point, point)]
 
 

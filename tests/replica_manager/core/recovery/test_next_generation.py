@@ -28,7 +28,7 @@ from tests.replica_manager.core.recovery.repair_bench import (
     OTHER_FRESH,
     P0,
     P1,
-    PATIENCE_MS,
+    TIMEOUT_MS,
     Bench,
     begin_recovery,
     disagree,
@@ -40,10 +40,10 @@ def test_in_a_recovery_the_next_generation_is_booted_at_once_and_told() -> None:
     fresh = begin_recovery(bench)
     assert (fresh, bench.told()) == (FRESH, ["next_booting"])
     assert bench.link(fresh) == [NextBooted(fresh, 1)]
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert bench.tick(1) == [NextBooted(fresh, 1)], "that one was lost"
     bench.order(NextBooted(fresh, 1))
-    assert bench.tick(5 * PATIENCE_MS) == []
+    assert bench.tick(5 * TIMEOUT_MS) == []
 
 
 def test_a_server_boots_when_it_is_its_turn() -> None:
@@ -117,7 +117,7 @@ def test_a_next_generation_is_not_relied_on_before_all_states_were_compared() ->
     bench.put_in()
     bench.sync()
     assert bench.tick() == []
-    assert bench.tick(PATIENCE_MS) == [Suspected(P1, "it does not give its state in time", point)]
+    assert bench.tick(TIMEOUT_MS) == [Suspected(P1, "it does not give its state in time", point)]
     bench.order(Suspected(P1, "it does not give its state in time", point))
     assert bench.tick() == [DomainReady(FRESH, point, point + 1)]
 
@@ -184,7 +184,7 @@ def test_donors_that_stop_in_the_middle_of_their_states_are_suspected_and_abort_
     bench.part(A0, 0, GOOD[0])
     bench.repair.on_frame(FRESH, Pong(0), bench.output)
     bench.tick()
-    ordered = bench.tick(PATIENCE_MS)
+    ordered = bench.tick(TIMEOUT_MS)
     assert [type(entry) for entry in ordered] == [Suspected] * 4 + [RecoveryAborted]
 
 
@@ -192,11 +192,11 @@ def test_states_of_a_recovery_that_do_not_come_abort_it() -> None:
     bench = Bench(is_immediate=False)
     point = recovery_point(bench)
     bench.tick()
-    ordered = bench.tick(PATIENCE_MS)
+    ordered = bench.tick(TIMEOUT_MS)
     assert [type(entry) for entry in ordered] == [Suspected] * 4 + [RecoveryAborted]
     assert ordered[-1] == RecoveryAborted(1, "states do not come in time")
     assert bench.told() == []
-    again = [entry for _ in range(3) for entry in bench.tick(PATIENCE_MS)]
+    again = [entry for _ in range(3) for entry in bench.tick(TIMEOUT_MS)]
     assert RecoveryAborted(1, "states do not come in time") not in again, "once"
     assert bench.cell.open_point == point
 
@@ -209,7 +209,7 @@ def test_a_next_generation_that_takes_nothing_in_is_given_up_and_the_recovery_go
     for index, data in enumerate(GOOD):
         bench.part(A0, index, data)
     bench.tick()
-    (given_up,) = bench.tick(PATIENCE_MS)
+    (given_up,) = bench.tick(TIMEOUT_MS)
     assert isinstance(given_up, Stopped)
     assert given_up.domain == FRESH
 
@@ -263,7 +263,7 @@ def test_a_domain_that_was_given_up_with_a_part_in_it_is_used_for_nothing_else_a
     assert bench.tick() == []
     bench.repair.on_frame(FRESH, Pong(0), bench.output)
     assert bench.tick() == []
-    assert [type(entry) for entry in bench.tick(PATIENCE_MS)] == [Stopped]
+    assert [type(entry) for entry in bench.tick(TIMEOUT_MS)] == [Stopped]
 
 
 def test_the_end_of_another_point_is_nothing_to_this_one() -> None:
@@ -312,10 +312,10 @@ def test_what_a_recovery_leaves_over_waits_for_the_next_one_as_long_as_one_is_du
     bench.order(RecoveryAborted(1, "late"))
     assert bench.cell.recoveries.current is None
     assert bench.cell.recoveries.debt == 1
-    assert bench.tick(5 * PATIENCE_MS) == []
+    assert bench.tick(5 * TIMEOUT_MS) == []
     bench.cell.recoveries.debt = 0
     assert bench.tick() == [Stopped(fresh, "not needed any more", bench.cell.sequence)]
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert len(bench.tick(1)) == 1, "that one was lost"
 
 

@@ -33,8 +33,8 @@ from tests.replica_manager.core.recovery.repair_bench import (
     NEXT,
     P0,
     P1,
-    PATIENCE_MS,
     SETTLE_MS,
+    TIMEOUT_MS,
     Bench,
     disagree,
 )
@@ -207,7 +207,7 @@ def test_l10_a_repair_waits_while_somebodys_dissent_is_open_and_suspects_who_is_
     bench.sync()
     assert bench.tick() == []
     suspected = Suspected(P0, "it does not give its state in time", point)
-    assert bench.tick(PATIENCE_MS) == [suspected]
+    assert bench.tick(TIMEOUT_MS) == [suspected]
     bench.order(suspected)
     assert bench.ordered() == [Convicted(A1, point, f"its state at {point} differs", point + 1)]
     assert bench.tick() == [DomainReady(FRESH, point, point + 1)]
@@ -263,7 +263,7 @@ def test_parts_go_in_as_they_come_and_the_end_is_told_when_it_is_durable() -> No
     assert bench.tick() == []
     bench.sync()
     assert bench.tick() == [DomainReady(FRESH, point, point)]
-    assert bench.tick(5 * PATIENCE_MS) == [], "ordered once"
+    assert bench.tick(5 * TIMEOUT_MS) == [], "ordered once"
     bench.order(DomainReady(FRESH, point, point))
     assert bench.told()[-1] == "repaired"
     assert bench.repair.fresh is None
@@ -310,7 +310,7 @@ def test_it_is_not_told_before_every_earlier_number_is_stable_here() -> None:
     assert bench.buffer.prefix < point - 1
     bench.fill()
     bench.sync()
-    assert bench.tick(5 * PATIENCE_MS) == []
+    assert bench.tick(5 * TIMEOUT_MS) == []
     bench.buffer.take_in(bench.buffer.prefix + 1, b"")
     assert bench.buffer.prefix == point - 1
     assert bench.tick() == [DomainReady(fresh, point, point)]
@@ -392,7 +392,7 @@ def test_donors_that_give_nothing_are_suspected_and_everybody_is_asked() -> None
     point = bench.begin_point()
     bench.give(A0, GOOD)
     assert bench.tick() == []
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert bench.tick(1) == [
         Suspected(P1, "it does not give its state in time", point),
         RepairPoint([FRESH], 1, point),
@@ -405,7 +405,7 @@ def test_a_donor_that_is_gone_is_not_suspected() -> None:
     point = bench.begin_point()
     bench.cell.table.change(bench.cell.domains[P1], Role.RETIRED, "killed", point)
     bench.tick()
-    assert bench.tick(PATIENCE_MS) == [
+    assert bench.tick(TIMEOUT_MS) == [
         Suspected(A0, "it does not give its state in time", point),
         RepairPoint([FRESH], 1, point),
     ]
@@ -416,8 +416,8 @@ def test_each_part_that_is_given_is_a_move() -> None:
     bench.begin_point()
     bench.tick()
     bench.give(A0, GOOD, count=1)
-    assert bench.tick(PATIENCE_MS) == []
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert len(bench.tick(1)) == 3
 
 
@@ -429,10 +429,10 @@ def test_while_an_earlier_number_is_open_no_sleeper_can_be_at_the_point() -> Non
     (entry,) = bench.link(fresh)
     bench.order(entry, is_stable=False)
     assert bench.tick() == []
-    assert bench.tick(10 * PATIENCE_MS) == []
+    assert bench.tick(10 * TIMEOUT_MS) == []
     bench.buffer.take_in(bench.cell.sequence - 1, b"")
     assert bench.tick() == []
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert len(bench.tick(1)) == 3
 
 
@@ -442,13 +442,13 @@ def test_parts_that_do_not_come_are_asked_of_another_copy() -> None:
     bench.agree()
     assert bench.asked() == [(A0, 0), (A0, 1)]
     bench.tick()
-    assert bench.tick(PATIENCE_MS) == []
+    assert bench.tick(TIMEOUT_MS) == []
     assert bench.asked() == [(P1, 0), (P1, 1)]
     bench.tick(1)
     assert bench.asked() == [], "that one has its time, too"
     bench.part(P1, 0, GOOD[0])
     bench.tick()
-    assert bench.tick(PATIENCE_MS) == []
+    assert bench.tick(TIMEOUT_MS) == []
     assert bench.asked() == [(A0, 1)]
 
 
@@ -460,7 +460,7 @@ def test_copies_that_never_come_are_given_up_with_the_fresh_domain() -> None:
     ordered: list[CellEntry] = []
     rounds = 0
     while not ordered:
-        ordered = bench.tick(PATIENCE_MS)
+        ordered = bench.tick(TIMEOUT_MS)
         rounds += 1
     assert rounds == 6
     assert [type(entry) for entry in ordered] == [Stopped]
@@ -475,7 +475,7 @@ def test_a_fresh_domain_that_takes_nothing_in_is_given_up() -> None:
     for index, data in enumerate(GOOD):
         bench.part(A0, index, data)
     bench.tick()
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     ordered = bench.tick(1)
     assert [type(entry) for entry in ordered] == [Stopped]
     assert "does not take its state in" in str(ordered[0])
@@ -505,7 +505,7 @@ def test_a_fresh_domain_that_takes_its_state_in_by_drops_is_given_up() -> None:
                 bench.repair.on_frame(fresh, Pong(taken), bench.output)
             for giver, wanted in bench.asked():
                 bench.part(giver, wanted, state[wanted])
-        ordered, taken = bench.tick(PATIENCE_MS - 1), taken + 1
+        ordered, taken = bench.tick(TIMEOUT_MS - 1), taken + 1
     assert isinstance(ordered[0], Stopped)
     assert "does not take its state in" in ordered[0].reason
     assert taken < 10
@@ -519,14 +519,14 @@ def test_the_end_of_a_domain_that_was_given_up_is_ordered_again_and_nothing_more
     bench.part(A0, 0, GOOD[0])
     bench.tick()
     for _ in range(6):
-        given_up = bench.tick(PATIENCE_MS)
+        given_up = bench.tick(TIMEOUT_MS)
     assert [type(entry) for entry in given_up] == [Stopped]
     bench.output.frames.clear()
     bench.part(A0, 1, GOOD[1])
     bench.part(P1, 1, GOOD[1])
     assert bench.output.frames == []
     bench.tick()
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert bench.tick(1) == given_up
 
 

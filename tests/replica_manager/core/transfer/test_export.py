@@ -33,7 +33,7 @@ from replica_manager.protocol.state_digest import part_digest
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)
-PATIENCE_MS, NOW_MS, TOKEN = 1_000, 10_000, 1
+TIMEOUT_MS, NOW_MS, TOKEN = 1_000, 10_000, 1
 GOOD, BAD = [b"part 0", b"part 1"], [b"part 0", b"other"]
 
 
@@ -43,7 +43,7 @@ class Bench:
     def __init__(self) -> None:
         self.cell = CellState(1, 100)
         self.buffer = UpdateBuffer()
-        self.export = Export(0, RepairSettings(True, PATIENCE_MS, FEED), self.cell, self.buffer)
+        self.export = Export(0, RepairSettings(True, TIMEOUT_MS, FEED), self.cell, self.buffer)
         self.output = CoreOutput()
         self.now_ms = NOW_MS
 
@@ -249,7 +249,7 @@ def test_l10_an_export_whose_donor_stays_silent_while_another_one_differs_fails(
     for donor, parts in ((A0, GOOD), (P1, GOOD), (P0, BAD)):
         bench.give(donor, parts)
     bench.tick()
-    bench.tick(PATIENCE_MS)
+    bench.tick(TIMEOUT_MS)
     assert ExportFailed("states do not come in time") in bench.written()
 
 
@@ -305,7 +305,7 @@ def test_a_point_that_is_not_ordered_in_time_fails_the_export() -> None:
     bench.export.order(TOKEN, bench.output)
     bench.ordered()
     assert bench.tick() == []
-    bench.tick(PATIENCE_MS - 1)
+    bench.tick(TIMEOUT_MS - 1)
     assert bench.export.is_under_way
     bench.tick(1)
     assert bench.written() == [ExportFailed("its position was not ordered in time")]
@@ -317,8 +317,8 @@ def test_states_that_do_not_come_are_asked_of_everybody() -> None:
     bench.begin()
     bench.tick()
     bench.give(P0, GOOD, count=1)
-    assert bench.tick(PATIENCE_MS) == [], "a part has come"
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS) == [], "a part has come"
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert [type(entry) for entry in bench.tick(1)] == [RecoveryPoint]
 
 
@@ -331,17 +331,17 @@ def test_states_that_end_in_the_middle_are_asked_of_everybody() -> None:
     bench.part(P0, 0, GOOD[0])
     bench.export.on_frame(Pong(0), bench.output)
     bench.tick()
-    assert [type(entry) for entry in bench.tick(PATIENCE_MS)] == [RecoveryPoint]
+    assert [type(entry) for entry in bench.tick(TIMEOUT_MS)] == [RecoveryPoint]
 
 
 def test_an_export_has_its_own_time_whatever_became_of_the_one_before() -> None:
     bench = Bench()
     bench.export.order(TOKEN, bench.output)
     bench.tick()
-    bench.tick(PATIENCE_MS)
+    bench.tick(TIMEOUT_MS)
     assert not bench.export.is_under_way
     bench.export.order(TOKEN + 1, bench.output)
-    bench.tick(PATIENCE_MS)
+    bench.tick(TIMEOUT_MS)
     assert bench.export.is_under_way
 
 
@@ -352,9 +352,9 @@ def test_while_an_earlier_number_is_open_nobody_can_be_at_the_point() -> None:
     (entry,) = bench.ordered()
     bench.deliver(entry, is_stable=False)
     bench.tick()
-    assert bench.tick(5 * PATIENCE_MS) == []
+    assert bench.tick(5 * TIMEOUT_MS) == []
     bench.buffer.take_in(1, b"")
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert len(bench.tick(1)) == 1
 
 
@@ -367,7 +367,7 @@ def test_a_file_that_takes_nothing_in_fails_the_export() -> None:
         bench.part(P0, index, data)
     bench.written()
     bench.tick()
-    bench.tick(PATIENCE_MS - 1)
+    bench.tick(TIMEOUT_MS - 1)
     assert bench.written() == []
     bench.tick(1)
     assert bench.written() == [ExportFailed("the file does not take the state in")]
@@ -380,15 +380,15 @@ def test_a_lost_answer_is_asked_for_elsewhere_and_after_all_were_asked_everybody
         bench.give(donor, GOOD)
     assert bench.asked() == [PartWanted(point, P0, 0, None), PartWanted(point, P0, 1, None)]
     bench.tick()
-    assert bench.tick(PATIENCE_MS) == []
+    assert bench.tick(TIMEOUT_MS) == []
     bench.tick(1)
     assert bench.asked() == [], "the other copy is on another server"
     bench.part(P1, 0, GOOD[0])
     assert bench.written()[-2:] == [SetPart(0, False, GOOD[0]), Ping(0)]
     bench.tick()
-    rounds, ordered = 1, bench.tick(PATIENCE_MS)
+    rounds, ordered = 1, bench.tick(TIMEOUT_MS)
     while not ordered:
-        rounds, ordered = rounds + 1, bench.tick(PATIENCE_MS)
+        rounds, ordered = rounds + 1, bench.tick(TIMEOUT_MS)
     assert rounds == 5
     assert [type(entry) for entry in ordered] == [RecoveryPoint]
 
@@ -422,10 +422,10 @@ def test_a_point_that_nobody_reads_is_closed_again_and_again_until_that_is_order
     bench.tick()
     bench.export.abort(TOKEN, bench.output)
     assert bench.ordered() == [PointClosed(point, [])]
-    assert bench.tick(PATIENCE_MS - 1) == []
+    assert bench.tick(TIMEOUT_MS - 1) == []
     assert bench.tick(1) == [PointClosed(point, [])]
     bench.deliver(PointClosed(point, []))
-    assert bench.tick(PATIENCE_MS) == []
+    assert bench.tick(TIMEOUT_MS) == []
 
 
 def test_a_point_that_comes_when_its_export_was_given_up_is_closed_at_once() -> None:

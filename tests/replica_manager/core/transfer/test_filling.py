@@ -150,14 +150,14 @@ def test_another_giver_is_asked_for_exactly_what_has_not_come() -> None:
     filling.take(0, parts[0])
     filling.take(2, parts[2])
     filling.frames()
-    assert filling.waits_for_giver
-    filling.change_giver()
+    assert filling.waits_for_sender
+    filling.change_sender()
     assert not filling.is_asked(1, NEAR)
     assert filling.wanted() == [(1, FAR), (3, FAR)]
     for index in (1, 3):
         filling.take(index, parts[index])
     assert set_parts(filling.frames()) == [1, 2, 3]
-    assert not filling.waits_for_giver, "the domain is to consume them now"
+    assert not filling.waits_for_sender, "the domain is to consume them now"
 
 
 def test_givers_are_asked_in_turn_and_there_is_an_end() -> None:
@@ -168,7 +168,7 @@ def test_givers_are_asked_in_turn_and_there_is_an_end() -> None:
         wanted = filling.wanted()
         assert indexes(wanted) == [0, 1]
         seen.append(wanted[0][1])
-        filling.change_giver()
+        filling.change_sender()
     assert seen[:4] == [NEAR, FAR, FARTHER, NEAR]
     assert all(seen.count(giver) >= 2 for giver in (NEAR, FAR, FARTHER))
 
@@ -220,9 +220,9 @@ def test_each_copy_is_asked_three_times_at_most(givers: tuple[DomainId, ...]) ->
     assert not filling.has_tried_all
     for _ in range(2 * len(givers)):
         assert not filling.has_tried_all
-        filling.change_giver()
+        filling.change_sender()
     assert not filling.has_tried_all
-    filling.change_giver()
+    filling.change_sender()
     assert filling.has_tried_all
 
 
@@ -232,7 +232,7 @@ def test_only_copies_of_what_is_missing_count() -> None:
     filling = filling_of(parts, NEAR)
     filling.wanted()
     for _ in range(3):
-        filling.change_giver()
+        filling.change_sender()
     filling.wanted()
     assert filling.has_tried_all
     for index, data in enumerate(parts):
@@ -285,7 +285,7 @@ def test_whatever_happens_the_domain_is_handed_a_prefix_of_the_voted_state(
         elif kind == "c":
             filling.on_pong(number)
         elif kind == "g":
-            filling.change_giver()
+            filling.change_sender()
         else:
             filling.on_set(POINT)
         for frame in filling.frames():
@@ -309,7 +309,7 @@ def test_a_single_copy_that_is_damaged_is_asked_for_a_few_times_and_not_for_ever
         if not filling.is_asked(index, giver):
             continue
         if not filling.take(index, b"damaged"):
-            filling.change_giver()
+            filling.change_sender()
             if filling.has_tried_all:
                 continue
         more = filling.wanted()

@@ -13,7 +13,7 @@ from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import StableNotice, Votes
 from replica_manager.protocol.roles import Role
 
-PATIENCE_MS, NOW_MS = 100, 5_000
+TIMEOUT_MS, NOW_MS = 100, 5_000
 OWN, STRANGER = DomainId("s0.g1"), DomainId("s1.g1")
 FEEDS = {OWN: Feed(OWN, Role.ACTIVE, FeedSettings(10, 10_000, 1000, 5_000, False), 10)}
 
@@ -38,16 +38,16 @@ def helped(peers: CatchUp, now_ms: int, requests: RequestLog) -> list[tuple[int,
 
 def test_a_peer_that_stands_still_below_what_is_known_is_helped_after_a_while_and_again() -> None:
     """L12: without it one lost vote costs a stall for ever."""
-    peers, requests = CatchUp(PATIENCE_MS), log_of(4)
+    peers, requests = CatchUp(TIMEOUT_MS), log_of(4)
     peers.on_position(1, 0, NOW_MS)
-    assert helped(peers, NOW_MS + PATIENCE_MS - 1, requests) == []
-    assert helped(peers, NOW_MS + PATIENCE_MS, requests) == [(1, [1, 2, 3, 4])]
-    assert helped(peers, NOW_MS + 2 * PATIENCE_MS - 1, requests) == []
-    assert helped(peers, NOW_MS + 2 * PATIENCE_MS, requests) == [(1, [1, 2, 3, 4])]
+    assert helped(peers, NOW_MS + TIMEOUT_MS - 1, requests) == []
+    assert helped(peers, NOW_MS + TIMEOUT_MS, requests) == [(1, [1, 2, 3, 4])]
+    assert helped(peers, NOW_MS + 2 * TIMEOUT_MS - 1, requests) == []
+    assert helped(peers, NOW_MS + 2 * TIMEOUT_MS, requests) == [(1, [1, 2, 3, 4])]
 
 
 def test_a_peer_that_advances_is_not_helped_and_one_that_says_less_has_not() -> None:
-    peers, requests = CatchUp(PATIENCE_MS), log_of(4)
+    peers, requests = CatchUp(TIMEOUT_MS), log_of(4)
     peers.on_position(1, 1, NOW_MS)
     peers.on_position(1, 2, NOW_MS + 50)
     peers.on_position(1, 2, NOW_MS + 90)
@@ -58,17 +58,17 @@ def test_a_peer_that_advances_is_not_helped_and_one_that_says_less_has_not() -> 
 
 
 def test_a_peer_that_has_everything_is_not_late_with_what_comes_next() -> None:
-    peers, requests = CatchUp(PATIENCE_MS), log_of(4)
+    peers, requests = CatchUp(TIMEOUT_MS), log_of(4)
     peers.on_position(1, 4, NOW_MS)
     assert helped(peers, NOW_MS + 50, requests) == []
     more = log_of(5)
-    assert helped(peers, NOW_MS + PATIENCE_MS + 49, more) == []
-    assert helped(peers, NOW_MS + PATIENCE_MS + 50, more) == [(1, [5])]
+    assert helped(peers, NOW_MS + TIMEOUT_MS + 49, more) == []
+    assert helped(peers, NOW_MS + TIMEOUT_MS + 50, more) == [(1, [5])]
 
 
 def test_only_what_is_above_its_prefix_is_sent_and_what_is_stable_in_one_message() -> None:
     output = CoreOutput()
-    peers = CatchUp(PATIENCE_MS)
+    peers = CatchUp(TIMEOUT_MS)
     peers.on_position(1, 2, NOW_MS)
     peers.resend(1, log_of(5), FEEDS, output)
     digest = vote_digest(b"", b"")
@@ -78,26 +78,26 @@ def test_only_what_is_above_its_prefix_is_sent_and_what_is_stable_in_one_message
 def test_one_resending_covers_only_so_many_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next tick covers more."""
     monkeypatch.setattr(catch_up, "RESENT_MAX", 2)
-    peers = CatchUp(PATIENCE_MS)
+    peers = CatchUp(TIMEOUT_MS)
     peers.on_position(1, 1, NOW_MS)
-    assert helped(peers, NOW_MS + PATIENCE_MS, log_of(5)) == [(1, [2, 3])]
+    assert helped(peers, NOW_MS + TIMEOUT_MS, log_of(5)) == [(1, [2, 3])]
 
 
 def test_who_is_no_member_any_more_is_forgotten() -> None:
-    peers, requests = CatchUp(PATIENCE_MS), log_of(3)
+    peers, requests = CatchUp(TIMEOUT_MS), log_of(3)
     for server in (1, 2, 7):
         peers.on_position(server, 1, NOW_MS)
     peers.forget_peers_except([0, 1, 2])
     peers.forget(2)
     peers.forget(9)
     assert [peers.stable_of(server) for server in (1, 2, 7)] == [1, 0, 0]
-    assert [server for server, _ in helped(peers, NOW_MS + PATIENCE_MS, requests)] == [1]
+    assert [server for server, _ in helped(peers, NOW_MS + TIMEOUT_MS, requests)] == [1]
 
 
 def test_where_each_believes_its_own_domain_nobody_is_helped() -> None:
-    peers = CatchUp(PATIENCE_MS, is_helping=False)
+    peers = CatchUp(TIMEOUT_MS, is_helping=False)
     peers.on_position(1, 0, NOW_MS)
-    assert helped(peers, NOW_MS + 5 * PATIENCE_MS, log_of(3)) == []
+    assert helped(peers, NOW_MS + 5 * TIMEOUT_MS, log_of(3)) == []
 
 
 def told_again(*, is_skipped: bool) -> list[int]:

@@ -24,7 +24,7 @@ from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 A0, A1, A2, P0 = (DomainId(name) for name in ("s0.g1", "s1.g1", "s2.g1", "s0.g2"))
 REPLY, UPDATE = b"reply", b"update"
 RIGHT, WRONG = vote_digest(REPLY, UPDATE), vote_digest(b"wrong", b"")
-PATIENCE_MS, NOW_MS = 100, 5_000
+TIMEOUT_MS, NOW_MS = 100, 5_000
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)
 
 
@@ -44,7 +44,7 @@ class Bench:
             self.cell, self.requests, UpdateBuffer(), lambda record: self.completed.append(record.sequence), print
         )
         self.learners: set[int] = set()
-        self.values = ValueExchange(server, self.cell, self.requests, self.feeds, self.learners, PATIENCE_MS)
+        self.values = ValueExchange(server, self.cell, self.requests, self.feeds, self.learners, TIMEOUT_MS)
         self.values.on_roles_changed()
         self.output = CoreOutput()
 
@@ -123,8 +123,8 @@ def test_a_domain_that_is_late_is_waited_for_only_so_long() -> None:
     record = bench.stable(A1)
     assert bench.ask(record) == []
     assert bench.tick(NOW_MS) == []
-    assert bench.tick(NOW_MS + PATIENCE_MS - 1) == []
-    assert bench.tick(NOW_MS + PATIENCE_MS) == [1]
+    assert bench.tick(NOW_MS + TIMEOUT_MS - 1) == []
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == [1]
 
 
 def test_each_time_another_one_is_asked_since_a_message_may_be_lost() -> None:
@@ -133,10 +133,10 @@ def test_each_time_another_one_is_asked_since_a_message_may_be_lost() -> None:
     bench.tick(NOW_MS)
     record = bench.stable(A1, A2)
     assert bench.ask(record) == [1]
-    assert bench.tick(NOW_MS + PATIENCE_MS - 1) == []
-    assert bench.tick(NOW_MS + PATIENCE_MS) == [2]
-    assert bench.tick(NOW_MS + 2 * PATIENCE_MS - 1) == []
-    assert bench.tick(NOW_MS + 2 * PATIENCE_MS) == [1]
+    assert bench.tick(NOW_MS + TIMEOUT_MS - 1) == []
+    assert bench.tick(NOW_MS + TIMEOUT_MS) == [2]
+    assert bench.tick(NOW_MS + 2 * TIMEOUT_MS - 1) == []
+    assert bench.tick(NOW_MS + 2 * TIMEOUT_MS) == [1]
 
 
 def test_of_a_number_known_from_a_notice_alone_any_other_live_server_may_have_the_value() -> None:
@@ -144,9 +144,9 @@ def test_of_a_number_known_from_a_notice_alone_any_other_live_server_may_have_th
     bench.feeds[A0].confirmed = 1
     record = bench.stable()
     assert bench.ask(record) == [1]
-    assert bench.tick(PATIENCE_MS) == [2]
+    assert bench.tick(TIMEOUT_MS) == [2]
     bench.cell.apply(1, ServerLeft(1, True))
-    assert bench.tick(2 * PATIENCE_MS) == [2]
+    assert bench.tick(2 * TIMEOUT_MS) == [2]
 
 
 def test_nobody_is_asked_where_nobody_is_left() -> None:

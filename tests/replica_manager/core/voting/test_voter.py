@@ -154,7 +154,7 @@ def test_votes_that_do_not_count_make_nothing_stable() -> None:
     assert record.stable_digest is None
     assert bench.voter.counted_votes(record) == {ACTIVE_0: RIGHT}
     table = bench.cell.table
-    table.convict(bench.cell.domains[SLEEPER_1], "differs", 1)
+    table.mark_proven_faulty(bench.cell.domains[SLEEPER_1], "differs", 1)
     bench.vote(1, s1_g2=RIGHT)
     assert record.stable_digest is None
     bench.vote(1, s1_g1=RIGHT)
@@ -164,7 +164,7 @@ def test_votes_that_do_not_count_make_nothing_stable() -> None:
 def test_equal_votes_that_are_too_few_diverge_from_nobody() -> None:
     """Nobody is contradicted, but more voters are needed: an active domain is retired, its vote is not to be had."""
     bench = Bench()
-    bench.cell.table.convict(bench.cell.domains[ACTIVE_1], "differs", 1)
+    bench.cell.table.mark_proven_faulty(bench.cell.domains[ACTIVE_1], "differs", 1)
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT)
     # The first vote agrees with itself, so that nothing is counted in full before something changes.
@@ -189,7 +189,7 @@ def test_equal_votes_with_nobody_left_to_vote_are_too_many_faults() -> None:
     """Nobody is contradicted, and yet nothing may be answered: it is said like any other such number."""
     bench = Bench()
     for domain in (ACTIVE_1, SLEEPER_0, SLEEPER_1):
-        bench.cell.table.convict(bench.cell.domains[domain], "differs", 1)
+        bench.cell.table.mark_proven_faulty(bench.cell.domains[domain], "differs", 1)
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT)
     bench.voter.recount()
@@ -443,7 +443,7 @@ def test_what_is_stable_is_not_counted_again() -> None:
     bench = Bench()
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT, s1_g1=RIGHT)
-    bench.cell.table.convict(bench.cell.domains[ACTIVE_1], "differs", 1)
+    bench.cell.table.mark_proven_faulty(bench.cell.domains[ACTIVE_1], "differs", 1)
     bench.voter.recount()
     assert record.stable_digest == RIGHT
     assert (bench.findings, bench.missing) == ([], [1])

@@ -8,7 +8,7 @@ import pytest
 
 from replica_manager.lab.network import namespaces
 from replica_manager.lab.network.bridges import links
-from replica_manager.lab.network.partitions import cut, cut_rules, mend
+from replica_manager.lab.network.partitions import cut, cut_rules, heal_partitions
 
 HERE, THERE = "10.79.0.1", "10.79.0.2"
 TIMEOUT_S, TRIES = 0.5, 10
@@ -72,8 +72,8 @@ def test_a_cut_is_as_wide_as_it_was_ordered(
     namespaces.call_in(here, partial(cut, "private", direction))
     assert arrives(here, there, THERE, is_expected=goes_out) is goes_out
     assert arrives(there, here, HERE, is_expected=comes_in) is comes_in
-    namespaces.call_in(here, mend)
-    namespaces.call_in(here, mend)
+    namespaces.call_in(here, heal_partitions)
+    namespaces.call_in(here, heal_partitions)
     assert arrives(here, there, THERE)
     assert arrives(there, here, HERE)
 

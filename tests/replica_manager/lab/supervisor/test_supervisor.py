@@ -12,11 +12,18 @@ import msgspec
 import pytest
 
 from replica_manager.lab.member_process import start_member
-from replica_manager.lab.supervisor.main import keeper_events
-from replica_manager.lab.supervisor.process import ensure_keeper
-from replica_manager.lab.supervisor.supervisor import DELAY_S_MAX, DELAY_S_MIN, STEADY_S, Keeper, Report, RestartDelay
+from replica_manager.lab.supervisor.main import supervisor_events
+from replica_manager.lab.supervisor.process import ensure_supervisor
+from replica_manager.lab.supervisor.supervisor import (
+    DELAY_S_MAX,
+    DELAY_S_MIN,
+    STEADY_S,
+    Report,
+    RestartDelay,
+    Supervisor,
+)
 from replica_manager.lab.up import is_running
-from replica_manager.records.processes import ProcessRecord, ProcessRecords, find_keeper
+from replica_manager.records.processes import ProcessRecord, ProcessRecords, find_supervisor
 from replica_manager.system.processes import is_alive
 from tests.replica_manager.lab.test_cell_processes import Cell
 
@@ -63,7 +70,7 @@ class Kept:
             self.events.append((kind, data))
             report(kind, data)
 
-        self.keeper = Keeper(cell.config, cell.network, note, cell.command)
+        self.keeper = Supervisor(cell.config, cell.network, note, cell.command)
 
     def kinds(self) -> list[str]:
         """What has happened."""
@@ -219,7 +226,7 @@ def test_a_member_is_started_again_though_the_keepers_log_is_full(
     monkeypatch.setattr(sys, "stdout", full_log)
 
     async def scenario() -> None:
-        async with keeper_events(cell.config) as report:
+        async with supervisor_events(cell.config) as report:
             kept = Kept(cell, report)
             running = asyncio.create_task(kept.keeper.run())
             await kept.until(lambda: "keeper_started" in kept.kinds())
@@ -234,13 +241,13 @@ def test_a_member_is_started_again_though_the_keepers_log_is_full(
 def test_a_keeper_of_another_release_is_replaced(cell: Cell) -> None:
     """After an upgrade of the program, by `spare cell up`; members run on."""
     cell.up()
-    ensure_keeper(cell.paths, cell.lines.append)
-    first = find_keeper(cell.paths)
+    ensure_supervisor(cell.paths, cell.lines.append)
+    first = find_supervisor(cell.paths)
     assert first is not None
-    ensure_keeper(cell.paths, pytest.fail)
-    assert find_keeper(cell.paths) == first
-    cell.paths.keeper_record.write_bytes(msgspec.json.encode(first))  # as 0.1.0 did
-    ensure_keeper(cell.paths, cell.lines.append)
+    ensure_supervisor(cell.paths, pytest.fail)
+    assert find_supervisor(cell.paths) == first
+    cell.paths.supervisor_record.write_bytes(msgspec.json.encode(first))  # as 0.1.0 did
+    ensure_supervisor(cell.paths, cell.lines.append)
     assert not is_alive(first)
-    assert find_keeper(cell.paths) not in (first, None)
+    assert find_supervisor(cell.paths) not in (first, None)
     assert is_running(cell.config)

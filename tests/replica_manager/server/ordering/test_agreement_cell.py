@@ -73,13 +73,13 @@ class Member:
         ports = {"post": self.channel.post, "flush": self.channel.flush, "handler": handler}
         identity, rng = Identity(self.own, 1), random.Random(self.own.number)
         if not self.own.is_server:
-            witness = Witness.born(identity, settings, IDENTITIES, monotonic_ms())
+            witness = Witness.bootstrap(identity, settings, IDENTITIES, monotonic_ms())
             return MemberDriver(witness, self._storage, **ports)
         if is_restart:
             content = self._storage.scan(PREFIX, PREFIX_END)
             node = Node.recovered(identity, settings, IDENTITIES, content, rng, monotonic_ms())
         else:
-            node = Node.born(identity, settings, IDENTITIES, rng, monotonic_ms())
+            node = Node.bootstrap(identity, settings, IDENTITIES, rng, monotonic_ms())
         return AgreementDriver(node, self._storage, **ports)
 
     def _on_messages(self, sender: MemberId, messages: list[Message]) -> None:

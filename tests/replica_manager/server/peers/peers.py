@@ -18,7 +18,7 @@ from replica_manager.server.peers.tls import PeerCredentials, PeerTls
 from replica_manager.server.peers.transport import TlsPeerTransport
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Recorder:
@@ -95,7 +95,7 @@ def make_transport(
 
 async def until(condition: Callable[[], bool]) -> None:
     """Poll until `condition` holds."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline, "waited too long"
         await asyncio.sleep(0.002)

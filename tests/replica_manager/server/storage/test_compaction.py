@@ -7,7 +7,7 @@ from agreement.changes import Entry
 from agreement.storage import Put
 from replica_manager.core.cell.entries import Progress, encode_entry
 from replica_manager.core.cell.state import CellState
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.storage.compaction import LogKeeping
 
 INTERVAL = 10
@@ -23,7 +23,7 @@ def cell_at(sequence: int, durable: int) -> CellState:
     return cell
 
 
-def written(cell: CellState, standing: Standing = Standing.SERVING) -> LogKeeping:
+def written(cell: CellState, standing: MemberState = MemberState.SERVING) -> LogKeeping:
     """Return what keeps a log whose first checkpoint is on the disk."""
     keeping = LogKeeping(INTERVAL, INTERVAL_BYTES)
     step = keeping.next_step(cell, standing, cell.sequence, 0)
@@ -36,8 +36,8 @@ def written(cell: CellState, standing: Standing = Standing.SERVING) -> LogKeepin
 
 def test_a_log_is_not_cut_before_every_disk_of_the_cell_covers_it() -> None:
     keeping = written(cell_at(12, durable=5))
-    assert keeping.next_step(cell_at(14, durable=5), Standing.SERVING, 14, 0) is None
-    step = keeping.next_step(cell_at(16, durable=12), Standing.SERVING, 14, 0)
+    assert keeping.next_step(cell_at(14, durable=5), MemberState.SERVING, 14, 0) is None
+    step = keeping.next_step(cell_at(16, durable=12), MemberState.SERVING, 14, 0)
     assert step is not None
     assert step.compact_through == 12
 
@@ -45,47 +45,47 @@ def test_a_log_is_not_cut_before_every_disk_of_the_cell_covers_it() -> None:
 def test_a_log_is_not_cut_before_the_disks_of_this_server_cover_it() -> None:
     """One that has just joined counts as far as the cell, but its domains come back by its own log alone."""
     keeping = written(cell_at(12, durable=5))
-    assert keeping.next_step(cell_at(16, durable=12), Standing.SERVING, 11, 0) is None
+    assert keeping.next_step(cell_at(16, durable=12), MemberState.SERVING, 11, 0) is None
 
 
 def test_a_learner_cuts_at_its_snapshot_and_not_above_what_its_domains_have_on_their_disks() -> None:
-    keeping = written(cell_at(12, durable=0), Standing.LEARNING)
-    step = keeping.next_step(cell_at(12, durable=0), Standing.LEARNING, 12, 0)
+    keeping = written(cell_at(12, durable=0), MemberState.LEARNING)
+    step = keeping.next_step(cell_at(12, durable=0), MemberState.LEARNING, 12, 0)
     assert step is not None
     assert step.compact_through == 12
-    later = keeping.next_step(cell_at(30, durable=0), Standing.LEARNING, 15, 0)
+    later = keeping.next_step(cell_at(30, durable=0), MemberState.LEARNING, 15, 0)
     assert later is not None
     keeping.on_written(later.position)
-    assert keeping.next_step(cell_at(32, durable=0), Standing.LEARNING, 15, 0) is None
+    assert keeping.next_step(cell_at(32, durable=0), MemberState.LEARNING, 15, 0) is None
 
 
 def test_nothing_is_written_while_a_checkpoint_is_on_its_way_to_the_disk() -> None:
     keeping = LogKeeping(INTERVAL, INTERVAL_BYTES)
-    assert keeping.next_step(cell_at(12, durable=0), Standing.SERVING, 0, 0) is not None
-    assert keeping.next_step(cell_at(30, durable=0), Standing.SERVING, 0, 0) is None
+    assert keeping.next_step(cell_at(12, durable=0), MemberState.SERVING, 0, 0) is not None
+    assert keeping.next_step(cell_at(30, durable=0), MemberState.SERVING, 0, 0) is None
 
 
 def test_a_log_of_few_large_entries_is_cut_too() -> None:
     """Requests may have a megabyte each: counted in entries alone, a log would fill every disk at once."""
     keeping = LogKeeping(INTERVAL, INTERVAL_BYTES)
-    assert keeping.next_step(cell_at(3, durable=0), Standing.SERVING, 3, INTERVAL_BYTES - 1) is None
-    step = keeping.next_step(cell_at(4, durable=0), Standing.SERVING, 4, INTERVAL_BYTES)
+    assert keeping.next_step(cell_at(3, durable=0), MemberState.SERVING, 3, INTERVAL_BYTES - 1) is None
+    step = keeping.next_step(cell_at(4, durable=0), MemberState.SERVING, 4, INTERVAL_BYTES)
     assert step is not None
     keeping.on_written(step.position)
-    cut = keeping.next_step(cell_at(8, durable=4), Standing.SERVING, 8, INTERVAL_BYTES + 500)
+    cut = keeping.next_step(cell_at(8, durable=4), MemberState.SERVING, 8, INTERVAL_BYTES + 500)
     assert cut is not None
     assert cut.compact_through == 4
-    assert keeping.next_step(cell_at(8, durable=4), Standing.SERVING, 8, 2 * INTERVAL_BYTES - 1) is None
-    assert keeping.next_step(cell_at(8, durable=4), Standing.SERVING, 8, 2 * INTERVAL_BYTES) is not None
+    assert keeping.next_step(cell_at(8, durable=4), MemberState.SERVING, 8, 2 * INTERVAL_BYTES - 1) is None
+    assert keeping.next_step(cell_at(8, durable=4), MemberState.SERVING, 8, 2 * INTERVAL_BYTES) is not None
 
 
 def test_disks_that_keep_a_log_from_being_cut_may_take_their_time_until_it_is_twice_as_long() -> None:
     """Then nobody waits for the next refresh of a sleeper, which may be hours away."""
     keeping = LogKeeping(INTERVAL, INTERVAL_BYTES)
-    step = keeping.next_step(cell_at(4, durable=0), Standing.SERVING, 0, INTERVAL_BYTES)
+    step = keeping.next_step(cell_at(4, durable=0), MemberState.SERVING, 0, INTERVAL_BYTES)
     assert step is not None
     keeping.on_written(step.position)
-    assert keeping.next_step(cell_at(6, durable=0), Standing.SERVING, 0, 2 * INTERVAL_BYTES - 1) is None
+    assert keeping.next_step(cell_at(6, durable=0), MemberState.SERVING, 0, 2 * INTERVAL_BYTES - 1) is None
     assert keeping.wanted_on_disk == 0
-    assert keeping.next_step(cell_at(8, durable=0), Standing.SERVING, 0, 2 * INTERVAL_BYTES) is None
+    assert keeping.next_step(cell_at(8, durable=0), MemberState.SERVING, 0, 2 * INTERVAL_BYTES) is None
     assert keeping.wanted_on_disk == 4

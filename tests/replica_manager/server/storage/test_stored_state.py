@@ -16,7 +16,7 @@ from agreement.paxos.records import put_slot
 from agreement.paxos.settings import AgreementSettings
 from replica_manager.core.cell.state import CellState
 from replica_manager.intake.value_spool import ValueSpool
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.storage.snapshots import put_checkpoint
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import read_log, recall
@@ -29,24 +29,24 @@ MEMBERS = [OWN, Identity(MemberId.server(1), 1), Identity(MemberId.witness(0), 1
 def storage_of_a_newborn() -> FakeStableStorage:
     """Return what a server has written that was born and has done nothing."""
     storage = FakeStableStorage()
-    storage.write(Node.born(OWN, AgreementSettings(), MEMBERS, random.Random(0), 0).take_output().writes)
+    storage.write(Node.bootstrap(OWN, AgreementSettings(), MEMBERS, random.Random(0), 0).take_output().writes)
     return storage
 
 
 def test_an_empty_storage_is_no_memory() -> None:
-    assert recall(FakeStableStorage(), Standing.RETURNING, is_complete=True).standing is Standing.LEARNING
+    assert recall(FakeStableStorage(), MemberState.RETURNING, is_complete=True).standing is MemberState.LEARNING
 
 
 def test_a_storage_of_which_the_newest_may_be_missing_is_no_memory() -> None:
-    memory = recall(storage_of_a_newborn(), Standing.RETURNING, is_complete=False)
-    assert memory.standing is Standing.LEARNING
+    memory = recall(storage_of_a_newborn(), MemberState.RETURNING, is_complete=False)
+    assert memory.standing is MemberState.LEARNING
     assert memory.identity is None
     assert memory.objection == "the log is not synced"
 
 
 def test_a_complete_storage_is_taken_up_again_with_its_identity() -> None:
-    memory = recall(storage_of_a_newborn(), Standing.RETURNING, is_complete=True)
-    assert memory.standing is Standing.RETURNING
+    memory = recall(storage_of_a_newborn(), MemberState.RETURNING, is_complete=True)
+    assert memory.standing is MemberState.RETURNING
     assert memory.identity == OWN
     assert memory.cell is None, "the log begins with the cell"
 
@@ -54,8 +54,8 @@ def test_a_complete_storage_is_taken_up_again_with_its_identity() -> None:
 def test_who_is_to_learn_uses_nothing_of_what_is_there() -> None:
     storage = storage_of_a_newborn()
     storage.write([put_checkpoint(0, CellState(1, 10))])
-    memory = recall(storage, Standing.LEARNING, is_complete=True)
-    assert (memory.standing, memory.identity, memory.cell) == (Standing.LEARNING, None, None)
+    memory = recall(storage, MemberState.LEARNING, is_complete=True)
+    assert (memory.standing, memory.identity, memory.cell) == (MemberState.LEARNING, None, None)
 
 
 def test_a_large_log_is_not_read_to_know_whose_it_is() -> None:
@@ -64,7 +64,7 @@ def test_a_large_log_is_not_read_to_know_whose_it_is() -> None:
     storage.write([put_slot(1, slot, None, slot, bytes(100_000)) for slot in range(50)])
     tracemalloc.start()
     try:
-        memory = recall(storage, Standing.RETURNING, is_complete=True)
+        memory = recall(storage, MemberState.RETURNING, is_complete=True)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -74,7 +74,7 @@ def test_a_large_log_is_not_read_to_know_whose_it_is() -> None:
 
 def test_a_long_log_is_replayed_without_being_held_in_memory(tmp_path: Path) -> None:
     storage = SqliteStableStorage(tmp_path / "log", "none")
-    storage.write(Node.born(OWN, AgreementSettings(), MEMBERS, random.Random(0), 0).take_output().writes)
+    storage.write(Node.bootstrap(OWN, AgreementSettings(), MEMBERS, random.Random(0), 0).take_output().writes)
     payloads = [bytes([slot]) * (10 if slot % 4 == 0 else 1 << 20) for slot in range(64)]
     for slot, payload in enumerate(payloads):
         storage.write([put_slot(1, slot, None, slot, encode_batch(Batch((Entry(0, 1, slot + 1, payload),))))])

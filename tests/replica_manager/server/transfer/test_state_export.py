@@ -14,7 +14,7 @@ from exec_wrapper.protocol.wire import StatePart
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.member_state import Standing
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.records.state_files.state_file import StateHead
 from replica_manager.server.transfer.state_export import StateExport, StateSource
@@ -202,7 +202,7 @@ def test_what_cannot_be_written_is_refused_before_anything_is_ordered(cell: Cell
     assert "exists" in str(refusal(cell, tmp_path / "f"))
     assert "No such file or directory" in str(refusal(cell, tmp_path / "no" / "f"))
     assert refusal(cell, "f").code == "bad_request"
-    cell.cores[0].membership.standing = Standing.LEARNING
+    cell.cores[0].membership.standing = MemberState.LEARNING
     assert refusal(cell, tmp_path / "g").code == "not_ready"
     assert cell.told("export_ordered") == []
     assert (tmp_path / "f").read_text() == "precious"

@@ -151,15 +151,17 @@ def test_who_is_suspected_already_is_not_suspected_again() -> None:
     assert cell.stall(1, 1, (A0,)) == (RoundOpened(1, 1, 1, (A0,)),)
 
 
-@pytest.mark.parametrize(("sequence", "count", "is_void"), [(3, 1, False), (2, 1, True), (3, 0, True), (3, 2, False)])
+@pytest.mark.parametrize(
+    ("sequence", "count", "is_obsolete"), [(3, 1, False), (2, 1, True), (3, 0, True), (3, 2, False)]
+)
 def test_a_stall_of_what_all_have_stable_or_that_asks_for_nobody_is_void(
-    sequence: int, count: int, is_void: bool
+    sequence: int, count: int, is_obsolete: bool
 ) -> None:
     cell = Cell()
     cell.clients(3)
     for server in (0, 1):
         cell.order(Progress(3, 2, 0, 0, b""), server)
-    assert (cell.stall(sequence, count) == ()) is is_void
+    assert (cell.stall(sequence, count) == ()) is is_obsolete
 
 
 def test_a_stall_of_who_has_not_seen_a_round_for_it_is_void() -> None:

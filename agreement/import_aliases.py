@@ -1,0 +1,58 @@
+"""An import hook that keeps the module paths of earlier releases working.
+
+Each package that has moved modules lists them in its `moved_names` module and calls `install`. The hook is in
+`agreement` because this package depends on no other one.
+"""
+
+import importlib
+import sys
+from collections.abc import Mapping, Sequence
+from functools import reduce
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+
+def install(package: str, modules: Mapping[str, str], names: Mapping[str, str]) -> None:
+    """Make the former module paths of `package` importable.
+
+    A path that starts with a dot is relative to `package`.
+
+    Args:
+        package: name of a top-level package.
+        modules: the current path of each former module. An empty path stands for a former package.
+        names: the current `module:name` of each former `module:name` that was renamed or lives in another module.
+            A former name may be `Class.member`.
+    """
+    sys.meta_path.insert(0, _AliasImporter(package, modules, names))
+
+
+class _AliasImporter:
+    """Finder and loader. A former path yields the current module itself, so classes keep their identity."""
+
+    def __init__(self, package: str, modules: Mapping[str, str], names: Mapping[str, str]) -> None:
+        self._package = package
+        self._modules = {package + former: current for former, current in modules.items()}
+        self._names = names
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in self._modules:
+            return None
+        return ModuleSpec(name, self, is_package=not self._modules[name])  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        former = placeholder.__name__
+        current = self._modules[former]
+        module = importlib.import_module(current, self._package) if current else placeholder
+        for former_name, current_name in self._names.items():
+            former_module, _, attribute = former_name.partition(":")
+            if self._package + former_module == former:
+                *owners, last = attribute.split(".")
+                setattr(reduce(getattr, owners, module), last, self._resolve(current_name))
+        sys.modules[former] = module
+
+    def _resolve(self, name: str) -> object:
+        module, _, attribute = name.partition(":")
+        return getattr(importlib.import_module(module, self._package), attribute)
