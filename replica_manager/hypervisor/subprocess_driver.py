@@ -12,9 +12,10 @@ import signal
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Final, Literal
 
+from replica_manager.hypervisor.channel import check_channel_path
+from replica_manager.hypervisor.channel import is_listening as is_listening  # public here in release 0.1.0
 from replica_manager.hypervisor.console import cut_console, last_words
 from replica_manager.hypervisor.cpu_share import PRIORITY_IS_FINAL, can_raise_priority
 from replica_manager.hypervisor.domain_process import (
@@ -44,7 +45,6 @@ from replica_manager.hypervisor.process_tree import (
     tree_of,
 )
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
-from replica_manager.hypervisor.qemu.domain_xml import check_channel_path
 from replica_manager.hypervisor.sandbox import INIT, listen_on, sandbox_command
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.system.system_calls import spawn_in_session
@@ -58,8 +58,6 @@ SANDBOX_END_TIMEOUT_S: Final = 120.0
 _CHANNEL_DESCRIPTOR: Final = 3
 _POLL_INTERVAL_S: Final = 0.001
 _LISTENING_POLL_INTERVAL_S: Final = 0.01
-_LISTENING_FLAG: Final = 0x10000
-"""`__SO_ACCEPTCON` in the flags of /proc/net/unix.  Source: Linux, include/linux/net.h."""
 
 _LAUNCHER: Final = ("setpriv", "--pdeathsig", "KILL", "--")
 """The kernel kills the child when its parent ends, however that ends: no orphans stay behind.  Source: prctl(2)."""
@@ -289,20 +287,6 @@ class SubprocessHypervisor:
         child.reported = state
         if self._on_event is not None:
             self._on_event(DomainEvent(child.spec.domain_id, state, reason, time.monotonic()))
-
-
-def is_listening(path: Path) -> bool:
-    """Return whether a process in this network namespace listens on the Unix socket `path`.
-
-    Connecting would tell as well, but would take the one connection that a wrapper expects.
-    """
-    wanted = str(path)
-    with contextlib.suppress(FileNotFoundError), Path("/proc/net/unix").open() as table:
-        for line in table:
-            fields = line.rstrip("\n").split(maxsplit=7)
-            if len(fields) == 8 and fields[7] == wanted and int(fields[3], 16) & _LISTENING_FLAG:
-                return True
-    return False
 
 
 def _filled_in(spec: DomainSpec) -> Iterable[str]:

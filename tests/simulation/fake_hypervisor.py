@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from replica_manager.hypervisor.channel import check_channel_path
 from replica_manager.hypervisor.domain_process import niceness_of
 from replica_manager.hypervisor.interface import (
     DomainEvent,
@@ -22,7 +23,6 @@ from replica_manager.hypervisor.interface import (
     HypervisorError,
     UnknownDomain,
 )
-from replica_manager.hypervisor.qemu.domain_xml import check_channel_path
 from replica_manager.protocol.identifiers import DomainId
 
 CPU_SHARE_RUNNING = 0.1

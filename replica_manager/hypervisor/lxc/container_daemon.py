@@ -17,14 +17,13 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
+from replica_manager.hypervisor.channel import SOCKET_PATH_BYTES_MAX, is_listening
 from replica_manager.hypervisor.console import last_words
 from replica_manager.hypervisor.domain_process import find_process
 from replica_manager.hypervisor.interface import DomainRefused, HypervisorError, HypervisorUnavailable
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, read_hierarchies, unused_hierarchies
 from replica_manager.hypervisor.lxc.container_disk import COPY, copy_instead, overlay_options
 from replica_manager.hypervisor.lxc.control_groups import Partition
-from replica_manager.hypervisor.qemu.domain_xml import SOCKET_PATH_BYTES_MAX
-from replica_manager.hypervisor.subprocess_driver import is_listening
 
 START_TIMEOUT_S: Final = 60.0
 STOP_TIMEOUT_S: Final = 10.0

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from replica_manager.hypervisor.channel import check_channel_path
 from replica_manager.hypervisor.domain_form import Belongings
 from replica_manager.hypervisor.domain_process import ProcessUsage, written_bytes
 from replica_manager.hypervisor.interface import DomainRefused, DomainSpec, DomainState, HypervisorError
@@ -21,7 +22,6 @@ from replica_manager.hypervisor.lxc.container_disk import (
     delete_container_disk,
 )
 from replica_manager.hypervisor.lxc.container_xml import ContainerSettings, container_xml, noted_paths
-from replica_manager.hypervisor.qemu.domain_xml import check_channel_path
 
 MEMORY_MIB_MIN: Final = 8
 """With less not even the first program starts."""

@@ -11,13 +11,12 @@ from pathlib import Path
 from typing import Final, Literal
 from xml.etree import ElementTree
 
+from replica_manager.hypervisor.channel import check_channel_path
 from replica_manager.hypervisor.interface import DomainRefused, DomainSpec
 
 CHANNEL_NAME: Final = "org.spare.0"
 """The name of the virtio-serial port by which the wrapper finds it in the guest."""
 
-SOCKET_PATH_BYTES_MAX: Final = 107
-"""Source: unix(7), `sun_path` has 108 bytes with the closing zero."""
 
 KERNEL_CMDLINE_BYTES_MAX: Final = 2047
 """`COMMAND_LINE_SIZE` of x86 is 2048 with the closing zero; the kernel cuts a longer line off without a word."""
@@ -84,20 +83,6 @@ def check_spec(spec: DomainSpec) -> None:
         raise DomainRefused(
             f"The kernel command line of domain {spec.domain_id} has {length} bytes;"
             f" at most {KERNEL_CMDLINE_BYTES_MAX} reach the kernel."
-        )
-
-
-def check_channel_path(spec: DomainSpec) -> None:
-    """Refuse a channel that no socket can be bound to.
-
-    Raises:
-        DomainRefused: longer than `SOCKET_PATH_BYTES_MAX`.
-    """
-    length = len(bytes(spec.channel_path))
-    if length > SOCKET_PATH_BYTES_MAX:
-        raise DomainRefused(
-            f"The channel path {spec.channel_path} of domain {spec.domain_id} has {length} bytes;"
-            f" a socket's path has at most {SOCKET_PATH_BYTES_MAX}."
         )
 
 

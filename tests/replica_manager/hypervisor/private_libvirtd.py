@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from replica_manager.hypervisor.subprocess_driver import is_listening
+from replica_manager.hypervisor.channel import is_listening
 
 START_TIMEOUT_S = 60.0
 

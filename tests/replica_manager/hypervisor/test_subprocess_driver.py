@@ -13,10 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from replica_manager.hypervisor.channel import is_listening
 from replica_manager.hypervisor.console import CONSOLE_BYTES_MAX
 from replica_manager.hypervisor.domain_process import find_process
 from replica_manager.hypervisor.interface import DomainEvent, DomainRefused, DomainState, HypervisorError
-from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor, is_listening
+from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
 from tests.replica_manager.hypervisor.benches import Bench, child_spec, subprocesses
 
 WAIT_TIMEOUT_S = 60.0

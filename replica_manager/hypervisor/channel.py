@@ -1,0 +1,45 @@
+"""The Unix socket that connects a domain to its server: path limit and readiness check, shared by all drivers."""
+
+import contextlib
+from pathlib import Path
+from typing import Final
+
+from replica_manager.hypervisor.interface import (
+    DomainRefused,
+    DomainSpec,
+)
+
+SOCKET_PATH_BYTES_MAX: Final = 107
+"""Source: unix(7), `sun_path` has 108 bytes with the closing zero."""
+
+
+def check_channel_path(spec: DomainSpec) -> None:
+    """Refuse a channel that no socket can be bound to.
+
+    Raises:
+        DomainRefused: longer than `SOCKET_PATH_BYTES_MAX`.
+    """
+    length = len(bytes(spec.channel_path))
+    if length > SOCKET_PATH_BYTES_MAX:
+        raise DomainRefused(
+            f"The channel path {spec.channel_path} of domain {spec.domain_id} has {length} bytes;"
+            f" a socket's path has at most {SOCKET_PATH_BYTES_MAX}."
+        )
+
+
+_LISTENING_FLAG: Final = 0x10000
+"""`__SO_ACCEPTCON` in the flags of /proc/net/unix.  Source: Linux, include/linux/net.h."""
+
+
+def is_listening(path: Path) -> bool:
+    """Return whether a process in this network namespace listens on the Unix socket `path`.
+
+    Connecting would tell as well, but would take the one connection that a wrapper expects.
+    """
+    wanted = str(path)
+    with contextlib.suppress(FileNotFoundError), Path("/proc/net/unix").open() as table:
+        for line in table:
+            fields = line.rstrip("\n").split(maxsplit=7)
+            if len(fields) == 8 and fields[7] == wanted and int(fields[3], 16) & _LISTENING_FLAG:
+                return True
+    return False
