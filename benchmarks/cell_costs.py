@@ -55,7 +55,7 @@ class Round:
 
 
 class HeldCell:
-    """A cell in a process of its own; see `benchmarks.harness.held_cell`."""
+    """A cell in a process of its own; see `benchmarks.evaluation.held_cell`."""
 
     def __init__(self, label: str, process: "subprocess.Popen[str]") -> None:
         """Wait until it serves."""
@@ -115,7 +115,7 @@ def _load_command(addresses: Sequence[str], plan: LoadPlan, seed: int) -> list[s
     return [
         sys.executable,
         "-m",
-        "benchmarks.harness.load.closed_loop",
+        "benchmarks.harness.load.framed",
         *addresses,
         *clients,
         "--warm-up-s",
@@ -127,7 +127,7 @@ def _load_command(addresses: Sequence[str], plan: LoadPlan, seed: int) -> list[s
 def held_cell(label: str, service: str, directory: Path) -> Iterator[HeldCell]:
     """Run a cell as `label` says, `MODE` or `MODE@CHECKOUT`."""
     mode, root = label.partition("@")[0], checkout_of(label)
-    command = [sys.executable, "-m", "benchmarks.harness.held_cell", mode, service, str(directory)]
+    command = [sys.executable, "-m", "benchmarks.evaluation.held_cell", mode, service, str(directory)]
     process = subprocess.Popen(
         command,
         cwd=root,

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from sqlalchemy import select
 
+from benchmarks.chaos.auction_tokens import bid_token, buy_token, comment_token, item_token, user_token
 from benchmarks.chaos.databases import find_disk
 from benchmarks.chaos.disk_contents import database_on
-from benchmarks.harness.load.auction_tokens import bid_token, buy_token, comment_token, item_token, user_token
 from replica_manager.config.schema import Config
 from rubis_adapter.schema import bids, buy_now, comments, items, users
 

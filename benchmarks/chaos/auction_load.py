@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
-from benchmarks.harness.load.auction_tokens import DATA_SET, Marker
+from benchmarks.chaos.accounts import Ledger
+from benchmarks.chaos.auction_tokens import DATA_SET, Marker
 from benchmarks.harness.load.tally import Tally
 from benchmarks.harness.load.thread import LoadFailed, LoadThread, Phases
-from benchmarks.harness.load.tokens import Ledger
 from images.fault_orders import FaultOrder, http_form, http_read
 from rubis_adapter.client_emulator.emulated_client import EmulatedClient
 from rubis_adapter.client_emulator.emulation import require_descriptors

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from benchmarks.chaos.accounts import Accounts
 from benchmarks.chaos.cell_under_test import (
     FAULTY_VARIANT,
     ROUNDING,
@@ -29,7 +30,6 @@ from benchmarks.chaos.schedule import Schedule, StepPart
 from benchmarks.chaos.verdict import Outcome, report_of, summary_lines
 from benchmarks.harness.environment import commit, environment
 from benchmarks.harness.load.thread import Load, LoadFailed
-from benchmarks.harness.load.tokens import Accounts
 from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.model import KeyValueModel

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.harness.load.tokens import Accounts
+from benchmarks.chaos.accounts import Accounts
 
 NAMED_MAX = 20
 """Writes named in the report; their number is always there."""

@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from benchmarks.demo.session_window import Moment, look_now, window_figures
 from benchmarks.harness.environment import environment
 from benchmarks.harness.image_building import build_image
 from benchmarks.harness.machine_traces import left_behind, machine_traces
 from benchmarks.harness.run_directory import alone_in, replace_cell
-from benchmarks.harness.session_window import Moment, look_now, window_figures
 from benchmarks.sites import demo_site
 from benchmarks.sites.users import UserSettings, run_users
 from replica_manager.admin.checkpoint import take_checkpoint

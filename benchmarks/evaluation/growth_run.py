@@ -28,7 +28,7 @@ def measure_growth(system: CellSystem, work: GrowthWork) -> GrowthSample:
     """
     system.wait_until_ready()
     before_load = load_average()
-    command = [sys.executable, "-m", "benchmarks.harness.load.closed_loop"]
+    command = [sys.executable, "-m", "benchmarks.harness.load.framed"]
     # Not only to the leader: most clients of a cell are connected to another server.
     command += [f"{address.host}:{address.port}" for address in system.addresses]
     command += ["--clients", str(work.clients), "--warm-up-s", str(GROWTH_RAMP_S), "--session-s", str(work.session_s)]

@@ -1,6 +1,6 @@
 """A cell that is held for another process, which may be of another checkout: it sends the load and counts.
 
-`python -m benchmarks.harness.held_cell MODE SERVICE DIRECTORY` prints a line of JSON when the cell serves:
+`python -m benchmarks.evaluation.held_cell MODE SERVICE DIRECTORY` prints a line of JSON when the cell serves:
 where clients
 connect, and its parts; then, for every line that it reads, what its networks have carried so far.  When its input
 ends, so does the cell.
@@ -26,7 +26,7 @@ UPDATES_MAX = 100
 
 def main() -> None:
     """Run from the command line."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.harness.held_cell", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.evaluation.held_cell", description=__doc__)
     parser.add_argument("mode", choices=("spare", "crash", "appbft"))
     parser.add_argument("service", choices=("rubis", "key-value"))
     parser.add_argument("directory", type=Path)

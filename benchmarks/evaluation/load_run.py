@@ -164,7 +164,7 @@ def _store(addresses: list[str], work: LoadWork) -> list[str]:
     command = [
         sys.executable,
         "-m",
-        "benchmarks.harness.load.closed_loop",
+        "benchmarks.harness.load.framed",
         *addresses,
         "--clients",
         str(work.load.clients),

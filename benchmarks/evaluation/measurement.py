@@ -12,10 +12,10 @@ from typing import Any, Protocol
 
 from benchmarks.evaluation.matrix import Point, Stage
 from benchmarks.evaluation.samples import FAILURE, Failure
+from benchmarks.faults.clients import RequestFailed
 from benchmarks.harness.fault_cell import NotInTime, Report
 from benchmarks.harness.journal import Journal
 from benchmarks.harness.load import thread as load_thread
-from benchmarks.harness.load.clients import RequestFailed
 from benchmarks.harness.load.process import LoadFailed
 from benchmarks.harness.single_domain import DomainFailed
 from replica_manager.hypervisor.interface import HypervisorError

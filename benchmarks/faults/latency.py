@@ -13,10 +13,10 @@ from dataclasses import asdict, dataclass, field
 from statistics import median
 from typing import Any, Literal
 
+from benchmarks.faults.clients import Answer, CellClients, RequestFailed
+from benchmarks.faults.services import SERVICES, ServiceName
 from benchmarks.faults.timeline import Request, Timeline, breakdown, percentile, timeline_of
 from benchmarks.harness.fault_cell import FaultCell, NotInTime, Report, kill, wait_until
-from benchmarks.harness.load.clients import Answer, CellClients, RequestFailed
-from benchmarks.harness.services import SERVICES, ServiceName
 from images.fault_orders import FaultKind, FaultOrder
 
 Fault = Literal["lie", "kill"]

@@ -17,16 +17,16 @@ from statistics import median
 from typing import Any, Literal
 
 from benchmarks.faults.batch_alone import measure_batches
+from benchmarks.faults.clients import CellClients
 from benchmarks.faults.latency import Fault, LatencyRun, worst_medians
 from benchmarks.faults.outage import Outage, measure_outage
 from benchmarks.faults.plots import can_plot, plot_report
+from benchmarks.faults.services import SERVICES, ServiceName
 from benchmarks.faults.throughput import SHARE_WANTED, ThroughputSettings, measure_throughput
 from benchmarks.faults.wake_up import measure_wake_up
 from benchmarks.harness.environment import environment
 from benchmarks.harness.fault_cell import CellPlan, Driver, FaultCell, Report, fault_cell
 from benchmarks.harness.image_building import build_image
-from benchmarks.harness.load.clients import CellClients
-from benchmarks.harness.services import SERVICES, ServiceName
 from benchmarks.harness.single_domain import DomainSource, MachineSource, ProcessSource
 
 PassiveMode = Literal["suspended", "running"]

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from benchmarks.chaos.auction_load import COMMENT_PAGE
+from benchmarks.chaos.auction_tokens import DATA_SET
 from benchmarks.chaos.cell_under_test import DATA_SET_START_US, FAULTY_VARIANT
-from benchmarks.harness.load.auction_tokens import DATA_SET
 from exec_wrapper.examples.key_value_commands import OK, encode_set
 from images.fault_orders import FaultOrder, http_form, http_read, key_value_read
 

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.harness.loopback_ports import free_port
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.domain_process import find_process
 from replica_manager.lab.down import plan_down, take_down, take_down_whole
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.network.cell_network import network_of
 from replica_manager.lab.up import bring_up
 from replica_manager.protocol.modes import ModeName, mode_of

@@ -8,9 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+from benchmarks.faults.services import SERVICES
 from benchmarks.harness.cell import NullCell, directory_mark
-from benchmarks.harness.loopback_ports import free_port
-from benchmarks.harness.services import SERVICES
 from images.fault_orders import treacherous_command
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.address_plan import namespace_name
@@ -18,6 +17,7 @@ from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import find_domains, kill_at_once
 from replica_manager.lab.down import plan_down, take_down, take_down_whole
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.member_process import member_command, start_member
 from replica_manager.lab.network import namespaces
 from replica_manager.lab.network.cell_network import network_of

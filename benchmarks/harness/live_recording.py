@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.harness.loopback_ports import free_port
 from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis
 from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
 from replica_manager.admin.event_reader import EventQuery, read_events
@@ -16,6 +15,7 @@ from replica_manager.config.address_plan import namespace_name
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config, HypervisorSection, TimeoutsSection
 from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.network.cell_network import network_of
 from replica_manager.lab.up import bring_up
 from replica_manager.protocol.addresses import parse_address

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple, Self
 
-from benchmarks.harness.windows import Window
+from benchmarks.harness.load.results import Window
 
 INTERVAL_S = 0.25
 ADDITIONS = 50_000

@@ -167,7 +167,7 @@ def _counters(cell: NullCell) -> dict[str, float]:
 
 
 def _load(addresses: list[str], clients: int, warm_up_s: float, session_s: float, *more: str) -> dict[str, Any]:
-    command = [sys.executable, "-m", "benchmarks.harness.load.closed_loop", *addresses, "--clients", str(clients)]
+    command = [sys.executable, "-m", "benchmarks.harness.load.framed", *addresses, "--clients", str(clients)]
     command += ["--warm-up-s", str(warm_up_s), "--session-s", str(session_s), *more]
     done = subprocess.run(command, cwd=_project(), capture_output=True, text=True, check=True)
     result: dict[str, Any] = json.loads(done.stdout)

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from benchmarks.harness.cell import peak_memory_bytes
 from benchmarks.harness.fault_cell import FaultCell, Report
 from benchmarks.harness.load.process import LoadResult
+from benchmarks.harness.load.results import Window, recovery_figures
 from benchmarks.harness.load.rubis import MixLoad
-from benchmarks.harness.windows import Window, recovery_figures
 from benchmarks.recovery.phases import RecoverySteps
 from benchmarks.recovery.session import AFTER_S, CHECKPOINT_TIMEOUT_S, go_on, now_us, series
 from benchmarks.recovery.single import run_recovery, serving_domains, wait_until_at_rest

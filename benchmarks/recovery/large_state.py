@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from benchmarks.faults.clients import RequestFailed
 from benchmarks.harness.cell import peak_memory_bytes
 from benchmarks.harness.fault_cell import FaultCell, Report
-from benchmarks.harness.load.clients import RequestFailed
 from benchmarks.harness.load.thread import LoadThread, Phases
 from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 from exec_wrapper.examples.key_value_commands import encode_set

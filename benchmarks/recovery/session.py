@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 from benchmarks.harness.fault_cell import FaultCell, Report
 from benchmarks.harness.load.process import LoadResult
+from benchmarks.harness.load.results import Window, by_second, rate_rps, recovery_figures
 from benchmarks.harness.load.rubis import MixLoad
 from benchmarks.harness.load.thread import LoadFailed
 from benchmarks.harness.machine_speed import MachineSpeed, slowdown
-from benchmarks.harness.windows import Window, by_second, rate_rps, recovery_figures
 from benchmarks.recovery.phases import RecoverySteps
 from benchmarks.recovery.single import remains_of, run_recovery, serving_domains, wait_until_at_rest
 from replica_manager.admin.checkpoint import take_checkpoint

@@ -26,11 +26,11 @@ from typing import Any, Literal, Protocol
 
 from agreement.identifiers import MemberId
 from benchmarks.harness.environment import commit
-from benchmarks.harness.loopback_ports import free_port
 from benchmarks.replicated_logs.member_processes import MemberProcesses
 from benchmarks.replicated_logs.member_protocol import STATUS, MessageReader, encode
 from benchmarks.replicated_logs.spare_member import CELL
 from replica_manager.admin.pki import keys
+from replica_manager.lab.loopback_ports import free_port
 
 Durability = Literal["sync", "none"]
 SystemName = Literal["spare", "etcd", "pysyncobj"]

@@ -5,8 +5,8 @@ from typing import Any
 
 from benchmarks.faults.plots import latency_lines, plot_report
 from benchmarks.faults.run import bars, client_bars, summary_lines, time_left_s
+from benchmarks.faults.services import SERVICES
 from benchmarks.harness.fault_cell import CellPlan, Driver, cell_text
-from benchmarks.harness.services import SERVICES
 from replica_manager.config.loader import load
 
 DRIVERS: tuple[Driver, ...] = ("subprocess", "libvirt")

@@ -3,7 +3,7 @@
 import time
 
 from benchmarks.harness.load.rubis import MixLoad
-from benchmarks.harness.loopback_ports import free_port
+from replica_manager.lab.loopback_ports import free_port
 
 TIMEOUT_S = 60.0
 

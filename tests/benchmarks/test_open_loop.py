@@ -4,7 +4,7 @@ import asyncio
 import time
 from itertools import pairwise
 
-from benchmarks.harness.load.open_loop import Pace
+from benchmarks.harness.load.pacing import Pace
 
 TIMEOUT_S = 30
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from benchmarks.harness.load.process import LoadResult
-from benchmarks.harness.windows import Window
+from benchmarks.harness.load.results import Window
 from benchmarks.recovery.phases import PHASES
 from benchmarks.recovery.plots import plot_report
 from benchmarks.recovery.run import summary_lines

@@ -12,13 +12,13 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
-from benchmarks.harness.loopback_ports import free_port
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.loader import load
 from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.network.cell_network import LoopbackNetwork
 from replica_manager.lab.up import bring_up
 from replica_manager.protocol.addresses import Address, parse_address

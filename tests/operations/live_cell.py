@@ -11,13 +11,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.loopback_ports import free_port
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.event_reader import EventQuery, read_events
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.identifiers import ClientId

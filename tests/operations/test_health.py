@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from agreement.identifiers import MemberId
-from benchmarks.harness.loopback_ports import free_port
 from replica_manager.admin.export import export_state
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.paused_cell import paused
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.server.peers.address_lookup import AddressLookup

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from benchmarks.chaos.disk_faults import cut_off, fill
-from benchmarks.harness.loopback_ports import free_port
 from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.address_plan import namespace_name
@@ -20,6 +19,7 @@ from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.lab.cleanup import find_machines, find_marked
 from replica_manager.lab.down import plan_down, take_down, take_down_whole
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.member_process import member_command, start_member
 from replica_manager.lab.network import namespaces
 from replica_manager.lab.network.cell_network import network_of

@@ -43,7 +43,7 @@ def _load(cell: NullCell, requests: int) -> None:
     command = [
         sys.executable,
         "-m",
-        "benchmarks.harness.load.closed_loop",
+        "benchmarks.harness.load.framed",
         address,
         "--clients",
         "1",

@@ -21,12 +21,12 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.loopback_ports import free_port
 from exec_wrapper.examples.key_value_commands import OK, encode_append, encode_field, encode_get
 from images.build import build
 from images.catalog import Catalog
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.server.storage.snapshots import read_checkpoint
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from tests.operations.live_cell import LiveCell, SteadyClient

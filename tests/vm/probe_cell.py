@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.harness.loopback_ports import free_port
 from benchmarks.linearizability.operation import Operation
 from images.catalog import Catalog
 from replica_manager.admin.event_reader import EventQuery, read_events
 from replica_manager.admin.services.site import open_site
+from replica_manager.lab.loopback_ports import free_port
 from tests.power_loss.cell import BOOT_S, SPARE, PowerCell
 from tests.vm.waiting import until
 

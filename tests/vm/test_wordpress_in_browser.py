@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, Response, expect, sync_playwright
 
-from benchmarks.harness.loopback_ports import free_port
 from benchmarks.sites import demo_site
 from benchmarks.sites.article import PICTURE_SIZE, Article
 from images.catalog import Catalog
 from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.lab.loopback_ports import free_port
 from tests.replica_manager.intake.certificates import issue
 from tests.vm.vm_cell import OperatedCell, VmCell, running
 from tests.vm.waiting import BOOT_PATIENCE_S, TIMEOUT_S, until

@@ -1,6 +1,6 @@
 """A closed loop of clients over the framed protocol: each sends its next request when the reply has come.
 
-Run as `python -m benchmarks.harness.load.closed_loop`; prints one JSON document.
+Run as `python -m benchmarks.harness.load.framed`; prints one JSON document.
 """
 
 import argparse

@@ -13,7 +13,7 @@ import json
 import random
 import sys
 
-from benchmarks.harness.load.open_loop import Pace
+from benchmarks.harness.load.pacing import Pace
 from benchmarks.harness.load.record import Record
 from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.client.errors import CellUnreachable, ClientError

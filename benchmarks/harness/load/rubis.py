@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Self
 
-from benchmarks.harness.load.open_loop import Pace
+from benchmarks.harness.load.pacing import Pace
 from benchmarks.harness.load.process import LoadResult
 from benchmarks.harness.load.record import Record
 from benchmarks.harness.load.thread import LoadThread, Phases

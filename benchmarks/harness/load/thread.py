@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
+from benchmarks.chaos.accounts import Ledger
 from benchmarks.harness.load.tally import Tally
-from benchmarks.harness.load.tokens import Ledger
 from images.fault_orders import FaultOrder
 from replica_manager.lab.network import namespaces
 

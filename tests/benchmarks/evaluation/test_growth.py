@@ -38,7 +38,7 @@ from benchmarks.evaluation.profile import QUICK, Profile
 from benchmarks.evaluation.samples import GrowthSample, StateSample
 from benchmarks.evaluation.services import KeyValueService
 from benchmarks.evaluation.systems import Place, running
-from benchmarks.harness.load.closed_loop import requests_of
+from benchmarks.harness.load.framed import requests_of
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.service_adapter import RequestContext
 

@@ -14,9 +14,9 @@ from benchmarks.evaluation.figures import figures
 from benchmarks.evaluation.matrix import LoadWork, Point, Stage, plan
 from benchmarks.evaluation.measurement import ATTEMPTS, Measurement
 from benchmarks.evaluation.profile import QUICK
+from benchmarks.faults.clients import RequestFailed
 from benchmarks.harness.fault_cell import NotInTime
 from benchmarks.harness.journal import Journal
-from benchmarks.harness.load.clients import RequestFailed
 from rubis_adapter.errors import MissingProgram
 from tests.benchmarks.evaluation.made_samples import sample_of
 

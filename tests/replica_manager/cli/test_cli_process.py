@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.loopback_ports import free_port
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.lab.cleanup import find_marked
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.records.processes import ProcessRecords
 from replica_manager.server.control.control_socket import ControlSocket
 from tests.replica_manager.conftest import LoopThread

@@ -20,8 +20,8 @@ from urllib.parse import unquote_to_bytes
 
 import pytest
 
-from benchmarks.harness.loopback_ports import free_port
 from exec_wrapper.adapters.http_exchange import accepts_connections
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
 from tests.replica_manager.client.request_forms import FILE_MODIFIED_S, FORMS, Form, get
 from tests.replica_manager.client.test_front_door_cell import until

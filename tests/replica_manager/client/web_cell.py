@@ -13,10 +13,10 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 from benchmarks.harness.cell import NullCell
-from benchmarks.harness.loopback_ports import free_port
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
 from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.network.cell_network import network_of
 from replica_manager.lab.up import bring_up
 from replica_manager.protocol.addresses import Address, parse_address

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from benchmarks.chaos.schedule_check import SHIPPED, load_schedule
-from benchmarks.harness.loopback_ports import free_port
 from images.errors import RecipeInvalid
 from images.recipe import RECIPES, load_recipe
 from images.services.secrets import read_secret
@@ -20,6 +19,7 @@ from replica_manager.admin.checks.preflight import check
 from replica_manager.admin.services.description_check import load_description
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import parse_address
 from tests.replica_manager.config.test_configuration_document import EXAMPLES
 from tests.replica_manager.config.test_loader import HOSTS, SMALLEST, errors_of, findings_of, with_cell

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness import loopback_ports
+from replica_manager.lab import loopback_ports
 
 RANGE = 40
 TAKE_TEN = """
-from benchmarks import loopback_ports
+from replica_manager.lab import loopback_ports
 loopback_ports.LOWEST = {lowest}
 print(*(loopback_ports.free_port() for _ in range(10)))
 """

@@ -15,12 +15,12 @@ import msgspec
 import pytest
 
 from benchmarks.chaos.disk_faults import cut_off, fill, plug_in_again
-from benchmarks.harness.loopback_ports import free_port
 from replica_manager.config.loader import load
 from replica_manager.config.marks import OWNER_MARK
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.network.cell_network import network_of
 from replica_manager.lab.state_disks import attach_state_disks, detach_state_disks, find_state_disks
 from replica_manager.protocol.control_errors import ProcessError

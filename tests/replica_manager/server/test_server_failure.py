@@ -14,11 +14,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from benchmarks.harness.loopback_ports import free_port
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.up import issue_keys
 from replica_manager.server.assembly import run_server
 from replica_manager.system import event_loop

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.cell import NullCell
-from benchmarks.harness.loopback_ports import free_port
 from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get, encode_set
 from images.fault_orders import FaultKind, FaultOrder, key_value_read, key_value_write, treacherous_command
 from replica_manager.client.framed_client import FramedClient
 from replica_manager.config.loader import load
 from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.network.cell_network import LoopbackNetwork
 from replica_manager.lab.up import bring_up
 from replica_manager.protocol.addresses import parse_address

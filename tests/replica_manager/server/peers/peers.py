@@ -9,9 +9,9 @@ from functools import partial
 from pathlib import Path
 
 from agreement.identifiers import MemberId
-from benchmarks.harness.loopback_ports import free_port
 from replica_manager.admin.pki import keys
 from replica_manager.config.key_files import identity_uri, member_files
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.server.peers.hello import DEFAULT_HELLO, HELLO_SINCE, Hello
 from replica_manager.server.peers.interface import PeerEvent, PeerHandler
 from replica_manager.server.peers.tls import PeerCredentials, PeerTls
