@@ -85,7 +85,7 @@ def _find(config: "Config") -> list[dict[str, Any]]:
     from replica_manager.admin.cell_view import servers_here
     from replica_manager.admin.commands import send_command
     from replica_manager.protocol.control_errors import ControlUnavailable
-    from replica_manager.server.storage.set_aside import bytes_of, find_unused
+    from replica_manager.server.domains.set_aside import bytes_of, find_unused
 
     found: list[dict[str, Any]] = []
     for server in servers_here(config):

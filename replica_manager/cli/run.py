@@ -79,7 +79,7 @@ def run_server_command(
             raise click.BadParameter(f"{lost} is not another server of the cell", param_hint="--without")
     from replica_manager.hypervisor.selection import preload_hypervisor
     from replica_manager.records.state_files.fitting import ImportedState
-    from replica_manager.server.assembly import run_server
+    from replica_manager.server.main import run_server
 
     preload_hypervisor(config)
     imported = None if import_file is None else ImportedState(import_file, digest)

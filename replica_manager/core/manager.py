@@ -8,7 +8,7 @@ Source: SPARE §4.3; design "Execution and voting", "Passive replicas".
 
 from collections.abc import Mapping, Sequence
 
-from agreement.paxos.messages import Change, Entry
+from agreement.changes import Change, Entry
 from exec_wrapper.protocol.wire import FromWrapper, Pong, StateSet, WrapperHello
 from replica_manager.core.admission.admission import Admission
 from replica_manager.core.admission.gate import GateSettings, IntakeGate

@@ -8,8 +8,7 @@ from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.server.domains.disks import DomainStorage
-from replica_manager.server.storage.clean_stop import LOG, LogMarks
-from replica_manager.server.storage.set_aside import FORMER_CELL, aside_path
+from replica_manager.server.storage.clean_stop import FORMER_CELL, LOG, LogMarks, aside_path
 from replica_manager.system.errors import LogsIncomplete
 
 

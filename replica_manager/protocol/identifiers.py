@@ -3,7 +3,7 @@
 from functools import lru_cache
 from typing import NewType
 
-from agreement.identifiers import ServerId
+from agreement.identifiers import MemberId, ServerId
 
 DomainId = NewType("DomainId", str)
 """`s<server>.g<generation>`; never reused."""
@@ -61,5 +61,11 @@ __all__ = [
     "domain_id",
     "generation_of",
     "issued_at",
+    "member_name",
     "server_of",
 ]
+
+
+def member_name(member: MemberId) -> str:
+    """Return `server 1` or `witness 0`."""
+    return f"{'server' if member.is_server else 'witness'} {member.number}"

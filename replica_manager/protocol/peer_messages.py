@@ -7,9 +7,11 @@ a broken peer: the connection ends.
 import msgspec
 
 from agreement.identifiers import MemberId
-from agreement.paxos.messages import Message as AgreementMessage
-from agreement.paxos.progress import Progress, Seen
+from agreement.interface import Message as AgreementMessage
+from agreement.progress import Progress, Seen
 
+NOT_SYNCED = "the log is not synced"
+"""A value of `LogReport.loss`: the log exists, but its end may be missing."""
 DIGEST_BYTES = 32
 LINKS_SINCE = 3
 """The version of a link from which `Links` is sent on it."""

@@ -6,7 +6,7 @@ import os
 import random
 import signal
 import socket
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -16,8 +16,8 @@ from agreement.errors import StorageError
 from agreement.identifiers import Identity, MemberId
 from agreement.paxos.departure import undo_departure
 from agreement.paxos.node import Node
-from agreement.paxos.progress import Progress
 from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
+from agreement.progress import Progress
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from images.errors import ImageError
 from replica_manager.config.key_files import member_files
@@ -25,7 +25,7 @@ from replica_manager.config.marks import mark_served
 from replica_manager.config.member_addresses import framed_address, private_addresses, public_address
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.core.health.outage import NOT_SYNCED, Diagnosis
+from replica_manager.core.health.outage import Diagnosis
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.fencing import Fencing
 from replica_manager.core.recovery.fresh_need import domains_that_stay
@@ -36,12 +36,12 @@ from replica_manager.intake.client_payloads import ClientPayloads
 from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
-from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE, KeptSockets
+from replica_manager.intake.kept_sockets import KeptSockets
 from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import LogReport, PeerMessage
+from replica_manager.protocol.peer_messages import NOT_SYNCED, LogReport, PeerMessage
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.audit.file import AuditFile
@@ -61,6 +61,7 @@ from replica_manager.server.control.service_requests import PERIODIC_TICK_S, Ser
 from replica_manager.server.control.state_watch import StateWatch
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
+from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
 from replica_manager.server.domains.wrapper_session import WrapperLimits
@@ -68,6 +69,7 @@ from replica_manager.server.listeners import ServerListeners
 from replica_manager.server.ordering.agreement_driver import AgreementDriver
 from replica_manager.server.ordering.member_driver import DriverHandler
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
+from replica_manager.server.ordering.settings import agreement_settings, first_members
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
@@ -76,25 +78,19 @@ from replica_manager.server.peers.hello import HELLO_SINCE, Hello
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.replica import ReplicaServer, monotonic_ms
-from replica_manager.server.settings import (
-    agreement_settings,
-    core_settings,
-    first_members,
-    lower_timestamp,
-)
+from replica_manager.server.settings import core_settings, lower_timestamp
 from replica_manager.server.storage.agreed_settings import keep_agreed_settings
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
-from replica_manager.server.storage.clean_stop import DAMAGED, LOG, LogMarks, label_for
-from replica_manager.server.storage.member_log import open_log
+from replica_manager.server.storage.clean_stop import DAMAGED, FORMER_CELL, LOG, LogMarks, label_for
+from replica_manager.server.storage.member_log import open_log, require_readable
 from replica_manager.server.storage.recorder import Recorder, recording_path
-from replica_manager.server.storage.set_aside import FORMER_CELL, SetAside
-from replica_manager.server.storage.snapshots import delete_all_checkpoints, require_readable
+from replica_manager.server.storage.snapshots import delete_all_checkpoints
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import StartState, read_log, recall
 from replica_manager.server.transfer.part_spool import DirectorySpool
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.server.transfer.state_import import StateImport
-from replica_manager.system.clock import OffsetClock, SystemClock
+from replica_manager.system.clock import OffsetClock
 from replica_manager.system.errors import CellHasServed, ImportUnfinished
 from replica_manager.system.file_limit import admit_connections
 from replica_manager.system.host_load import slowdown
@@ -107,69 +103,6 @@ SWEEP_INTERVAL_S = 5.0
 STATE_INTERVAL_S = 0.5
 FENCE_TICK_S = 0.1
 BACKLOG = 1024
-
-
-async def run_server(
-    config: Config,
-    server_id: int,
-    *,
-    is_born: bool,
-    vouched: Collection[int] = (),
-    is_loss_accepted: bool = False,
-    imported: ImportedState | None = None,
-) -> int:
-    """Run server `server_id` until it is told to stop; return the exit code of the process.
-
-    A server that starts again first comes back with its memory.  If the cell has gone on without it, it gives that up,
-    here or at any later time, and joins as somebody new.
-
-    Args:
-        config: complete configuration, checked.
-        server_id: a server of it.
-        is_born: whether the cell starts for the first time.
-        vouched: servers for which the operator vouches that they have stopped for ever.
-        is_loss_accepted: take the log for complete although its end may be missing; with `vouched` also that of a
-            server which has left the cell.
-        imported: with what the domains of a cell that starts for the first time are filled; None: with nothing.
-
-    Raises:
-        StorageError, TransportError, HypervisorError, ImageError: what it needs cannot be had.
-        StateFileError, OSError: the state cannot be imported.
-        ProgramTooOld: the cell, or what is on the disk, is of a version that this program does not know.
-    """
-    standing = MemberState.SERVING if is_born else MemberState.RETURNING
-    clock = OffsetClock(SystemClock())
-    former_incarnation, loss = 0, ""
-    published = _take_published_socket()
-    listening = KeptSockets()
-    while True:
-        async with contextlib.AsyncExitStack() as stack:
-            assembly = ServerAssembly(config, server_id, stack, standing, clock)
-            assembly.vouched, assembly.is_loss_accepted = frozenset(vouched), is_loss_accepted
-            assembly.former_incarnation, assembly.loss = former_incarnation, loss
-            assembly.imported = imported
-            assembly.published, assembly.listening = published, listening
-            stack.callback(assembly.release_ports)
-            stack.push_async_callback(assembly.leave_mark)  # the last thing of all, also if a port is taken
-            try:
-                await assembly.build()
-            except asyncio.CancelledError:
-                if not assembly.is_over:
-                    raise
-            except ReleaseTooOld as error:
-                assembly.events.record("program_too_old", reason=str(error))
-                raise
-            code = await assembly.serve()
-        if assembly.outdated is not None:
-            raise assembly.outdated
-        # The operator's word is about this start: a server that was vouched for may have joined again since.
-        is_loss_accepted, vouched = False, () if assembly.has_served else vouched
-        if assembly.has_to_restart:
-            standing, loss = MemberState.RETURNING, ""
-            continue
-        if not assembly.has_to_rejoin:
-            return code
-        standing, former_incarnation, loss = MemberState.LEARNING, assembly.former_incarnation, assembly.rejoin_reason
 
 
 class ServerAssembly:
@@ -784,18 +717,6 @@ class ServerAssembly:
         for halt in self._halting:
             halt()
         self._fail(reason)
-
-
-def _take_published_socket() -> int | None:
-    """Return the descriptor of the listening socket that this process was given, if any; keep it from all it starts.
-
-    A domain or an alarm command that outlives this process would keep the port from the next one.
-    """
-    inherited = os.environ.pop(PUBLISH_VARIABLE, None)
-    if inherited is None:
-        return None
-    os.set_inheritable(int(inherited), False)
-    return int(inherited)
 
 
 async def _every(interval_s: float, action: Callable[[], Any]) -> None:

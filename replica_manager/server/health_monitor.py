@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from agreement.identifiers import MemberId
-from agreement.paxos.node import Node
+from agreement.interface import AgreementNode
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.execution.feed import Power
 from replica_manager.core.execution.request_log import RequestRecord
@@ -64,7 +64,7 @@ class HealthMonitor:
         """A member says whom it hears."""
         self._peers[member] = _Peer(True, self._clock_ms, report)
 
-    def on_timer(self, now_ms: int, node: Node, post: Callable[[MemberId, Links], None]) -> None:
+    def on_timer(self, now_ms: int, node: AgreementNode, post: Callable[[MemberId, Links], None]) -> None:
         """A tick; `post` sends a report to a member."""
         if self._looked_ms is None or now_ms - self._looked_ms >= LOOK_MS:
             self._clock_ms += 0 if self._looked_ms is None else min(STEP_MS_MAX, now_ms - self._looked_ms)
@@ -115,7 +115,7 @@ class HealthMonitor:
             return (core.admission.answered, core.buffer.prefix, core.cell.sequence)
         return None
 
-    def facts(self, node: Node, *, has_left: bool = False, is_paused: bool = False) -> Facts:
+    def facts(self, node: AgreementNode, *, has_left: bool = False, is_paused: bool = False) -> Facts:
         """Return what is known now."""
         core, cell = self._core, self._core.cell
         own, heard = MemberId.server(core.settings.server), self._heard()

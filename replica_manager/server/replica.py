@@ -71,8 +71,8 @@ from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.interface import PeerEvent
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.compaction import LogKeeping, LogStep
+from replica_manager.server.storage.member_log import put_version
 from replica_manager.server.storage.recorder import Recorder
-from replica_manager.server.storage.snapshots import put_version
 from replica_manager.server.transfer.part_spool import PartSpool
 from replica_manager.server.transfer.repair_shell import BootDomain, RepairShell
 from replica_manager.server.transfer.state_export import StateExport, StateSource, until_no_transfer

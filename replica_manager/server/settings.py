@@ -2,9 +2,7 @@
 
 import msgspec
 
-from agreement.identifiers import Identity, MemberId
-from agreement.paxos.settings import AgreementSettings
-from replica_manager.config.schema import Config, TimeoutsSection
+from replica_manager.config.schema import Config
 from replica_manager.core.cell.entries import Fragment, Request, decode_entry, encode_entry
 from replica_manager.core.cell.recoveries import BOOTS_MAX
 from replica_manager.core.execution.feed import FeedSettings
@@ -21,8 +19,6 @@ from replica_manager.protocol.modes import mode_of
 
 ENTRY_OVERHEAD_BYTES = large_values.ENTRY_OVERHEAD_BYTES
 """What an entry adds to a client's request: ids, numbers, random bytes."""
-MESSAGE_BYTES_MAX = large_values.ENTRY_BYTES_MAX
-"""Bytes of an agreement entry, so that every message fits 1 MiB."""
 SYNC_MS = 5_000
 """How often domains make their state durable; it bounds the log, and what is fed again after a power cut."""
 REFRESH_LAG_MAX = 20_000
@@ -97,32 +93,6 @@ def _feed_settings(config: Config) -> FeedSettings:
 def request_bytes_max(config: Config) -> int:
     """Return the largest request that is ordered: a client's, and the lines that tell the service of the client."""
     return config.limits.request_bytes_max + (ADDED_BYTES_MAX if config.http.forwarded_headers else 0)
-
-
-def _witness_timeout_ms(timeouts: TimeoutsSection) -> int:
-    """More than the time between two heartbeats, also where only two of these fit into `election_ms`."""
-    return max(timeouts.election_ms // 2, min(3 * timeouts.heartbeat_ms // 2, timeouts.election_ms - 1))
-
-
-def agreement_settings(config: Config) -> AgreementSettings:
-    """Return the agreement stage's settings, equal on all members."""
-    timeouts = config.timeouts
-    return AgreementSettings(
-        heartbeat_ms=timeouts.heartbeat_ms,
-        election_timeout_min_ms=timeouts.election_ms,
-        election_timeout_max_ms=2 * timeouts.election_ms,
-        election_timeout_ceiling_ms=max(5_000, 8 * timeouts.election_ms),
-        witness_timeout_ms=_witness_timeout_ms(timeouts),
-        crash_timeout_ms=timeouts.crash_ms,
-        entry_bytes_max=MESSAGE_BYTES_MAX,
-        own_entries_max=config.limits.own_entries_max,
-    )
-
-
-def first_members(config: Config) -> list[Identity]:
-    """Return the members that the cell is born with."""
-    servers = [Identity(MemberId.server(server.id), 1) for server in config.server]
-    return servers + [Identity(MemberId.witness(witness.id), 1) for witness in config.witness]
 
 
 def lower_timestamp(payload: bytes, now_us: int, max_clock_skew_us: int) -> bytes:

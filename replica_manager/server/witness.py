@@ -16,18 +16,18 @@ from agreement.errors import MalformedMessage
 from agreement.identifiers import Identity, MemberId
 from agreement.output import Event
 from agreement.paxos.messages import Message
-from agreement.paxos.progress import Progress
 from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
 from agreement.paxos.witness import Witness
+from agreement.progress import Progress
 from agreement.storage import StableStorage
 from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.core.health.outage import NOT_SYNCED
-from replica_manager.protocol.peer_messages import Links, LogReport
+from replica_manager.protocol.peer_messages import NOT_SYNCED, Links, LogReport
 from replica_manager.protocol.version import OLDEST_VERSION
 from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
+from replica_manager.server.ordering.settings import agreement_settings, first_members
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
@@ -35,12 +35,9 @@ from replica_manager.server.peers.hello import HELLO_SINCE, Hello
 from replica_manager.server.peers.interface import PeerEvent
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
-from replica_manager.server.settings import agreement_settings, first_members
-from replica_manager.server.storage.clean_stop import LOG, LogMarks, label_for
-from replica_manager.server.storage.member_log import open_log
-from replica_manager.server.storage.snapshots import require_readable
+from replica_manager.server.storage.clean_stop import EMPTY, LOG, LogMarks, label_for
+from replica_manager.server.storage.member_log import open_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
-from replica_manager.server.storage.stored_state import EMPTY
 from replica_manager.system.errors import CellHasServed
 from replica_manager.system.loop_failures import end_on_failure
 from replica_manager.system.release import release

@@ -28,7 +28,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
-from replica_manager.server.storage.snapshots import require_readable
+from replica_manager.server.storage.member_log import require_readable
 from replica_manager.server.storage.stored_state import recall
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX
 from tests.simulation.fake_storage import FakeStableStorage, Put

@@ -6,7 +6,7 @@ Digest and compare the received bytes, never a re-encoding.
 
 import msgspec
 
-from agreement.paxos.messages import Change, Entry
+from agreement.changes import Change, Entry
 from replica_manager.protocol.large_values import LARGE_BYTES, decode_in_place
 
 

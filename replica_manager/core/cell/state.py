@@ -12,7 +12,7 @@ from hashlib import sha256
 
 import msgspec
 
-from agreement.paxos.messages import Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
+from agreement.changes import Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
 from replica_manager.core.cell.client_table import ClientTable
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import (

@@ -8,11 +8,10 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from agreement.identifiers import MemberId
-from agreement.paxos.configuration import Configuration
-from replica_manager.protocol.peer_messages import LogReport
+from agreement.interface import Configuration
+from replica_manager.protocol.identifiers import member_name
+from replica_manager.protocol.peer_messages import NOT_SYNCED, LogReport
 
-NOT_SYNCED = "the log is not synced"
-"""It is there, and its end may be missing."""
 _RUNBOOK = "see 'Recovery' in docs/runbook.md"
 
 
@@ -23,11 +22,6 @@ class Outage(NamedTuple):
     hint: str
     is_final: bool
     """Whether only an operator's decision ends it; otherwise members that start may."""
-
-
-def member_name(member: MemberId) -> str:
-    """Return `server 1` or `witness 0`."""
-    return f"{'server' if member.is_server else 'witness'} {member.number}"
 
 
 class Diagnosis:

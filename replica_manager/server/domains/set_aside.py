@@ -17,7 +17,6 @@ import contextlib
 import os
 import re
 from collections.abc import Callable
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -25,11 +24,11 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.domains.disks import DomainStorage, delete_disks
+from replica_manager.server.storage.clean_stop import ASIDE, DAMAGED_LOG, FORMER_CELL, aside_path
 
 if TYPE_CHECKING:
     from replica_manager.core.manager import ManagerCore
 
-ASIDE, FORMER_CELL, DAMAGED_LOG = "aside", "former-cell", "damaged"
 SWEEPS_PER_MEASUREMENT = 60
 """Adding up the files of a container's disk takes seconds."""
 _SET_ASIDE = re.compile(rf".+\.({ASIDE}|{FORMER_CELL}|{DAMAGED_LOG})-\d{{8}}T\d+")
@@ -42,11 +41,6 @@ class Unused(NamedTuple):
     domain: DomainId | None = None
     """Whose disk it is, while it has its own name."""
     is_of_former_cell: bool = False
-
-
-def aside_path(path: Path, label: str = ASIDE) -> Path:
-    """Return a name beside `path` under which no domain or server will look for it."""
-    return path.with_name(f"{path.name}.{label}-{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
 
 
 def find_unused(config: Config, server: int) -> list[Unused]:

@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 from agreement.changes import Change
 from agreement.identifiers import MemberId
-from agreement.paxos.node import Node
+from agreement.interface import AgreementNode
 from agreement.storage import Write
 from replica_manager.server.ordering.member_driver import MemberDriver
 
 
-class AgreementDriver(MemberDriver[Node]):
-    """Runs one `Node`."""
+class AgreementDriver(MemberDriver[AgreementNode]):
+    """Runs one `AgreementNode`."""
 
     def propose(self, payload: bytes) -> int:
         """Ask for an entry to be ordered; return its number.

@@ -17,11 +17,11 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, TypeVar
 
 from agreement.identifiers import MemberId
+from agreement.interface import MemberCore, Message, SlotProposal
 from agreement.output import NOTHING, Delivery, Event, Output, SnapshotInstalled
-from agreement.paxos.messages import Accept, Message
 from agreement.storage import StableStorage
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.histogram import DurationHistogram
@@ -33,30 +33,6 @@ OUTPUTS_PER_PASS_MAX = 16
 def monotonic_ms() -> int:
     """Return the monotonic clock in whole milliseconds."""
     return time.monotonic_ns() // 1_000_000
-
-
-class MemberCore(Protocol):
-    """What `agreement`'s server and witness have in common."""
-
-    def receive(self, sender: MemberId, message: Message, now_ms: int) -> None:
-        """A message of another member arrived."""
-        ...
-
-    def on_timer(self, now_ms: int) -> None:
-        """The time `next_timer_ms` has come, or may have."""
-        ...
-
-    def on_persisted(self, token: int, now_ms: int) -> None:
-        """All writes up to the output with this token are durable."""
-        ...
-
-    def take_output(self) -> Output:
-        """What is to be done now, all of it; `NOTHING` when there is nothing, as in a second call without an input."""
-        ...
-
-    def next_timer_ms(self) -> int | None:
-        """When `on_timer` wants to be called, as monotonic time; None for never."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +171,7 @@ class MemberDriver(Generic[CoreT]):
             post(member, message)
             if not member.is_server:
                 counters.witness_message_count += 1
-            elif type(message) is Accept and (message.configuration, message.slot) > self._highest_slot:
+            elif type(message) is SlotProposal and (message.configuration, message.slot) > self._highest_slot:
                 self._highest_slot = (message.configuration, message.slot)
                 counters.slot_count += 1
 

@@ -1,4 +1,4 @@
-"""Members tell each other how far their logs are, and remember it; `agreement/paxos/progress.py` has the rule.
+"""Members tell each other how far their logs are, and remember it; `agreement/progress.py` has the rule.
 
 A `LogReport` is the first message on every link of version 3, so a member learns that it is an older copy before it
 hears anything else from the member that knows.  Later reports follow once a second while the log grows.
@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
-from agreement.paxos.progress import Seen
-from replica_manager.core.health.outage import member_name
+from agreement.progress import Seen
+from replica_manager.protocol.identifiers import member_name
 from replica_manager.protocol.peer_messages import LOG_REPORT_SINCE, LogReport
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.storage.clean_stop import OLDER_COPY

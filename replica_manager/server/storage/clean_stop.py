@@ -12,10 +12,10 @@ Source: design "Agreement stage", Identity and A4 (`S4` of its list of traps).
 """
 
 import os
+from datetime import UTC, datetime
 from pathlib import Path
 
-from replica_manager.core.health.outage import NOT_SYNCED
-from replica_manager.server.storage.set_aside import ASIDE, DAMAGED_LOG, aside_path
+from replica_manager.protocol.peer_messages import NOT_SYNCED
 from replica_manager.system.durable_files import make_mark, remove_mark, replace_file, sync_directory
 
 CLEAN = "clean-stop"
@@ -33,6 +33,9 @@ DAMAGED = "the log is damaged"
 CUT_SHORT = "the end of the log is lost"
 OLDER_COPY = "the log is an older copy"
 """How some reasons begin."""
+EMPTY = "the log is empty"
+ASIDE, FORMER_CELL, DAMAGED_LOG = "aside", "former-cell", "damaged"
+"""Labels in the names of logs and disks that are set aside; see `domains.set_aside`."""
 
 
 def label_for(reason: str) -> str:
@@ -183,3 +186,8 @@ class LogMarks:
             # The disks of domains count too, and nobody knows all files that are theirs.
             os.sync()
             make_mark(self._directory / CLEAN)
+
+
+def aside_path(path: Path, label: str = ASIDE) -> Path:
+    """Return a name beside `path` under which no domain or server will look for it."""
+    return path.with_name(f"{path.name}.{label}-{datetime.now(UTC):%Y%m%dT%H%M%S%f}")

@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
-from replica_manager.core.health.outage import NOT_SYNCED
+import msgspec
+
+from agreement.storage import Put, StableStorage, Write
 from replica_manager.protocol.control_errors import AlreadyRuns
+from replica_manager.protocol.peer_messages import NOT_SYNCED
+from replica_manager.protocol.version import require_known
 from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, LogMarks
 from replica_manager.server.storage.stable_log import Durability, LogCutShort, LogDamaged, LogInUse, SqliteStableStorage
 
@@ -25,3 +29,22 @@ def open_log(directory: Path, durability: Durability, *, accepts_loss: bool = Fa
         return f"{CUT_SHORT}: {error.finding}" if LogMarks(directory, durability).is_log_whole else NOT_SYNCED
     except LogDamaged as error:
         return f"{DAMAGED}: {error.finding}"
+
+
+_VERSION_KEY = b"m/version"
+_VERSION_KEY_END = b"m/version\0"
+
+
+def put_version(version: int) -> Write:
+    """Say that the storage may hold forms of `version`: an older program must not interpret it."""
+    return Put(_VERSION_KEY, msgspec.msgpack.encode(version))
+
+
+def require_readable(storage: StableStorage, newest: int) -> None:
+    """Do nothing if a program that goes up to version `newest` may read the storage.
+
+    Raises:
+        ProgramTooOld: a newer one has written it.
+    """
+    for _, value in storage.scan(_VERSION_KEY, _VERSION_KEY_END):
+        require_known("the log on the disk", msgspec.msgpack.decode(value, type=int), newest)

@@ -5,33 +5,13 @@ Keys lie outside the agreement stage's own range.
 
 import struct
 
-import msgspec
-
-from agreement.paxos.records import read_head
+from agreement.interface import compacted_through
 from agreement.storage import DeleteRange, Put, StableStorage, Write
 from replica_manager.core.cell.state import CellState
-from replica_manager.protocol.version import require_known
 
 _KEY = b"m/cell-state/"
 _KEY_END = b"m/cell-state0"
 _POSITION = struct.Struct(">Q")
-_VERSION_KEY = b"m/version"
-_VERSION_KEY_END = b"m/version\0"
-
-
-def put_version(version: int) -> Write:
-    """Say that the storage may hold forms of `version`: an older program must not interpret it."""
-    return Put(_VERSION_KEY, msgspec.msgpack.encode(version))
-
-
-def require_readable(storage: StableStorage, newest: int) -> None:
-    """Do nothing if a program that goes up to version `newest` may read the storage.
-
-    Raises:
-        ProgramTooOld: a newer one has written it.
-    """
-    for _, value in storage.scan(_VERSION_KEY, _VERSION_KEY_END):
-        require_known("the log on the disk", msgspec.msgpack.decode(value, type=int), newest)
 
 
 def put_checkpoint(position: int, cell: CellState) -> Write:
@@ -58,9 +38,9 @@ def read_checkpoint(storage: StableStorage) -> CellState | None:
         LookupError: the log begins later than the cell, and no such cell state is there.
         ProgramTooOld: a newer program wrote it.
     """
-    base = read_head(storage).base
-    if base is None or base.sequence == 0:
+    base = compacted_through(storage)
+    if base == 0:
         return None
-    for _, value in storage.scan(_KEY + _POSITION.pack(base.sequence), _KEY_END):
+    for _, value in storage.scan(_KEY + _POSITION.pack(base), _KEY_END):
         return CellState.decode(value)
-    raise LookupError(f"the log begins after {base.sequence}, and no cell state from there on is stored")
+    raise LookupError(f"the log begins after {base}, and no cell state from there on is stored")

@@ -34,7 +34,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import sqlite as sqlite_dialect
 
 from agreement.errors import StorageError
-from agreement.paxos.progress import Run, with_run
+from agreement.progress import Run, with_run
 from agreement.storage import DeleteRange, Discard, Put, Write
 from replica_manager.server.storage.log_tail import TailWriter, missing_end, read_tail
 from replica_manager.system.durable_files import sync_directory

@@ -8,15 +8,14 @@ from typing import NamedTuple
 
 from agreement.changes import VIEW_BYTES_MIN
 from agreement.identifiers import Identity
-from agreement.paxos.records import PREFIX, PREFIX_END, read_head
+from agreement.interface import is_log_empty, log_owner, scan_log
 from agreement.storage import StableStorage
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.health.outage import NOT_SYNCED
 from replica_manager.protocol.large_values import ValueBuffer, view_of
 from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.peer_messages import NOT_SYNCED
+from replica_manager.server.storage.clean_stop import EMPTY
 from replica_manager.server.storage.snapshots import read_checkpoint
-
-EMPTY = "the log is empty"
 
 
 class StartState(NamedTuple):
@@ -43,11 +42,11 @@ def recall(storage: StableStorage, standing: MemberState, *, is_complete: bool) 
     """
     if standing is not MemberState.RETURNING:
         return StartState(standing)
-    if next(storage.scan(PREFIX, PREFIX_END), None) is None:
+    if is_log_empty(storage):
         return StartState(MemberState.LEARNING, objection=EMPTY)
     if not is_complete:
         return StartState(MemberState.LEARNING, objection=NOT_SYNCED)
-    identity = read_head(storage).identity
+    identity = log_owner(storage)
     if identity is None:
         return StartState(MemberState.LEARNING, objection="the log is nobody's")
     try:
@@ -62,7 +61,7 @@ def read_log(storage: StableStorage, buffer: ValueBuffer) -> Iterator[tuple[byte
     A restarted server replays its whole log at once, and uploads make that hundreds of megabytes.
     """
     spans: list[tuple[bytes, int, int]] = []
-    for key, value in storage.scan(PREFIX, PREFIX_END):
+    for key, value in scan_log(storage):
         if len(value) < VIEW_BYTES_MIN:
             yield key, value
         else:

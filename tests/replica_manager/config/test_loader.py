@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from replica_manager.admin.checks.preflight import check
 from replica_manager.config.findings import ConfigError, Finding
 from replica_manager.config.loader import load
-from replica_manager.server.settings import agreement_settings
+from replica_manager.server.ordering.settings import agreement_settings
 
 SMALLEST = '[cell]\nname = "shop"\n[service]\nimage = "key-value"\n'
 HOSTS = """\

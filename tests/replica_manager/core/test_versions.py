@@ -27,7 +27,8 @@ from replica_manager.core.membership.version_upgrade import VersionRaising
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, ReleaseTooOld
-from replica_manager.server.storage.snapshots import put_checkpoint, put_version, read_checkpoint, require_readable
+from replica_manager.server.storage.member_log import put_version, require_readable
+from replica_manager.server.storage.snapshots import put_checkpoint, read_checkpoint
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_storage import FakeStableStorage
 

@@ -20,7 +20,7 @@ from replica_manager.config.schema import Config
 from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.up import issue_keys
-from replica_manager.server.assembly import run_server
+from replica_manager.server.main import run_server
 from replica_manager.system import event_loop
 
 pytestmark = pytest.mark.slow

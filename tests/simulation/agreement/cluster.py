@@ -12,10 +12,10 @@ from agreement.paxos.configuration import Configuration
 from agreement.paxos.context import Role
 from agreement.paxos.messages import Message, ServerLeft
 from agreement.paxos.node import Node
-from agreement.paxos.progress import Progress, Seen
 from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
 from agreement.paxos.startup import Start
 from agreement.paxos.witness import Witness
+from agreement.progress import Progress, Seen
 from tests.simulation.agreement.checkers import Checkers
 from tests.simulation.agreement.network import SimulatedNetwork
 from tests.simulation.agreement.options import Options

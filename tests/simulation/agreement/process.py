@@ -13,11 +13,11 @@ from agreement.paxos.configuration import Configuration
 from agreement.paxos.context import Role
 from agreement.paxos.messages import Message, ServerJoined
 from agreement.paxos.node import Node
-from agreement.paxos.progress import Progress, Run, with_run
 from agreement.paxos.records import PREFIX, PREFIX_END, StoredState, read_storage
 from agreement.paxos.settings import AgreementSettings
 from agreement.paxos.startup import Start
 from agreement.paxos.witness import Witness
+from agreement.progress import Progress, Run, with_run
 from tests.simulation.agreement.checkers import Checkers, Violation
 from tests.simulation.agreement.options import Options
 from tests.simulation.fake_storage import FakeStableStorage

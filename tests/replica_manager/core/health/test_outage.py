@@ -4,9 +4,9 @@ import pytest
 
 from agreement.identifiers import MemberId
 from agreement.paxos.configuration import Configuration
-from agreement.paxos.progress import Progress
-from replica_manager.core.health.outage import NOT_SYNCED, Diagnosis
-from replica_manager.protocol.peer_messages import LogReport
+from agreement.progress import Progress
+from replica_manager.core.health.outage import Diagnosis
+from replica_manager.protocol.peer_messages import NOT_SYNCED, LogReport
 from tests.agreement.local_cell import S0, S1, S2, W0, W1
 
 GOOD = LogReport(Progress(1, 9, ()))

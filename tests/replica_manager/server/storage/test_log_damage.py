@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from agreement.errors import StorageError
-from agreement.paxos.progress import Progress
+from agreement.progress import Progress
 from agreement.storage import DeleteRange, Discard, Put, Write
 from replica_manager.server.storage import log_tail
 from replica_manager.server.storage.stable_log import LogCutShort, LogDamaged, SqliteStableStorage

@@ -1,0 +1,35 @@
+"""Derives the agreement settings and the initial members from the configuration. Pure."""
+
+from agreement.identifiers import Identity, MemberId
+from agreement.interface import AgreementSettings
+from replica_manager.config.schema import Config, TimeoutsSection
+from replica_manager.protocol import large_values
+
+MESSAGE_BYTES_MAX = large_values.ENTRY_BYTES_MAX
+"""Bytes of an agreement entry, so that every message fits 1 MiB."""
+
+
+def _witness_timeout_ms(timeouts: TimeoutsSection) -> int:
+    """More than the time between two heartbeats, also where only two of these fit into `election_ms`."""
+    return max(timeouts.election_ms // 2, min(3 * timeouts.heartbeat_ms // 2, timeouts.election_ms - 1))
+
+
+def agreement_settings(config: Config) -> AgreementSettings:
+    """Return the agreement stage's settings, equal on all members."""
+    timeouts = config.timeouts
+    return AgreementSettings(
+        heartbeat_ms=timeouts.heartbeat_ms,
+        election_timeout_min_ms=timeouts.election_ms,
+        election_timeout_max_ms=2 * timeouts.election_ms,
+        election_timeout_ceiling_ms=max(5_000, 8 * timeouts.election_ms),
+        witness_timeout_ms=_witness_timeout_ms(timeouts),
+        crash_timeout_ms=timeouts.crash_ms,
+        entry_bytes_max=MESSAGE_BYTES_MAX,
+        own_entries_max=config.limits.own_entries_max,
+    )
+
+
+def first_members(config: Config) -> list[Identity]:
+    """Return the members that the cell is born with."""
+    servers = [Identity(MemberId.server(server.id), 1) for server in config.server]
+    return servers + [Identity(MemberId.witness(witness.id), 1) for witness in config.witness]
