@@ -57,12 +57,13 @@ def check_points(servers: "Iterable[SimulatedServer]", history: History) -> None
 
 def check_no_accusation(history: History) -> None:
     """No correct domain is accused; a correct slow one may be suspected, and is replaced then."""
-    for server, kind, data in history.core_events:
+    for index, (server, kind, data) in enumerate(history.core_events):
         domain = data.get("domain", "")
         is_accusation = kind in ("vote_contradicts", "domain_misbehaved")
         is_conviction = kind == "role_changed" and str(data["reason"]).startswith("convicted")
         if is_accusation or is_conviction:
-            require(domain in history.faulty, "no conviction of a correct domain", f"server {server}: {kind} {data}")
+            was_faulty = domain in history.faulty or index < history.lied_until.get(domain, 0)
+            require(was_faulty, "no conviction of a correct domain", f"server {server}: {kind} {data}")
         # Votes that differ, and too many faults, need a liar; too many, more than the bound allows.
         is_allowed = {
             "vote_diverged": bool(history.faulty) or data.get("sequence") in history.nondeterministic,

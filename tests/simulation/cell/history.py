@@ -64,6 +64,8 @@ class History:
         self._successors: set[DomainId] = set()
         self.operations: list[Operation] = []
         self.events: Counter[str] = Counter()
+        self.lied_until: dict[DomainId, int] = {}
+        """For a domain that was faulty only in its first Hello: the number of core events until it was correct."""
         self.faulty: dict[DomainId, str] = {}
         """Domains that misbehave, or were killed, and how; nothing is promised for them."""
         self.ended: dict[DomainId, str] = {}
@@ -147,6 +149,7 @@ class History:
             if data["role"] in ("active", "passive") and self.faulty.get(data["domain"]) == "WrongFirstHello":
                 # Its only lie is over and it has received the agreed state, so every rule applies to it again.
                 del self.faulty[data["domain"]]
+                self.lied_until[data["domain"]] = len(self.core_events)
         if kind == "repaired":
             self.repairs[server] += 1
             self.events["second repair"] += self.repairs[server] > 1
