@@ -1,4 +1,4 @@
-"""`spare bench`: measurements, each a report under var/bench."""
+"""`spare bench`: the benchmarks. Each one writes a report to a directory of its own."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -7,16 +7,18 @@ from typing import Any, Literal
 import click
 
 from benchmarks.commands.bench_services import services_command
+from benchmarks.commands.options import directory_option, images_option
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import output_option
 from replica_manager.cli.output import console, print_json, progress, table
+from replica_manager.system.directories import data_directory
 
-fresh_option = click.option("--fresh", is_flag=True, help="Measure anew; earlier samples are moved aside.")
+fresh_option = click.option("--fresh", is_flag=True, help="Start over; earlier samples are moved aside.")
 
 
 @click.group()
 def bench() -> None:
-    """Measure; every command writes a report with the command that made it."""
+    """Run a benchmark and write a report."""
 
 
 bench.add_command(services_command)
@@ -29,61 +31,69 @@ bench.add_command(services_command)
     "--directory",
     type=click.Path(path_type=Path),
     default=None,
-    show_default="var/bench/PROFILE",
-    help="Of everything.",
+    help="Directory for the results.  [default: bench/PROFILE in the data directory]",
 )
-@click.option("--images", type=click.Path(path_type=Path), default=Path("var/images"), show_default=True)
+@images_option
 @click.option(
     "--driver",
     type=click.Choice(["subprocess", "native", "lxc", "libvirt"]),
     default="subprocess",
     show_default=True,
-    help="native: virtual machines where a probe shows that KVM works, else containers.",
+    help="native: virtual machines if KVM works, else containers.",
 )
 @click.option(
     "--part",
     "parts",
     type=click.Choice(["load", "scaling", "growth", "updates", "faults", "recovery"]),
     multiple=True,
-    help="Only this one; may be repeated.  [default: all]",
+    help="Run only this part; repeatable.  [default: all]",
 )
 @click.option(
     "--mode",
     "modes",
     type=click.Choice(["alone", "crash", "appbft", "spare"]),
     multiple=True,
-    help="Only this one; may be repeated.  [default: all]",
+    help="Measure only this mode; repeatable.  [default: all]",
 )
 @click.option("--service", type=click.Choice(["rubis", "key-value"]), default="rubis", show_default=True)
 @click.option("--data-set", "data_sets", type=click.Choice(["tiny", "small", "large"]), multiple=True)
-@click.option("--batch", "batches", type=click.IntRange(1, 1_000_000), multiple=True, help="U_max; figures: the first.")
-@click.option("--f", "faults", type=click.IntRange(1, 16), multiple=True, help="Under the main load.")
-@click.option("--clients", type=click.IntRange(1, 50_000), multiple=True, help="With think time.")
-@click.option("--saturating-clients", type=click.IntRange(1, 50_000), default=None, help="Without think time.")
-@click.option("--rounds", type=click.IntRange(1, 1000), default=None, help="Figures are judged from 7 on.")
-@click.option("--session-s", type=click.FloatRange(0.1, 540), default=None, help="One measurement under load.")
-@click.option("--timeline-s", type=click.FloatRange(0, 540), default=None, help="CPU time over time; 0: leave it out.")
+@click.option(
+    "--batch",
+    "batches",
+    type=click.IntRange(1, 1_000_000),
+    multiple=True,
+    help="Update batch size (U_max); repeatable.",
+)
+@click.option("--f", "faults", type=click.IntRange(1, 16), multiple=True, help="Faults to tolerate; repeatable.")
+@click.option("--clients", type=click.IntRange(1, 50_000), multiple=True, help="Clients with think time; repeatable.")
+@click.option("--saturating-clients", type=click.IntRange(1, 50_000), default=None, help="Clients without think time.")
+@click.option("--rounds", type=click.IntRange(1, 1000), default=None, help="Rounds; a verdict needs at least 7.")
+@click.option("--session-s", type=click.FloatRange(0.1, 540), default=None, help="Length of one measurement.")
+@click.option(
+    "--timeline-s", type=click.FloatRange(0, 540), default=None, help="Length of the CPU timeline; 0 omits it."
+)
 @fresh_option
-def run_command(output: str, name: str, directory: Path | None, images: Path, fresh: bool, **wishes: Any) -> int:
-    """Reproduce the evaluation of the thesis: figures, tables and pictures in the directory.
+def run_command(output: str, name: str, directory: Path | None, images: Path, fresh: bool, **choices: Any) -> int:
+    """Reproduce the evaluation of the thesis, with tables and plots.
 
-    Systems of all modes are up together and take turns; CPU time, network bytes, disk writes, memory and, where the
-    machine tells, energy are counted beside throughput and latency.  Every point is kept when it is measured: the same
-    command goes on where it was interrupted.  What fails is tried again, and skipped after three attempts; the exit
-    code is 1 then.  quick takes up to 20 minutes, full up to 8 hours.  RUBiS runs in child processes, or with --driver
-    lxc in containers, at native speed; as root each server has networks of its own, and what they carry is told apart.
+    Cells of all modes run side by side and are measured in turn: throughput, latency, CPU time, network bytes, disk
+    writes, memory and, where the machine reports it, energy. The profile `quick` takes up to 20 minutes, `full` up to 8
+    hours. The same command resumes an interrupted run. A measurement that fails three times is skipped, and the exit
+    code is 1. As root, each server gets its own networks, whose traffic is counted separately.
     """
     from benchmarks.evaluation.profile import IMAGES_DATA_SET, PROFILES, adjusted
     from benchmarks.evaluation.run import Evaluation, RunSettings
 
-    if wishes["driver"] != "subprocess" and set(wishes["data_sets"]) - {IMAGES_DATA_SET}:
-        raise click.UsageError(f"images carry the data set {IMAGES_DATA_SET}; any other needs --driver subprocess")
-    if wishes["driver"] == "native":
+    if choices["driver"] != "subprocess" and set(choices["data_sets"]) - {IMAGES_DATA_SET}:
+        raise click.UsageError(
+            f"images contain only the data set {IMAGES_DATA_SET}; use --driver subprocess for another one"
+        )
+    if choices["driver"] == "native":
         from benchmarks.evaluation.native_speed import native_driver
 
-        wishes["driver"] = native_driver(images.absolute(), progress())
-    place = (directory or Path("var/bench") / name).absolute()
-    settings = RunSettings(place, images.absolute(), adjusted(PROFILES[name], **wishes), is_fresh=fresh)
+        choices["driver"] = native_driver(images.absolute(), progress())
+    place = (directory or data_directory() / "bench" / name).absolute()
+    settings = RunSettings(place, images.absolute(), adjusted(PROFILES[name], **choices), is_fresh=fresh)
     outcome = Evaluation(settings, progress()).run()
     if output == "json":
         print_json(outcome.document)
@@ -95,15 +105,17 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
 
 @bench.command("null")
 @output_option
-@click.option("--directory", type=click.Path(path_type=Path), default=Path("var/bench/null"), show_default=True)
-@click.option("--session-s", type=click.FloatRange(1, 600), default=8, show_default=True, help="One measurement.")
+@directory_option("bench/null")
+@click.option(
+    "--session-s", type=click.FloatRange(1, 600), default=8, show_default=True, help="Length of one measurement."
+)
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="Interleaved repetitions.")
 @click.option(
     "--memory-requests",
     type=click.IntRange(0, 100_000_000),
     default=1_000_000,
     show_default=True,
-    help="Requests after which the managers' memory is looked at; 0: leave it out.",
+    help="Measure the memory of the servers after this many requests; 0 omits it.",
 )
 @click.option(
     "--durability",
@@ -112,7 +124,7 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
     multiple=True,
     default=("sync",),
     show_default=True,
-    help="Several: a cell for each, measured in turn.",
+    help="Log durability; repeatable, with one cell for each.",
 )
 @click.option(
     "--mode",
@@ -121,7 +133,7 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
     multiple=True,
     default=("spare",),
     show_default=True,
-    help="Several: a cell for each; crash and appbft are baselines.",
+    help="Cell mode; repeatable. crash and appbft are baselines.",
 )
 def null_command(
     directory: Path,
@@ -132,10 +144,10 @@ def null_command(
     modes: tuple[Literal["spare", "crash", "appbft"], ...],
     output: str,
 ) -> None:
-    """What replication costs when the service costs nothing: report.json in the directory.
+    """Measure the cost of replication with a service that does no work.
 
-    Subprocess domains with the key-value service, f = 1, witnesses, 128-byte requests, everything on this machine,
-    the agreement log synced; beside it, interleaved, the same client against the bare service.
+    Runs the key-value service in child processes with f = 1 and 128-byte requests. In turn, the same client measures
+    the service without replication.
     """
     from benchmarks.null.run import NullSettings, run_null_benchmark
 
@@ -167,15 +179,15 @@ def null_command(
 
 @bench.command("faults")
 @output_option
-@click.option("--directory", type=click.Path(path_type=Path), default=Path("var/bench/faults"), show_default=True)
-@click.option("--images", type=click.Path(path_type=Path), default=Path("var/images"), show_default=True)
+@directory_option("bench/faults")
+@images_option
 @click.option("--driver", type=click.Choice(["libvirt", "lxc", "subprocess"]), default="libvirt", show_default=True)
 @click.option(
     "--part",
     "parts",
     type=click.Choice(["wake-up", "latency", "throughput", "outage"]),
     multiple=True,
-    help="Only this one; may be repeated.  [default: all]",
+    help="Run only this part; repeatable.  [default: all]",
 )
 @click.option("--size", "sizes", type=click.IntRange(2, 10_000), multiple=True, help="U_max.  [default: 100, 200, 500]")
 @click.option(
@@ -183,14 +195,16 @@ def null_command(
     "services",
     type=click.Choice(["key-value", "rubis"]),
     multiple=True,
-    help="Of the latency; rubis not with child processes.  [default: both]",
+    help="Service of the latency part; rubis needs an image.  [default: both]",
 )
 @click.option(
     "--mode", "modes", type=click.Choice(["suspended", "running"]), multiple=True, help="passive_mode.  [default: both]"
 )
-@click.option("--fault", "faults", type=click.Choice(["lie", "kill"]), multiple=True, help="[default: both]")
+@click.option(
+    "--fault", "faults", type=click.Choice(["lie", "kill"]), multiple=True, help="Fault to inject.  [default: both]"
+)
 @click.option("--samples", type=click.IntRange(1, 1000), default=5, show_default=True, help="Faults per point.")
-@click.option("--quick", is_flag=True, help="One batch size, two samples, one round: to see that it works.")
+@click.option("--quick", is_flag=True, help="A smoke test: one batch size, two samples, one round.")
 def faults_command(
     directory: Path,
     images: Path,
@@ -204,13 +218,12 @@ def faults_command(
     quick: bool,
     output: str,
 ) -> int:
-    """How long clients wait when something fails: report.json and pictures in the directory.
+    """Measure how long clients wait when something fails.
 
-    Latency of fault handling in its worst case (the passive domain sleeps, U_max - 1 updates wait for it, an active
-    domain lies or is killed), throughput after the crash of an active domain, time without service when a server is
-    killed, frozen or cut off; and how long a domain takes to sleep and to wake up.  Key-value service, and the latency
-    of RUBiS; with virtual machines or containers it needs root, with virtual machines an hour or two.  The exit code
-    is 1 if a bar is missed.
+    The parts are: the time to pause and resume a domain; the worst-case latency of fault handling (the passive replica
+    is paused and U_max - 1 updates behind when an active replica lies or is killed); the throughput after an active
+    replica crashes; and the outage when a server is killed, frozen or partitioned. Virtual machines and containers need
+    root; virtual machines take one to two hours. The exit code is 1 if a target is missed.
     """
     from benchmarks.faults.run import PARTS, FaultBenchmark, FaultSettings, summary_lines
     from benchmarks.faults.throughput import ThroughputSettings
@@ -234,36 +247,38 @@ def faults_command(
 
 @bench.command("agreement")
 @output_option
-@click.option("--directory", type=click.Path(path_type=Path), default=Path("var/bench/agreement"), show_default=True)
+@directory_option("bench/agreement")
 @click.option(
     "--system",
     "systems",
     type=click.Choice(["spare", "etcd", "pysyncobj"]),
     multiple=True,
-    help="Only this one; may be repeated.  [default: all that are installed]",
+    help="Measure only this system; repeatable.  [default: all that are installed]",
 )
 @click.option(
     "--durability",
     "durabilities",
     type=click.Choice(["sync", "none"]),
     multiple=True,
-    help="Only this one: acknowledged when durable at a quorum, or without any sync.  [default: both]",
+    help="sync: acknowledge when durable on a quorum; none: never sync.  [default: both]",
 )
 @click.option(
     "--outstanding",
     type=click.IntRange(1, 4096),
     multiple=True,
-    help="Requests under way; may be repeated.  [default: 1, 16, 128]",
+    help="Requests in flight; repeatable.  [default: 1, 16, 128]",
 )
 @click.option(
     "--payload-bytes",
     type=click.IntRange(1, 512 * 1024),
     multiple=True,
-    help="May be repeated.  [default: 64, 1024, 16384]",
+    help="Request size; repeatable.  [default: 64, 1024, 16384]",
 )
 @click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="Interleaved repetitions.")
-@click.option("--session-s", type=click.FloatRange(0.5, 600), default=4, show_default=True, help="One measurement.")
-@click.option("--warm-up-s", type=click.FloatRange(0.1, 60), default=1, show_default=True, help="Before each of them.")
+@click.option(
+    "--session-s", type=click.FloatRange(0.5, 600), default=4, show_default=True, help="Length of one measurement."
+)
+@click.option("--warm-up-s", type=click.FloatRange(0.1, 60), default=1, show_default=True, help="Warm-up before each.")
 def agreement_command(
     directory: Path,
     systems: tuple[Literal["spare", "etcd", "pysyncobj"], ...],
@@ -275,12 +290,11 @@ def agreement_command(
     warm_up_s: float,
     output: str,
 ) -> None:
-    """The agreement stage alone beside etcd and PySyncObj: report.json and figures in the directory.
+    """Compare the agreement stage alone with etcd and PySyncObj.
 
-    Three members per system in processes of their own, on loopback; one process of clients with so many requests
-    under way.  Every figure has its 95 % interval; ratios are taken within each round.  What is not installed is left
-    out and named: etcd is the Debian package etcd-server, the rest comes with pip install 'spare[agreement-bench]'.
-    With the defaults half an hour; the same command goes on where it was interrupted.
+    Each system runs three members on loopback. Figures have 95 % confidence intervals, and ratios are taken within each
+    round. A system that is not installed is omitted: etcd is the Debian package etcd-server, and the rest is in the
+    extra `agreement-bench`. The defaults take half an hour. The same command resumes an interrupted run.
     """
     from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
     from benchmarks.replicated_logs.rows import NUMBER_COLUMNS, TABLE_COLUMNS, table_rows
@@ -310,11 +324,13 @@ def agreement_command(
 
 @bench.command("profile")
 @output_option
-@click.option("--directory", type=click.Path(path_type=Path), default=Path("var/bench/profile"), show_default=True)
+@directory_option("bench/profile")
 @click.option("--service", type=click.Choice(["key-value", "rubis"]), default="key-value", show_default=True)
 @click.option("--clients", type=click.IntRange(1, 4096), default=64, show_default=True)
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="Interleaved repetitions.")
-@click.option("--session-s", type=click.FloatRange(1, 600), default=10, show_default=True, help="One measurement.")
+@click.option(
+    "--session-s", type=click.FloatRange(1, 600), default=10, show_default=True, help="Length of one measurement."
+)
 @click.option("--rate-hz", type=click.IntRange(5, 500), default=50, show_default=True, help="Samples per second.")
 def profile_command(
     directory: Path,
@@ -325,11 +341,11 @@ def profile_command(
     rate_hz: int,
     output: str,
 ) -> None:
-    """Where the CPU time of a request goes: report.json and flame graphs in the directory.
+    """Profile the CPU time of a request, with flame graphs.
 
-    A cell of child processes.  py-spy (pip install 'spare[profile]') samples both managers in every other session, and
-    wrapper and application server of RUBiS; CPU times are those of the sessions between, and how much sampling slows
-    the cell down is said.  Needs root, or the right to trace processes.
+    py-spy (the extra `profile`) samples a cell of child processes in every other measurement. CPU times come from the
+    measurements in between, and the report states the overhead of sampling. Needs root, or permission to trace
+    processes.
     """
     from benchmarks.request_profile.benchmark import ProfileSettings, run_profile
     from benchmarks.request_profile.rows import summary_lines
@@ -346,25 +362,27 @@ def profile_command(
 
 @bench.command("recovery")
 @output_option
-@click.option("--directory", type=click.Path(path_type=Path), default=Path("var/bench/recovery"), show_default=True)
-@click.option("--images", type=click.Path(path_type=Path), default=Path("var/images"), show_default=True)
+@directory_option("bench/recovery")
+@images_option
 @click.option("--driver", type=click.Choice(["libvirt", "lxc", "subprocess"]), default="libvirt", show_default=True)
 @click.option(
     "--part",
     "parts",
     type=click.Choice(["load", "large-state", "data-set"]),
     multiple=True,
-    help="Only this one; may be repeated.  [default: load, large-state]",
+    help="Run only this part; repeatable.  [default: load, large-state]",
 )
-@click.option("--recoveries", type=click.IntRange(2, 1000), default=10, show_default=True, help="At half load.")
+@click.option(
+    "--recoveries", type=click.IntRange(2, 1000), default=10, show_default=True, help="Recoveries at half load."
+)
 @click.option(
     "--interval-s",
     type=click.FloatRange(0, 86_400),
     default=90,
     show_default=True,
-    help="From the end of one to the begin of the next, at least.",
+    help="Minimum time between two recoveries.",
 )
-@click.option("--users", type=click.IntRange(1, 2000), default=64, show_default=True, help="Of the auction site.")
+@click.option("--users", type=click.IntRange(1, 2000), default=64, show_default=True, help="Emulated RUBiS users.")
 @click.option(
     "--saturation-s", type=click.FloatRange(1, 3600), default=60, show_default=True, help="Time to measure saturation."
 )
@@ -373,20 +391,20 @@ def profile_command(
     type=click.IntRange(1, 1_000_000),
     default=65_536,
     show_default=True,
-    help="Of 4 KiB each: the large state.",
+    help="Size of the large state, in values of 4 KiB.",
 )
 @click.option(
     "--data-set",
     type=click.Choice(["tiny", "small", "large"]),
     default="small",
     show_default=True,
-    help="Of the part data-set.",
+    help="RUBiS data set of the part data-set.",
 )
 @click.option(
     "--cpu-weight-background",
     type=click.FloatRange(0.01, 1),
-    show_default="that of a cell",
-    help="Share of a busy processor for auction sites that boot, are filled or give their state.",
+    show_default="as in a cell",
+    help="CPU share of domains that boot, or load or send a snapshot.",
 )
 @fresh_option
 def recovery_command(
@@ -404,13 +422,12 @@ def recovery_command(
     fresh: bool,
     output: str,
 ) -> int:
-    """What clients notice of proactive recoveries, and how long those take: report.json and pictures in the directory.
+    """Measure the duration of proactive recoveries and their effect on clients.
 
-    Under the bidding mix of the auction site, at half of its saturation throughput, lightweight recoveries in a row,
-    and one at saturation; then one recovery of a key-value store with a large state.  With --part data-set one
-    lightweight and one resilient recovery of the auction site with a data set of the thesis, a few requests a second
-    beside them, in child processes whatever the driver.  The exit code is 1 if a bar is missed.  With virtual machines
-    or containers it needs root, and an hour or two; the same command goes on with the part that was interrupted.
+    The part `load` runs lightweight recoveries under the RUBiS bidding mix at half load, and one at saturation.
+    `large-state` recovers a large key-value store. `data-set` runs one lightweight and one resilient recovery with a
+    data set of the thesis, always in child processes. Virtual machines and containers need root and take one to two
+    hours. The same command resumes an interrupted run. The exit code is 1 if a target is missed.
     """
     from benchmarks.recovery.data_set import DataSetSettings
     from benchmarks.recovery.large_state import StateSettings
@@ -432,11 +449,11 @@ def recovery_command(
 
 
 def _conclude(document: dict[str, Any], lines: Sequence[str], directory: Path, output: str) -> int:
-    """Print a report that has bars; return the exit code."""
+    """Print a report that has targets, and return the exit code."""
     if output == "json":
         print_json(document)
     else:
         for line in lines:
             click.echo(line)
         click.echo(f"report: {directory / 'report.json'}")
-    return ExitCode.OK if all(bar["is_met"] for bar in document["bars"]) else ExitCode.ERROR
+    return ExitCode.OK if all(target["is_met"] for target in document["bars"]) else ExitCode.ERROR

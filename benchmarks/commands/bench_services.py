@@ -1,10 +1,11 @@
-"""`spare bench services`: what the generic adapter costs."""
+"""`spare bench services`: the overhead of the generic adapter."""
 
 from pathlib import Path
 from typing import Any
 
 import click
 
+from benchmarks.commands.options import directory_option, images_option
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import output_option
 from replica_manager.cli.output import console, print_json, progress, table
@@ -14,14 +15,15 @@ SERVICES = ("wordpress", "mediawiki", "dokuwiki", "django")
 
 @click.command("services")
 @output_option
-@click.option("--directory", type=click.Path(path_type=Path), default=Path("var/bench/services"), show_default=True)
-@click.option("--images", type=click.Path(path_type=Path), default=Path("var/images"), show_default=True)
-@click.option("--service", "names", type=click.Choice(SERVICES), multiple=True, help="May be repeated.  [default: all]")
+@directory_option("bench/services")
+@images_option
+@click.option("--service", "names", type=click.Choice(SERVICES), multiple=True, help="Repeatable.  [default: all]")
 @click.option("--rounds", type=click.IntRange(1, 1000), default=10, show_default=True, help="Runs of the user's flow.")
 def services_command(directory: Path, images: Path, names: tuple[str, ...], rounds: int, output: str) -> int:
-    """Each example service alone, beside the same service under shim and capture: report.json in the directory.
+    """Measure the overhead of the generic adapter for each example service.
 
-    No cell is involved. Missing images are built. Needs root. The exit code is 1 if a service misses the target.
+    Runs the service alone, and with the shim and state capture, without a cell. Missing images are built. Needs root.
+    The exit code is 1 if a service misses the target.
     """
     from benchmarks.sites.overhead import RATIO_MAX, run_overhead
 

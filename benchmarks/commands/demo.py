@@ -1,10 +1,11 @@
-"""`spare demo`: the whole thing, shown on this machine."""
+"""`spare demo`: a complete cell on this machine, under load."""
 
 from pathlib import Path
 from typing import Literal
 
 import click
 
+from benchmarks.commands.options import directory_option, images_option
 from replica_manager.cli.options import output_option
 from replica_manager.cli.output import print_json, progress
 
@@ -18,8 +19,8 @@ from replica_manager.cli.output import print_json, progress
     show_default=True,
     help="The site: the auction benchmark, or an unmodified service from Debian's packages.",
 )
-@click.option("--directory", type=click.Path(path_type=Path), default=Path("var/demo"), show_default=True)
-@click.option("--images", type=click.Path(path_type=Path), default=Path("var/images"), show_default=True)
+@directory_option("demo")
+@images_option
 @click.option("--clients", type=click.IntRange(1, 2000), show_default="50 for rubis, else 4", help="Emulated users.")
 @click.option("--session-s", type=click.FloatRange(10, 3600), default=240, show_default=True, help="Measured time.")
 @click.option("--think-time-scale", type=click.FloatRange(0, 10), default=0.5, show_default=True)
@@ -28,14 +29,14 @@ from replica_manager.cli.output import print_json, progress
     "--cell-name",
     default="demo",
     show_default=True,
-    help="Another name, and another directory, let two demos run at a time.",
+    help="Two demos can run at once with different names and directories.",
 )
 @click.option(
     "--driver",
     type=click.Choice(["libvirt", "lxc", "subprocess"]),
     default="libvirt",
     show_default=True,
-    help="Virtual machines; containers: at the host's speed, less isolated; or child processes: not isolated.",
+    help="libvirt: virtual machines; lxc: containers, less isolated; subprocess: not isolated.",
 )
 @click.option("--publish", default="", metavar="ADDRESS:PORT", help="Also serve the site here, for a browser.")
 def demo(
@@ -51,11 +52,11 @@ def demo(
     publish: str,
     output: str,
 ) -> None:
-    """Serve a site from a one-machine cell, with emulated users; report.json in DIRECTORY.
+    """Serve a sample site from a cell, under load.
 
-    Builds the image if it is not there (minutes, once), starts two servers, a witness and four domains (virtual
-    machines, or with `--driver lxc` containers), runs the users, compares all states, and stops everything.  RUBiS
-    gets its bidding mix; on the other sites users log in, create, edit, upload 5 MB, search and read.  Needs root.
+    Builds the image if needed, starts two servers, a witness and four domains on this machine, runs emulated users,
+    compares the state of all domains, writes report.json and stops everything. RUBiS gets its bidding mix; on the
+    other sites, users log in, create, edit, upload 5 MB, search and read. Needs root.
     """
     from benchmarks.demo.run import RUBIS, DemoSettings, run_demo
     from benchmarks.sites import demo_site

@@ -9,7 +9,7 @@ from replica_manager.cli.output import print_json
 @click.command()
 @output_option
 def version(output: str) -> None:
-    """Show the version of this program."""
+    """Show the version of this release."""
     from replica_manager.system.release import release
 
     if output == "json":

@@ -1,4 +1,4 @@
-"""From an exception to what an operator reads: one sentence, a hint, an exit code."""
+"""Turns an exception into a one-sentence message, a hint and an exit code."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,20 +16,21 @@ from replica_manager.protocol.control_errors import (
     RefusedByOperator,
 )
 from replica_manager.protocol.version import ReleaseTooOld
+from replica_manager.system.release import EXTRAS, install_command
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """What is said, and the code that the process ends with."""
+    """The lines to print, and the exit code."""
 
     lines: Sequence[str]
     code: ExitCode
 
 
 def failure_of(error: Exception) -> Failure:
-    """Return what to say about `error`.
+    """Return the message and exit code for `error`.
 
-    Errors of the project are sentences already; anything else is our own mistake and is called so.
+    This project's exceptions carry messages for operators. An unknown exception is reported as a bug.
     """
     if isinstance(error, ExceptionGroup):
         return failure_of(error.exceptions[0])
@@ -37,22 +38,28 @@ def failure_of(error: Exception) -> Failure:
         return Failure([finding.render(error.file_name) for finding in error.findings], ExitCode.USAGE)
     if isinstance(error, click.UsageError):
         command = error.ctx.command_path if error.ctx else "spare"
-        # Nobody who typed a word for a number meant a range.
+        # click's wording confuses a user who typed a word where a number is expected.
         words = error.format_message().replace("valid integer range", "valid integer")
         return Failure(_with_hint(f"error: {words}", f"{command} --help"), ExitCode.USAGE)
     if isinstance(error, click.ClickException):
         return Failure([f"error: {error.format_message()}"], ExitCode.ERROR)
+    if isinstance(error, ModuleNotFoundError) and (extra := _extra_with(error.name or "")):
+        return Failure([f"error: this command needs the extra `{extra}`: {install_command(extra)}"], ExitCode.ERROR)
     hint = str(getattr(error, "hint", ""))
     if _is_ours(error):
         return Failure(_with_hint(f"error: {error}", hint), _code_of(error))
     if (found := system_failure(error)) is not None:
         return Failure(_with_hint(f"error: {found[0]}", found[1]), ExitCode.ERROR)
     words = f"internal error: {type(error).__name__}: {error}"
-    return Failure(_with_hint(words, "a mistake of this program; --debug shows where"), ExitCode.ERROR)
+    return Failure(_with_hint(words, "this is a bug; rerun with --debug for a traceback"), ExitCode.ERROR)
+
+
+def _extra_with(module: str) -> str | None:
+    return next((extra for extra, modules in EXTRAS.items() if module.partition(".")[0] in modules), None)
 
 
 def _is_ours(error: Exception) -> bool:
-    """Say whether the error's message was written for operators."""
+    """Return whether the error's message was written for operators."""
     package = type(error).__module__.partition(".")[0]
     return package in ("agreement", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "benchmarks")
 

@@ -1,8 +1,24 @@
-"""Which program this is."""
+"""The name and version of this release, and its optional dependencies."""
 
-from importlib.metadata import version
+from collections.abc import Mapping
+
+DISTRIBUTION = "spare-replication"
+__version__ = "0.2.0.dev0"
+
+EXTRAS: Mapping[str, tuple[str, ...]] = {
+    "bench": ("matplotlib",),
+    "rubis": ("flask", "gunicorn", "waitress", "pymysql", "psycopg"),
+    "agreement-bench": ("pysyncobj", "grpc"),
+    "fast": ("uvloop",),
+}
+"""The top-level modules that each extra of the distribution installs."""
 
 
 def release() -> str:
-    """Return the version of the installed program, as `spare version` shows it."""
-    return version("spare")
+    """Return the version of this release, as `spare version` shows it."""
+    return __version__
+
+
+def install_command(extra: str) -> str:
+    """Return the shell command that installs an extra."""
+    return f"pip install '{DISTRIBUTION}[{extra}]'"

@@ -20,6 +20,9 @@ def content(version: int, name: str) -> Any:
 
 def unpack_program(version: int, directory: Path) -> Path:
     """Unpack the program of a version; return what has to be on the module search path."""
+    metadata = directory / "spare-0.1.0.dist-info" / "METADATA"  # these programs read their version from it
+    metadata.parent.mkdir(parents=True, exist_ok=True)
+    metadata.write_text("Metadata-Version: 2.1\nName: spare\nVersion: 0.1.0\n")
     return unpack(RECORDED / f"version-{version}" / "program.tar.xz", directory)
 
 
