@@ -1,0 +1,79 @@
+"""The wheel is complete, and works outside a checkout without any extra."""
+
+import json
+import os
+import subprocess
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from replica_manager.cli.failures import failure_of
+from replica_manager.system.release import EXTRAS, release
+
+ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PACKAGES = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+WITHOUT_EXTRAS = f"""
+import sys
+sys.modules.update(dict.fromkeys({[module for modules in EXTRAS.values() for module in modules]}))
+import replica_manager.cli
+assert not replica_manager.cli.__file__.startswith({str(ROOT / "replica_manager")!r})
+"""
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("wheel")
+    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(directory)]
+    subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
+    with zipfile.ZipFile(directory / f"spare_replication-{release()}-py3-none-any.whl") as wheel:
+        wheel.extractall(directory / "site")
+    return directory / "site"
+
+
+def run(installed: Path, cwd: Path, code: str, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", WITHOUT_EXTRAS + code, *words]
+    variables = {**os.environ, "PYTHONPATH": str(installed), **environment}
+    return subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True, check=False)
+
+
+def spare(installed: Path, cwd: Path, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    return run(installed, cwd, "replica_manager.cli.main()", *words, **environment)
+
+
+@pytest.mark.slow
+def test_the_wheel_has_every_file_of_its_packages(installed: Path) -> None:
+    def files(root: Path) -> set[Path]:
+        found = (path for package in PACKAGES for path in (root / package).rglob("*") if path.is_file())
+        return {path.relative_to(root) for path in found if "__pycache__" not in path.parts}
+
+    assert files(installed) == files(ROOT)
+
+
+@pytest.mark.slow
+def test_the_plug_in_commands_load_without_extras(installed: Path, tmp_path: Path) -> None:
+    listed = spare(installed, tmp_path, "--help").stdout
+    assert all(f"\n  {name} " in listed for name in ("demo", "chaos", "bench"))
+    assert "no errors found" in spare(installed, tmp_path, "chaos", "quick", "--check").stdout
+    done = run(installed, tmp_path, "import benchmarks.demo.run, benchmarks.chaos.run, benchmarks.null.run")
+    assert done.returncode == 0, done.stderr
+    assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+def test_the_doctor_names_missing_packages_and_extras(installed: Path, tmp_path: Path) -> None:
+    done = spare(installed, tmp_path, "doctor", "-o", "json", PATH=str(tmp_path), SPARE_DATA_DIR=__file__)
+    checks = {check["name"]: check for check in json.loads(done.stdout)["checks"]}
+    assert done.returncode == 1
+    assert checks["virtual machines"]["remedy"] == "apt-get install qemu-system-x86 qemu-utils"
+    assert checks["extra bench"]["remedy"] == "pip install 'spare-replication[bench]'"
+    assert checks[f"data directory {__file__}"]["problem"].endswith("is not a writable directory")
+
+
+def test_a_missing_extra_is_one_sentence_that_names_it() -> None:
+    failure = failure_of(ModuleNotFoundError("No module named 'flask'", name="flask"))
+    assert failure.lines == ["error: this command needs the extra `rubis`: pip install 'spare-replication[rubis]'"]
+    assert EXTRAS.keys() <= PROJECT["project"]["optional-dependencies"].keys()
