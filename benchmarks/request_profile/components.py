@@ -21,7 +21,7 @@ PLACES: Sequence[tuple[str, str]] = (
     ("agreement/paxos/messages.py", "encoding"),
     ("agreement/changes.py", "encoding"),
     ("replica_manager/server/peers/codec.py", "encoding"),
-    ("replica_manager/core/cell/entries.py", "encoding"),
+    ("replica_manager/core/cell/entries/", "encoding"),
     ("replica_manager/protocol/framed_messages.py", "encoding"),
     ("exec_wrapper/protocol/encoding.py", "encoding"),
     ("exec_wrapper/protocol/framing.py", "encoding"),

@@ -65,9 +65,10 @@ from replica_manager.core.cell.entries import (
     is_known_to,
     is_offer,
 )
-from replica_manager.core.cell.revival import end_entry, is_reviving
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.revival import end_entry
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import CHECKPOINT, RECOVERY, StatePoint
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.domain_answers import WRAPPER_FAILED, DomainAnswers
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Feed, Power, PowerAction
@@ -306,7 +307,7 @@ class ManagerCore:
         Raises:
             ProgramTooOld: from here on the cell speaks a version that this server may not: the process must end.
         """
-        effects = self.cell.apply(sequence, agreed)
+        effects = apply(self.cell, sequence, agreed)
         if isinstance(agreed, Entry) and agreed.payload[TAG_BYTE] == FRAGMENT_TAG:
             self.fragmenting.on_delivered(agreed.server, agreed.payload, is_complete=self.cell.assembled is not None)
             self.fragmenting.retry()

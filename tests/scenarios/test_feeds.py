@@ -9,6 +9,7 @@ from agreement.paxos.messages import Entry, ServerLeft
 from exec_wrapper.protocol.wire import NextPart, TakeState
 from replica_manager.core.cell.entries import CellEntry, Offer, Promote, Stalled, Stopped, encode_entry
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply as apply_agreed
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Position
@@ -191,7 +192,7 @@ def test_votes_that_a_domain_gave_before_it_stopped_count() -> None:
 
 def apply(state: CellState, entry: CellEntry) -> list[str]:
     sequence = state.sequence + 1
-    return [type(e).__name__ for e in state.apply(sequence, Entry(0, 1, sequence, encode_entry(entry)))]
+    return [type(e).__name__ for e in apply_agreed(state, sequence, Entry(0, 1, sequence, encode_entry(entry)))]
 
 
 def test_l5_the_entry_that_leaves_too_few_active_opens_the_round_itself() -> None:
@@ -227,7 +228,7 @@ def test_an_offer_of_a_server_that_left_is_void() -> None:
     """Its domains are retired for ever."""
     state = CellState(2, 10)
     apply(state, Stopped("s0.g1", "killed", 0))
-    state.apply(2, ServerLeft(1, False))
+    apply_agreed(state, 2, ServerLeft(1, False))
     assert apply(state, Offer("s1.g2", 2, 0)) == []
     assert not state.is_counted(ACTIVE_1)
 

@@ -21,6 +21,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply as apply_agreed
 from replica_manager.core.faults.role_plan import plan_roles
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.output import CoreOutput
@@ -46,7 +47,7 @@ def active(state: CellState) -> set[str]:
 
 def apply(state: CellState, entry: CellEntry) -> tuple[Effect, ...]:
     sequence = state.sequence + 1
-    return state.apply(sequence, Entry(0, 1, sequence, encode_entry(entry)))
+    return apply_agreed(state, sequence, Entry(0, 1, sequence, encode_entry(entry)))
 
 
 # -- S1 ----------------------------------------------------------------------------------------------------------
@@ -139,11 +140,8 @@ def state_with_one_too_many(kind: type[CellState] = CellState) -> CellState:
 class DemotesWhatIsAsked(CellState):
     """Planted: `L5` taken out: no guard."""
 
-    def _judge_fault_entry(self, sequence: int, entry: CellEntry) -> tuple[Effect, ...]:
-        if not isinstance(entry, Demote):
-            return super()._judge_fault_entry(sequence, entry)
-        record = self.domains[DomainId(entry.domain)]
-        return (self.table.change(record, Role.PASSIVE, "demoted", sequence),)
+    def can_demote(self, seen: int) -> bool:
+        return True
 
 
 def active_when_a_conviction_comes_before_a_demotion(state: CellState) -> int:
@@ -216,7 +214,7 @@ def test_l5_a_role_round_or_membership_entry_overtakes(overtaking: CellEntry | S
     for seen, is_obsolete in ((0, True), (1, False)):
         state = CellState(1, 10)
         if isinstance(overtaking, ServerLeft):
-            state.apply(1, overtaking)
+            apply_agreed(state, 1, overtaking)
         else:
             apply(state, overtaking)
         assert (apply(state, Promote(PASSIVE_1, seen)) == ()) is is_obsolete

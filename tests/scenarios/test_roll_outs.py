@@ -15,6 +15,7 @@ from replica_manager.core.cell.entries import RepairPoint, RollOutBegun, SettleI
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.rollouts import Done, RollOut, RollStep, Waiting, plan_roll_out
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import Power
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.requests import Outcome
@@ -280,9 +281,9 @@ def test_a_baseline_without_sleepers_rolls_nothing_out() -> None:
     state.version = 2  # programs of version 1 begin it, and wait for ever
     for server in state.live_servers:
         order = Entry(server, 1, 1, encode_entry(SettleImage(server, OLD, 1)))
-        state.apply(state.sequence + 1, order)
+        apply(state, state.sequence + 1, order)
     asked = Entry(0, 1, 2, encode_entry(RollOutBegun(7, [(0, NEW)])))
-    (refused,) = state.apply(state.sequence + 1, asked)
+    (refused,) = apply(state, state.sequence + 1, asked)
     assert isinstance(refused, RollOutRefused)
     assert refused.reason.startswith("without passive domains")
 
@@ -610,7 +611,7 @@ def test_what_the_cell_knows_of_images_comes_back_from_a_snapshot() -> None:
     bench.roll()
     cell = CellState(1, bench.state.clients.entries_max)
     for sequence, agreed in enumerate(bench.cell.agreed, start=1):
-        cell.apply(sequence, agreed)
+        apply(cell, sequence, agreed)
         if cell.roll_outs.current is not None:
             copied = CellState.decode(cell.encode())
             assert copied.encode() == cell.encode()

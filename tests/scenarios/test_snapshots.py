@@ -9,6 +9,7 @@ from agreement.paxos.messages import Entry
 from replica_manager.core.cell.effects import RequestAccepted
 from replica_manager.core.cell.entries import OpenClient, Request, decode_entry, encode_entry
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.server.settings import lower_timestamp
 
@@ -18,14 +19,14 @@ SKEW_US = 1_000_000
 
 def open_client(state: CellState) -> ClientId:
     sequence = state.sequence + 1
-    state.apply(sequence, Entry(0, 1, sequence, encode_entry(OpenClient(bytes(16), 1))))
+    apply(state, sequence, Entry(0, 1, sequence, encode_entry(OpenClient(bytes(16), 1))))
     return ClientId(sequence.to_bytes(8) + bytes(16))
 
 
 def request(state: CellState, client: ClientId, number: int, clock_us: int, random: bytes = bytes(16)) -> Any:
     sequence = state.sequence + 1
     entry = encode_entry(Request(client, number, clock_us, random, b"p"))
-    (effect,) = state.apply(sequence, Entry(0, 1, sequence, entry))
+    (effect,) = apply(state, sequence, Entry(0, 1, sequence, entry))
     assert isinstance(effect, RequestAccepted)
     return effect
 

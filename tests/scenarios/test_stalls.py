@@ -21,6 +21,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.rounds import Rounds
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply as apply_agreed
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.faults.fault_handling import FaultHandling, FaultSettings
 from replica_manager.core.faults.stall_clock import StallClock
@@ -395,7 +396,7 @@ def state_with(entries: Sequence[CellEntry], f: int = 2) -> tuple[CellState, lis
 def apply(state: CellState, entry: CellEntry, server: int = 0) -> list[str]:
     sequence = state.sequence + 1
     agreed = Entry(server, 1, sequence, encode_entry(entry))
-    return [type(effect).__name__ for effect in state.apply(sequence, agreed)]
+    return [type(effect).__name__ for effect in apply_agreed(state, sequence, agreed)]
 
 
 def test_l2_every_server_orders_a_stalled_and_one_round_is_opened() -> None:
@@ -517,7 +518,7 @@ def test_l5_every_entry_that_leaves_too_few_active_opens_a_round() -> None:
         assert state.round is not None
         assert state.round.count == 1
     state = CellState(2, 10)
-    assert type(state.apply(1, ServerLeft(0, False))[-1]) is RoundOpened
+    assert type(apply_agreed(state, 1, ServerLeft(0, False))[-1]) is RoundOpened
     assert state.threshold == 3
 
 

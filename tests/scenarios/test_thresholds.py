@@ -40,8 +40,8 @@ def kinds(cell: LockstepCell) -> set[str]:
 class ThresholdOfTheThesis(CellState):
     """Planted: `S2` taken out."""
 
-    def _recompute_thresholds(self) -> None:
-        super()._recompute_thresholds()
+    def recompute_thresholds(self) -> None:
+        super().recompute_thresholds()
         self.threshold = self.f_prime + 1
 
 

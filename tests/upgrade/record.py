@@ -22,6 +22,7 @@ import msgspec
 from agreement.changes import Batch, Entry, encode_batch
 from replica_manager.core.cell.entries import decode_entry
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.peer_messages import PeerMessage
 from tests.fuzz import corpus
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, draw_options
@@ -111,7 +112,7 @@ def order(agreed: list[Any], f: int) -> dict[str, Any]:
     """Return one order, the digests of the cell state along it, and the state at its end."""
     state, digests = CellState(f, CLIENT_TABLE_ENTRIES_MAX), []
     for sequence, one in enumerate(agreed, 1):
-        state.apply(sequence, one)
+        apply(state, sequence, one)
         if sequence % DIGEST_EVERY == 0:
             digests.append(state.digest())
     raw = [encode_batch(Batch((one,)) if isinstance(one, Entry) else Batch((), one)) for one in agreed]

@@ -25,6 +25,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
@@ -82,7 +83,7 @@ def test_recorded_orders_lead_to_the_recorded_states(version: int) -> None:
         state = CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX)
         digests = []
         for sequence, agreed in enumerate(agreed_of(recorded), 1):
-            state.apply(sequence, agreed)
+            apply(state, sequence, agreed)
             names.add(command_name(agreed))
             if sequence % DIGEST_EVERY == 0:
                 digests.append(state.digest())
@@ -126,11 +127,11 @@ def test_what_servers_have_written_is_a_memory(version: int) -> None:
             )
             for delivery in node.take_output().deliveries:
                 if delivery.sequence > cell.sequence:
-                    cell.apply(delivery.sequence, delivery.entry)
+                    apply(cell, delivery.sequence, delivery.entry)
                     deliveries += 1
             expected = CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX)
             for sequence, agreed in enumerate(order[: cell.sequence], 1):
-                expected.apply(sequence, agreed)
+                apply(expected, sequence, agreed)
             assert cell.encode() == expected.encode(), f"seed {recorded['seed']}, {name}"
     assert checkpoints > 3
     assert deliveries > 100
@@ -157,7 +158,7 @@ def test_a_changed_recording_is_noticed() -> None:
     recorded = content(1, "orders")[0]
     state = CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX)
     for sequence, agreed in enumerate(agreed_of(recorded)[:-1], 1):
-        state.apply(sequence, agreed)
+        apply(state, sequence, agreed)
     assert state.encode() != recorded["state"]
     raw = content(1, "messages")["entries"][0]
     with pytest.raises(EntryError):

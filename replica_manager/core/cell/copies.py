@@ -9,41 +9,37 @@ knowing.  Hence `T + f'`.  A domain that is proven faulty and not yet replaced h
 Source: `docs/decisions/0030-keeping-state.md`.
 """
 
-from typing import TYPE_CHECKING
-
+from replica_manager.core.cell.state import CellState
 from replica_manager.protocol.roles import DomainRecord, Role
 
-if TYPE_CHECKING:
-    from replica_manager.core.cell.state import CellState
 
-
-def copies(cell: "CellState") -> tuple[DomainRecord, ...]:
+def copies(cell: CellState) -> tuple[DomainRecord, ...]:
     """Return the domains that hold the state."""
     return cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
 
 
-def copies_needed(cell: "CellState") -> int:
+def copies_needed(cell: CellState) -> int:
     """Return how many domains must hold the state before any other copy is deleted."""
     proven = sum(_proven_faulty(cell, server) for server in cell.live_servers)
     return cell.threshold + max(0, cell.f_prime - proven)
 
 
-def has_enough_copies(cell: "CellState") -> bool:
+def has_enough_copies(cell: CellState) -> bool:
     """Whether the cell needs no other copy.  During a restart it is not known yet which disks boot."""
     return cell.restarting is None and len(copies(cell)) >= copies_needed(cell)
 
 
-def has_enough_without(cell: "CellState", server: int) -> bool:
+def has_enough_without(cell: CellState, server: int) -> bool:
     """Whether the other servers have enough domains to answer after `server` has left."""
     return sum(record.server != server for record in copies(cell)) >= threshold_after_departure(cell)
 
 
-def threshold_after_departure(cell: "CellState") -> int:
+def threshold_after_departure(cell: CellState) -> int:
     """Return what `T` becomes when one more server leaves without being fenced."""
     return cell.mode.threshold(max(0, cell.f_prime - 1), has_unfenced_departure=True)
 
 
-def _proven_faulty(cell: "CellState", server: int) -> int:
+def _proven_faulty(cell: CellState, server: int) -> int:
     """Count the vacant places of a server that a conviction has left: those of its most recently retired domains."""
     vacant = len(cell.mode.first_roles) - sum(record.server == server for record in copies(cell))
     retired = [record for record in cell.domains_of(server) if record.role is Role.RETIRED]

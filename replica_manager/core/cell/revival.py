@@ -11,86 +11,29 @@ restart of the cell boots revivable domains too.  When too few domains are left,
 Source: `docs/decisions/0030-keeping-state.md`.
 """
 
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
-
 from replica_manager.core.cell.copies import copies, copies_needed, has_enough_copies, threshold_after_departure
 from replica_manager.core.cell.effects import Effect
+from replica_manager.core.cell.ended_domains import End
 from replica_manager.core.cell.entries import Ended, Paused, RebootWanted, Stopped
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.protocol.identifiers import DomainId, generation_of
 from replica_manager.protocol.roles import DomainRecord, Role
 
-if TYPE_CHECKING:
-    from replica_manager.core.cell.state import CellState
 
-FIRST_VERSION_OF_REVIVAL = 3
-SKIPS_KEPT = 1024
-
-
-class End(NamedTuple):
-    """What the cell remembers of a domain that merely ended."""
-
-    position: int
-    """At which it was retired.  A later change of its record means that it was retired for another reason."""
-    skipped: int = 0
-    """The lowest number that was skipped since; a disk with a higher cursor has executed it.  0: none."""
-
-
-@dataclass(slots=True)
-class Revival:
-    """Revivable domains, and the restart that the servers have begun for them."""
-
-    ended: dict[DomainId, End] = field(default_factory=dict)
-    """A domain stays here during the restart that boots it, until that restart is complete."""
-    wanted_at: int = 0
-    """Position of the `RebootWanted` that no `RestartBegun` has followed yet; 0: none."""
-    paused: dict[int, int] = field(default_factory=dict)
-    """Server → the highest number that it may have answered."""
-    attempt: int = 0
-    """Restarts in a row before the newest one after which no request was decided."""
-    doubtful_through: int = 0
-    """A number up to here may have been answered by a process that can no longer say so."""
-    skipped: list[int] = field(default_factory=list)
-    """The newest numbers that were skipped.  A restarted server would otherwise report them as executed."""
-
-    def note_skip(self, sequence: int) -> None:
-        """A number is skipped; domains that are not running cannot be asked whether they have executed it."""
-        self.skipped = [*self.skipped, sequence][-SKIPS_KEPT:]
-        for domain, end in self.ended.items():
-            self.ended[domain] = end._replace(skipped=min(end.skipped or sequence, sequence))
-
-    def row(self) -> list[object]:
-        """Return everything in a canonical order."""
-        ended = [[domain, *end] for domain, end in sorted(self.ended.items())]
-        return [ended, self.wanted_at, sorted(self.paused.items()), self.attempt, self.doubtful_through, self.skipped]
-
-    @classmethod
-    def of_row(cls, row: list[Any]) -> "Revival":
-        """Return what `row` wrote."""
-        ended, wanted_at, paused, attempt, doubtful_through, skipped = row
-        ends = {DomainId(domain): End(*end) for domain, *end in ended}
-        return cls(ends, wanted_at, dict(paused), attempt, doubtful_through, list(skipped))
-
-
-def is_reviving(cell: "CellState") -> bool:
-    """Whether this cell boots ended domains again.  The baselines do not: they exist to be measured against."""
-    return cell.version >= FIRST_VERSION_OF_REVIVAL and cell.mode.has_passive_replicas
-
-
-def end_entry(cell: "CellState", domain: DomainId, reason: str, at: int = 0, through: int = 0) -> Stopped:
+def end_entry(cell: CellState, domain: DomainId, reason: str, at: int = 0, through: int = 0) -> Stopped:
     """Return the entry for a domain that has merely ended, while it executed the requests from `at` to `through`."""
     if is_reviving(cell):
         return Ended(domain, reason, cell.sequence, at, through)
     return Stopped(domain, reason, cell.sequence, at)
 
 
-def note_ended(cell: "CellState", record: DomainRecord, position: int) -> None:
+def note_ended(cell: CellState, record: DomainRecord, position: int) -> None:
     """An active or passive domain has ended without being proven faulty."""
     if record.role is not Role.STARTING:
         cell.revival.ended[record.domain] = cell.revival.ended.get(record.domain, End(0))._replace(position=position)
 
 
-def revivable(cell: "CellState") -> list[DomainRecord]:
+def revivable(cell: CellState) -> list[DomainRecord]:
     """Return the domains that a restart would boot again: on each server the newest ones, for its vacant places."""
     ended = [cell.domains[domain] for domain in cell.revival.ended if _is_revivable(cell, domain)]
     trusted = _newest(cell, [record for record in ended if _has_trusted_image(cell, record)])
@@ -99,7 +42,7 @@ def revivable(cell: "CellState") -> list[DomainRecord]:
     return trusted if is_enough else _newest(cell, ended)
 
 
-def stays_without_domains(cell: "CellState", server: int) -> bool:
+def stays_without_domains(cell: CellState, server: int) -> bool:
     """Whether a live server has no domain, and replaces its domains in the cell instead of leaving it.
 
     A departure gives up the server's revivable domains and its acceptor.  It helps only if the others cannot reach `T`.
@@ -112,14 +55,14 @@ def stays_without_domains(cell: "CellState", server: int) -> bool:
     return len(copies(cell)) + len(ended) >= cell.threshold or any(record.server == server for record in ended)
 
 
-def departure_helps(cell: "CellState") -> bool:
+def departure_helps(cell: CellState) -> bool:
     """Whether the domains that are left can answer again once a server without domains has left, and only then."""
     present = copies(cell)
     has_empty = not set(cell.live_servers) <= {record.server for record in present}
     return has_empty and threshold_after_departure(cell) <= len(present) < cell.threshold
 
 
-def _newest(cell: "CellState", ended: list[DomainRecord]) -> list[DomainRecord]:
+def _newest(cell: CellState, ended: list[DomainRecord]) -> list[DomainRecord]:
     chosen: list[DomainRecord] = []
     for server in cell.live_servers if ended else ():
         vacant = len(cell.mode.first_roles) - sum(record.server == server for record in copies(cell))
@@ -128,18 +71,18 @@ def _newest(cell: "CellState", ended: list[DomainRecord]) -> list[DomainRecord]:
     return chosen
 
 
-def _is_revivable(cell: "CellState", domain: DomainId) -> bool:
+def _is_revivable(cell: CellState, domain: DomainId) -> bool:
     record = cell.domains[domain]
     return record.role is Role.RETIRED and record.is_counted and record.since == cell.revival.ended[domain].position
 
 
-def _has_trusted_image(cell: "CellState", record: DomainRecord) -> bool:
+def _has_trusted_image(cell: CellState, record: DomainRecord) -> bool:
     current = cell.roll_outs.current
     former = None if current is None else current.former.get(record.server)
     return record.image in ("", cell.roll_outs.settled.get(record.server, record.image), former)
 
 
-def release_ended(cell: "CellState") -> None:
+def release_ended(cell: CellState) -> None:
     """Forget domains that are not needed any more, or can never come back."""
     revival = cell.revival
     if revival.ended and cell.restarting is None and not revival.wanted_at:
@@ -147,7 +90,7 @@ def release_ended(cell: "CellState") -> None:
         revival.ended = {domain: end for domain, end in needed if _is_revivable(cell, domain)}
 
 
-def apply_reboot(cell: "CellState", sequence: int, server: int, entry: RebootWanted | Paused) -> tuple[Effect, ...]:
+def apply_reboot(cell: CellState, sequence: int, server: int, entry: RebootWanted | Paused) -> tuple[Effect, ...]:
     """The servers agree to restart.  Each acts on the resulting state, so there are no effects."""
     revival = cell.revival
     if isinstance(entry, Paused):
@@ -158,7 +101,7 @@ def apply_reboot(cell: "CellState", sequence: int, server: int, entry: RebootWan
     return ()
 
 
-def revive(cell: "CellState", sequence: int) -> list[Effect]:
+def revive(cell: CellState, sequence: int) -> list[Effect]:
     """A restart begins: revivable domains are passive again, and are waited for like all others."""
     revival = cell.revival
     if cell.restarting is None:  # else the interrupted restart has done this, and nothing was answered since

@@ -11,8 +11,7 @@ from itertools import islice
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.cell.entries import AutoResolve, encode_entry
-from replica_manager.core.cell.revival import is_reviving
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.resolution import Resolving, held_data

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 from replica_manager.core.cell.effects import CellRestarted
 from replica_manager.core.cell.entries import RestartBegun, Restarted, Stopped, encode_entry
-from replica_manager.core.cell.revival import end_entry, is_reviving
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.revival import end_entry
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import UpdateBuffer

@@ -15,8 +15,7 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from replica_manager.core.cell.revival import is_reviving
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Returned
 from replica_manager.protocol.roles import Role

@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterable
 
 from replica_manager.core.cell.effects import CellRestarted
 from replica_manager.core.cell.entries import Convicted, DomainReady, RepairPoint, Stopped, Suspected, decode_entry
-from replica_manager.core.cell.revival import is_reviving
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.membership.abandonment import Abandonment
 from replica_manager.core.membership.cell_restart import CellRestart
 from replica_manager.core.membership.lost_domains import FIRST_VERSION_THAT_TELLS

@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 from replica_manager.core.cell.copies import copies, threshold_after_departure
 from replica_manager.core.cell.entries import Paused, RebootWanted, encode_entry
-from replica_manager.core.cell.revival import departure_helps, is_reviving, revivable, stays_without_domains
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.revival import departure_helps, revivable, stays_without_domains
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.membership.cell_restart import CellRestart

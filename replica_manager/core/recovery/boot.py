@@ -4,8 +4,7 @@ Source: design "Repair", "Proactive recovery".
 """
 
 from replica_manager.core.cell.entries import NextBooted, RepairPoint, Stopped, encode_entry
-from replica_manager.core.cell.revival import is_reviving
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import REPAIR
 from replica_manager.core.execution.feed import Feed, PowerAction
 from replica_manager.core.execution.tentative_feed import TentativeFeed

@@ -9,7 +9,7 @@ Source: `docs/decisions/0030-keeping-state.md`.
 from collections.abc import Callable, Mapping
 
 from replica_manager.core.cell.copies import copies, copies_needed, has_enough_copies
-from replica_manager.core.cell.revival import FIRST_VERSION_OF_REVIVAL
+from replica_manager.core.cell.ended_domains import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed
 from replica_manager.protocol.identifiers import DomainId

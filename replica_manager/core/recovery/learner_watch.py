@@ -6,8 +6,7 @@ Source: design "Server crash, leave, join".
 """
 
 from replica_manager.core.cell.entries import Stopped, encode_entry
-from replica_manager.core.cell.revival import is_reviving
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.recovery.fresh_need import FreshNeed

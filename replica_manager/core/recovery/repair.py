@@ -29,8 +29,7 @@ from replica_manager.core.cell.entries import (
     Suspected,
     encode_entry,
 )
-from replica_manager.core.cell.revival import is_reviving
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Feed, Power

@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from replica_manager.core.cell.copies import copies
-from replica_manager.core.cell.revival import is_reviving
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable, VoteOutcome, count_votes, vote_digest

@@ -6,6 +6,7 @@ from agreement.paxos.messages import Change, Entry
 from exec_wrapper.protocol.wire import Execute, Sync, ToWrapper
 from replica_manager.core.cell.effects import RequestAccepted, StateCompared
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.settings import CoreSettings
@@ -113,7 +114,7 @@ class RestartedCell(LockstepCell):
 def _recalled(settings: CoreSettings, agreed: Sequence[Entry | Change], base: int, life: int) -> ManagerCore:
     cell = CellState(settings.mode.f, CLIENTS_MAX, mode=settings.mode.name)
     for sequence, entry in enumerate(agreed[:base], 1):
-        cell.apply(sequence, entry)
+        apply(cell, sequence, entry)
     core = ManagerCore(settings, 0, MemberState.RETURNING, CellState.decode(cell.encode()), life)
     for sequence, entry in enumerate(agreed[base:], base + 1):
         core.deliver(sequence, entry)
@@ -124,7 +125,7 @@ def domain_at(name: str, agreed: Sequence[Entry | Change], cursor: int, f: int =
     """Return a domain that has executed everything before `cursor`."""
     cell, domain = CellState(f, CLIENTS_MAX), FakeDomain(name)
     for sequence, entry in enumerate(agreed[: cursor - 1], 1):
-        for effect in cell.apply(sequence, entry):
+        for effect in apply(cell, sequence, entry):
             if isinstance(effect, RequestAccepted):
                 domain.receive(Execute(domain.previous, sequence, effect.timestamp_us, effect.seed, effect.payload))
     domain.cursor, domain.previous = cursor, cursor - 1

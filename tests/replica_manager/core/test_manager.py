@@ -6,6 +6,7 @@ from agreement.paxos.messages import Entry, ServerLeft
 from replica_manager.core.cell.effects import ClientIssued, RequestAccepted
 from replica_manager.core.cell.entries import OpenClient, Request, decode_entry, encode_entry
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import Power, PowerAction
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import ClientId, DomainId
@@ -286,22 +287,22 @@ def test_the_service_clock_may_start_at_another_time() -> None:
     """A data set of the past stays young: the clock starts there and runs on like the intake servers'."""
     state = CellState(1, 10, clock_start_us=5_000)
     client = open_in(state, 1)
-    first = state.apply(2, request_entry(client, 1, 1_000_000))[0]
-    second = state.apply(3, request_entry(client, 2, 1_000_250))[0]
+    first = apply(state, 2, request_entry(client, 1, 1_000_000))[0]
+    second = apply(state, 3, request_entry(client, 2, 1_000_250))[0]
     assert isinstance(first, RequestAccepted)
     assert isinstance(second, RequestAccepted)
     assert (first.timestamp_us, second.timestamp_us) == (5_000, 5_250)
     restored = CellState.decode(state.encode())
-    third = restored.apply(4, request_entry(client, 3, 1_000_300))[0]
+    third = apply(restored, 4, request_entry(client, 3, 1_000_300))[0]
     assert isinstance(third, RequestAccepted)
     assert third.timestamp_us == 5_300
     assert restored.encode() != state.encode()
-    state.apply(4, request_entry(client, 3, 1_000_300))
+    apply(state, 4, request_entry(client, 3, 1_000_300))
     assert restored.encode() == state.encode()
 
 
 def open_in(state: CellState, sequence: int) -> ClientId:
-    effect = state.apply(sequence, Entry(0, 1, sequence, encode_entry(OpenClient(bytes(16), 1))))[0]
+    effect = apply(state, sequence, Entry(0, 1, sequence, encode_entry(OpenClient(bytes(16), 1))))[0]
     assert isinstance(effect, ClientIssued)
     return effect.client
 

@@ -22,6 +22,7 @@ from replica_manager.core.cell.entries import (
     is_known_to,
 )
 from replica_manager.core.cell.state import CellState, encode_joiners
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.version_upgrade import VersionRaising
 from replica_manager.protocol.identifiers import DomainId
@@ -130,7 +131,7 @@ def order(state: CellState, *agreed: CellEntry | ServerLeft | ServerJoined) -> C
     for entry in agreed:
         is_change = isinstance(entry, ServerLeft | ServerJoined)
         sequence = state.sequence + 1
-        state.apply(sequence, entry if is_change else Entry(0, 1, sequence, encode_entry(entry)))
+        apply(state, sequence, entry if is_change else Entry(0, 1, sequence, encode_entry(entry)))
     return state
 
 

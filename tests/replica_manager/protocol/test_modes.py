@@ -8,6 +8,7 @@ import pytest
 from agreement.paxos.messages import Entry, ServerJoined, ServerLeft
 from replica_manager.core.cell.entries import CellEntry, Demote, Promote, RecoveryBegun, encode_entry
 from replica_manager.core.cell.state import CellState, encode_joiners
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.protocol.roles import Role
@@ -42,7 +43,7 @@ def test_thresholds_of_the_baselines_stay_when_servers_leave(f: int, is_fenced: 
         state = CellState(f, 10, mode=name)
         bounds = [(state.threshold, state.f_prime)]
         for sequence, server in enumerate(range(state.mode.server_count - 1), 1):
-            state.apply(sequence, ServerLeft(server, is_fenced))
+            apply(state, sequence, ServerLeft(server, is_fenced))
             bounds.append((state.threshold, state.f_prime))
         assert bounds == [(threshold, max(0, f - gone)) for gone in range(state.mode.server_count)]
 
@@ -86,8 +87,8 @@ def test_another_mode_is_another_state() -> None:
 def test_a_server_of_a_baseline_joins_with_one_domain(name: ModeName) -> None:
     """Which executes from then on; nobody sleeps."""
     state = CellState(1, 10, mode=name)
-    state.apply(1, ServerLeft(0, True))
-    state.apply(2, ServerJoined(0, 9, encode_joiners(DomainId("s0.g2"))))
+    apply(state, 1, ServerLeft(0, True))
+    apply(state, 2, ServerJoined(0, 9, encode_joiners(DomainId("s0.g2"))))
     assert [(record.domain, record.role) for record in state.domains_of(0)][-1] == ("s0.g2", Role.ACTIVE)
     assert state.domains_in(Role.PASSIVE) == ()
     assert state.has_all_roles
@@ -98,6 +99,6 @@ def test_a_server_of_a_baseline_joins_with_one_domain(name: ModeName) -> None:
 def test_what_needs_sleepers_has_no_effect_in_a_baseline(name: ModeName, entry: CellEntry) -> None:
     """Whoever orders it: roles stay, and no recovery begins."""
     state = CellState(1, 10, mode=name)
-    state.apply(1, Entry(0, 1, 1, encode_entry(entry)))
+    apply(state, 1, Entry(0, 1, 1, encode_entry(entry)))
     assert [record.role for record in state.domains.values()] == [Role.ACTIVE] * state.mode.server_count
     assert state.recoveries.current is None

@@ -9,6 +9,7 @@ from agreement.identifiers import NUMBER_MASK
 from benchmarks.linearizability.checker import check
 from replica_manager.core.cell.effects import Effect, RequestAccepted, RequestResolved
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.manager import LAG_FACTOR
 from replica_manager.core.membership.lag_monitor import LagSettings
 from replica_manager.core.voting.vote_count import vote_digest
@@ -65,7 +66,7 @@ class Model:
         self.skipped_requests: set[tuple[bytes, int]] = set()
         ordered: list[tuple[int, Effect]] = []
         for sequence, entry in enumerate(history.longest_order, 1):
-            ordered += [(sequence, effect) for effect in state.apply(sequence, entry)]
+            ordered += [(sequence, effect) for effect in apply(state, sequence, entry)]
         self.skipped = {
             effect.sequence
             for _, effect in ordered

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from agreement.changes import ServerLeft
 from replica_manager.core.cell.copies import copies, has_enough_without
-from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import is_reviving
 from replica_manager.protocol.member_state import MemberState
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.client import SimulatedClient

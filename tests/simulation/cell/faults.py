@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
-from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import is_reviving
 from replica_manager.core.membership.reboot import LEAVE_MS
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.client import SimulatedClient

@@ -1,6 +1,6 @@
 """The operator, who decides about requests that the cell holds."""
 
-from replica_manager.core.cell.revival import is_reviving
+from replica_manager.core.cell.state import is_reviving
 from replica_manager.core.execution.request_log import RequestRecord
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.domain_checkers import present_voters

@@ -8,15 +8,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agreement.changes import Batch, Entry
+from agreement.changes import Batch, Change, Entry
 from agreement.output import Delivery
 from agreement.paxos.log import Log
 from exec_wrapper.protocol.wire import Execute, Executed, StatePart, ToWrapper
 from replica_manager.core.admission.admission import Admission
 from replica_manager.core.cell.client_table import ClientTable, Verdict
-from replica_manager.core.cell.effects import Effect, RoleChanged
-from replica_manager.core.cell.entries import Progress
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.effects import RoleChanged
+from replica_manager.core.cell.entries import Progress, decode_entry
 from replica_manager.core.execution.feed import Feed, Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.retention import Retention
@@ -74,19 +73,20 @@ class ForgetfulTable(ClientTable):
         return Verdict(is_new=True) if verdict.repeats_sequence else verdict
 
 
-class PrivateOpinion(CellState):
+class PrivateOpinion(ManagerCore):
     """Has a server's own knowledge decide."""
 
-    def _apply_progress(self, sequence: int, server: int, entry: Progress) -> tuple[Effect, ...]:
-        effects = super()._apply_progress(sequence, server, entry)
-        self.members[server].durable += 1
-        return effects
+    def deliver(self, sequence: int, agreed: Entry | Change) -> None:
+        """Record more progress than a report contains."""
+        super().deliver(sequence, agreed)
+        if isinstance(agreed, Entry) and isinstance(decode_entry(agreed.payload), Progress):
+            self.cell.members[agreed.server].durable += 1
 
 
 def have_an_opinion(server: SimulatedServer) -> None:
     """Only one server has it."""
     if server.number == 1:
-        server.core.cell.__class__ = PrivateOpinion
+        server.core.__class__ = PrivateOpinion
 
 
 class KeepsValuesToItself(ValueExchange):

@@ -6,7 +6,6 @@ from replica_manager.core.admission.gate import IntakeGate
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import DomainSuspected, Effect, RequestHeld, RequestKilled, RoleChanged
 from replica_manager.core.cell.entries import (
-    CellEntry,
     Convicted,
     Demote,
     DomainReady,
@@ -90,13 +89,9 @@ class DemotesBelowThreshold(FaultHandling):
 class Unguarded(CellState):
     """A demotion is never void."""
 
-    def _judge_fault_entry(self, sequence: int, entry: CellEntry) -> tuple[Effect, ...]:
-        if not isinstance(entry, Demote):
-            return super()._judge_fault_entry(sequence, entry)
-        record = self.table.present(entry.domain)
-        if record is None or record.role is not Role.ACTIVE:
-            return ()
-        return (self.table.change(record, Role.PASSIVE, "demoted", sequence),)
+    def can_demote(self, seen: int) -> bool:
+        """Always."""
+        return True
 
 
 class KeepsSurplus(DomainTable):

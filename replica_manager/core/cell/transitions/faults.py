@@ -4,7 +4,6 @@ Source: design "The replicated cell state", "Fault handling" (`L2`, `L5`, `L13` 
 """
 
 from collections.abc import Container
-from typing import TYPE_CHECKING
 
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.effects import (
@@ -28,23 +27,21 @@ from replica_manager.core.cell.entries import (
     SkipConsent,
     Stalled,
     Stopped,
+    Suspected,
 )
-from replica_manager.core.cell.point_release import release_point
 from replica_manager.core.cell.poison import Death
-from replica_manager.core.cell.revival import is_reviving, note_ended
+from replica_manager.core.cell.revival import note_ended
+from replica_manager.core.cell.state import CellState, is_reviving, release_point
 from replica_manager.core.cell.transitions.restart import conclude_restart
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
-
-if TYPE_CHECKING:
-    from replica_manager.core.cell.state import CellState
 
 FIRST_VERSION_OF_CONSENTS = 2
 """Of the protocol, with `SkipConsent`, and with deaths of one cause that count once."""
 NOT_OPEN = "it is not open"
 
 
-def apply_stopped(cell: "CellState", sequence: int, entry: Stopped) -> tuple[Effect, ...]:
+def apply_stopped(cell: CellState, sequence: int, entry: Stopped) -> tuple[Effect, ...]:
     """A domain is gone, as its own server knows."""
     record = cell.table.present(entry.domain)
     if record is None:
@@ -69,7 +66,7 @@ def apply_stopped(cell: "CellState", sequence: int, entry: Stopped) -> tuple[Eff
     return tuple(effects)
 
 
-def apply_proven_faulty(cell: "CellState", sequence: int, entry: Convicted) -> tuple[Effect, ...]:
+def apply_proven_faulty(cell: CellState, sequence: int, entry: Convicted) -> tuple[Effect, ...]:
     """A domain is proven faulty: it is retired, and its votes do not count any more."""
     record = cell.domains.get(DomainId(entry.domain))
     if record is None or not record.is_counted:
@@ -82,7 +79,15 @@ def apply_proven_faulty(cell: "CellState", sequence: int, entry: Convicted) -> t
     return tuple(effects)
 
 
-def apply_stalled(cell: "CellState", sequence: int, entry: Stalled) -> tuple[Effect, ...]:
+def apply_suspected(cell: CellState, entry: Suspected) -> tuple[Effect, ...]:
+    """Record the first suspicion of a domain that is not retired."""
+    record = cell.table.present(entry.domain)
+    if record is None or record.suspicion:
+        return ()
+    return (cell.table.suspect(record, entry.reason),)
+
+
+def apply_stalled(cell: CellState, sequence: int, entry: Stalled) -> tuple[Effect, ...]:
     """A vote cannot end: open a round, and suspect who is late."""
     if entry.sequence <= cell.stable_all or entry.count < 1 or cell.rounds.is_obsolete(entry):
         return ()
@@ -96,7 +101,7 @@ def apply_stalled(cell: "CellState", sequence: int, entry: Stalled) -> tuple[Eff
     return tuple(effects)
 
 
-def apply_offer(cell: "CellState", sequence: int, offer: Offer) -> tuple[Effect, ...]:
+def apply_offer(cell: CellState, sequence: int, offer: Offer) -> tuple[Effect, ...]:
     """A server offers its sleeper in the current round."""
     record = cell.table.present(offer.domain)
     if record is None or record.role is not Role.PASSIVE:
@@ -106,7 +111,7 @@ def apply_offer(cell: "CellState", sequence: int, offer: Offer) -> tuple[Effect,
     return (cell.table.change(record, Role.ACTIVE, f"offered in round {offer.round_number}", sequence),)
 
 
-def apply_promote(cell: "CellState", sequence: int, entry: Promote) -> tuple[Effect, ...]:
+def apply_promote(cell: CellState, sequence: int, entry: Promote) -> tuple[Effect, ...]:
     """A sleeper becomes active, as planner or operator wish."""
     record = cell.table.present(entry.domain)
     if record is None or record.role is not Role.PASSIVE or cell.is_overtaken(entry.seen):
@@ -114,23 +119,16 @@ def apply_promote(cell: "CellState", sequence: int, entry: Promote) -> tuple[Eff
     return (cell.table.change(record, Role.ACTIVE, "promoted", sequence),)
 
 
-def apply_demote(cell: "CellState", sequence: int, entry: Demote) -> tuple[Effect, ...]:
+def apply_demote(cell: CellState, sequence: int, entry: Demote) -> tuple[Effect, ...]:
     """An active domain goes to sleep, as the planner wishes; never below `T`, nor where nobody sleeps."""
     record = cell.table.present(entry.domain)
-    if (
-        record is None
-        or record.role is not Role.ACTIVE
-        or cell.is_overtaken(entry.seen)
-        or not cell.mode.has_passive_replicas
-    ):
-        return ()
-    if len(cell.lasting) <= cell.threshold:
+    if record is None or record.role is not Role.ACTIVE or not cell.can_demote(entry.seen):
         return ()
     return (cell.table.change(record, Role.PASSIVE, "demoted", sequence),)
 
 
 def apply_resolve(
-    cell: "CellState", sequence: int, server: int, entry: Resolve | Consent | SkipConsent
+    cell: CellState, sequence: int, server: int, entry: Resolve | Consent | SkipConsent
 ) -> tuple[Effect, ...]:
     """An operator decides about a number that stays open; servers consent."""
     match entry:
@@ -142,7 +140,7 @@ def apply_resolve(
             return _apply_consent(cell, sequence, server, entry)
 
 
-def _apply_consent(cell: "CellState", sequence: int, server: int, entry: Consent | SkipConsent) -> tuple[Effect, ...]:
+def _apply_consent(cell: CellState, sequence: int, server: int, entry: Consent | SkipConsent) -> tuple[Effect, ...]:
     if not cell.is_live(server):
         return ()
     token, executed = (entry.token, entry.executed) if isinstance(entry, SkipConsent) else (None, [])
@@ -159,7 +157,7 @@ def _apply_consent(cell: "CellState", sequence: int, server: int, entry: Consent
     return conclude_skips(cell, sequence)
 
 
-def _begin_resolving(cell: "CellState", entry: Resolve) -> tuple[Effect, ...]:
+def _begin_resolving(cell: CellState, entry: Resolve) -> tuple[Effect, ...]:
     number, action, token = entry.sequence, entry.action, entry.token
     has_tokens = cell.version >= FIRST_VERSION_OF_CONSENTS
     # What some domain had executed before a restart may be held for the others, though nobody votes on it any more.
@@ -179,7 +177,7 @@ def _begin_resolving(cell: "CellState", entry: Resolve) -> tuple[Effect, ...]:
     return (*effects, ConsentWanted(number, token if has_tokens else 0, is_automatic))
 
 
-def _is_superfluous(cell: "CellState", entry: Resolve) -> bool:
+def _is_superfluous(cell: CellState, entry: Resolve) -> bool:
     """Whether a server's own decision is ignored: another one came first, or the number may have been answered."""
     if cell.poison.is_being_skipped(entry.sequence) or entry.sequence in cell.poison.skipped:
         return True
@@ -187,13 +185,13 @@ def _is_superfluous(cell: "CellState", entry: Resolve) -> bool:
     return is_doubtful or cell.restarting is not None
 
 
-def abort_skips(cell: "CellState") -> tuple[Effect, ...]:
+def abort_skips(cell: CellState) -> tuple[Effect, ...]:
     """End the asking for consent: a server that left may have told its client what the others would skip."""
     ended = cell.poison.abort_skipping()
     return tuple(RequestResolved(number, "skip", token, objection) for number, token, objection in ended)
 
 
-def conclude_skips(cell: "CellState", sequence: int) -> tuple[Effect, ...]:
+def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
     """Skip what every live server has consented to, and give up the domains that have executed it."""
     executed = cell.poison.executed
     effects: list[Effect] = []
@@ -215,7 +213,7 @@ def conclude_skips(cell: "CellState", sequence: int) -> tuple[Effect, ...]:
     return tuple(effects)
 
 
-def maybe_open_round(cell: "CellState", sequence: int) -> tuple[Effect, ...]:
+def maybe_open_round(cell: CellState, sequence: int) -> tuple[Effect, ...]:
     """If fewer than `T` domains are active, look for more; unless the current round already does."""
     active = len(cell.domains_in(Role.ACTIVE))
     missing = cell.threshold - active

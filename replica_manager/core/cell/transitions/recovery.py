@@ -4,7 +4,6 @@ Source: SPARE §4.5; design "Proactive recovery" (`L6`, `L10` of its list of tra
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from replica_manager.core.cell.effects import (
     DomainFilled,
@@ -20,16 +19,14 @@ from replica_manager.core.cell.effects import (
 from replica_manager.core.cell.entries import NextBooted, RecoveryAborted, RecoveryBegun, Switch
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery, Renewal
 from replica_manager.core.cell.rollouts import RollStep
+from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.rollout import judge, may_recover, maybe_end, note_step_ended, plan_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.roles import DomainRecord, Role
 
-if TYPE_CHECKING:
-    from replica_manager.core.cell.state import CellState
 
-
-def apply_begun(cell: "CellState", sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:
+def apply_begun(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:
     """A recovery begins, unless one is under way; where nobody sleeps nobody could take over."""
     recoveries = cell.recoveries
     if recoveries.current is not None or cell.restarting is not None or not cell.mode.has_passive_replicas:
@@ -45,7 +42,7 @@ def apply_begun(cell: "CellState", sequence: int, entry: RecoveryBegun) -> tuple
     return (RecoveryBegan(begun.number, begun.kind, begun.token),)
 
 
-def _begin_step(cell: "CellState", sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:
+def _begin_step(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:
     """Begin a step of the roll-out, if it is still the next one."""
     current, step = cell.roll_outs.current, RollStep(entry.server, Role(entry.place), entry.image)
     if current is None or plan_of(cell, current) != step:
@@ -54,7 +51,7 @@ def _begin_step(cell: "CellState", sequence: int, entry: RecoveryBegun) -> tuple
     return (RecoveryBegan(begun.number, begun.kind, begun.token, begun.image),)
 
 
-def apply_booted(cell: "CellState", sequence: int, entry: NextBooted) -> tuple[Effect, ...]:
+def apply_booted(cell: CellState, sequence: int, entry: NextBooted) -> tuple[Effect, ...]:
     """A server's next generation is there, and empty."""
     current = cell.recoveries.current
     if current is None or current.number != entry.number or current.point:
@@ -68,7 +65,7 @@ def apply_booted(cell: "CellState", sequence: int, entry: NextBooted) -> tuple[E
     return tuple(cell.table.begin([entry.domain], reason, sequence, entry.image, entry.state_format))
 
 
-def apply_recovery_point(cell: "CellState", sequence: int, number: int) -> tuple[Effect, ...]:
+def apply_recovery_point(cell: CellState, sequence: int, number: int) -> tuple[Effect, ...]:
     """Every next generation is there: this is the position whose state they get.  What serves an operator gives way."""
     current, former = cell.recoveries.current, cell.state_point
     if current is None or current.number != number or current.point or not current.is_booted:
@@ -89,7 +86,7 @@ def apply_recovery_point(cell: "CellState", sequence: int, number: int) -> tuple
     return (*effects, StateWanted(cell.state_point))
 
 
-def _kind(cell: "CellState", wanted: str) -> str:
+def _kind(cell: CellState, wanted: str) -> str:
     """Return how the state is found: sleepers suffice only if none was ever active or suspected and there are enough.
 
     Source: design "Choice and evolution".
@@ -101,7 +98,7 @@ def _kind(cell: "CellState", wanted: str) -> str:
     return LIGHTWEIGHT if wanted == LIGHTWEIGHT and suffice else RESILIENT
 
 
-def note_filled(cell: "CellState", record: DomainRecord) -> tuple[Effect, ...] | None:
+def note_filled(cell: CellState, record: DomainRecord) -> tuple[Effect, ...] | None:
     """A next generation holds the agreed state, and waits for its server's turn; None: the domain is none."""
     renewal = _renewal_of(cell, record.domain)
     if renewal is None:
@@ -115,7 +112,7 @@ def in_order_of_renewal(own: Iterable[DomainRecord]) -> list[DomainRecord]:
     return sorted((one for one in own if one.role is Role.ACTIVE), key=lambda one: (not one.suspicion, one.since))
 
 
-def apply_switch(cell: "CellState", sequence: int, entry: Switch) -> tuple[Effect, ...]:
+def apply_switch(cell: CellState, sequence: int, entry: Switch) -> tuple[Effect, ...]:
     """A server's sleeper becomes active, and its next generation the sleeper; one server at a time.
 
     The domain that was active goes on until the new one has done everything before this position, and is then given up
@@ -149,7 +146,7 @@ def apply_switch(cell: "CellState", sequence: int, entry: Switch) -> tuple[Effec
 
 
 def _take_place(
-    cell: "CellState",
+    cell: CellState,
     sequence: int,
     place: Role,
     renewal: Renewal,
@@ -174,7 +171,7 @@ def _take_place(
     return effects
 
 
-def apply_aborted(cell: "CellState", entry: RecoveryAborted) -> tuple[Effect, ...]:
+def apply_aborted(cell: CellState, entry: RecoveryAborted) -> tuple[Effect, ...]:
     """The recovery goes on without the servers that hold it up, and perhaps ends by that."""
     current, point = cell.recoveries.current, cell.state_point
     if current is None or current.number != entry.number or all(one.is_filled for one in current.renewals):
@@ -186,7 +183,7 @@ def apply_aborted(cell: "CellState", entry: RecoveryAborted) -> tuple[Effect, ..
     return (StateEnded(point.point),)
 
 
-def follow(cell: "CellState", sequence: int, effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
+def follow(cell: CellState, sequence: int, effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
     """Return what `effects` mean for the recovery and the roll-out, and their ends."""
     _note_gone(cell, effects)
     halted = judge(cell, sequence, effects)
@@ -198,7 +195,7 @@ def follow(cell: "CellState", sequence: int, effects: tuple[Effect, ...]) -> tup
     return (*halted, *endings, *maybe_end(cell, sequence))
 
 
-def _note_gone(cell: "CellState", effects: tuple[Effect, ...]) -> None:
+def _note_gone(cell: CellState, effects: tuple[Effect, ...]) -> None:
     for effect in effects:
         if isinstance(effect, RoleChanged) and effect.role is Role.RETIRED:
             cell.recoveries.note_gone(effect.domain)
@@ -210,6 +207,6 @@ def _ending(ended: Recovery) -> RecoveryEnded:
     return RecoveryEnded(ended.number, ended.kind, ended.token, renewed, given_up, ended.image, place)
 
 
-def _renewal_of(cell: "CellState", domain: str) -> Renewal | None:
+def _renewal_of(cell: CellState, domain: str) -> Renewal | None:
     current = cell.recoveries.current
     return None if current is None else current.of_fresh(domain)

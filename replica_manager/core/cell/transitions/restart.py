@@ -4,24 +4,21 @@ Source: design "Cell restart".
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from replica_manager.core.cell.effects import CellRestarted, Effect, RestartWanted, StateEnded
+from replica_manager.core.cell.ended_domains import End
 from replica_manager.core.cell.entries import RestartBegun, Restarted
-from replica_manager.core.cell.point_release import release_point
 from replica_manager.core.cell.restarting import Restarting
-from replica_manager.core.cell.revival import End, is_reviving, release_ended, revive
+from replica_manager.core.cell.revival import release_ended, revive
+from replica_manager.core.cell.state import CellState, is_reviving, release_point
 from replica_manager.protocol.roles import DomainRecord, Role
-
-if TYPE_CHECKING:
-    from replica_manager.core.cell.state import CellState
 
 FIRST_VERSION_IN_DOUBT = 2
 """Of the protocol: programs of version 1 believe whatever number a domain says, and begin a restart whenever they are
 told to; they must come to the same state."""
 
 
-def apply_restart(cell: "CellState", sequence: int, entry: RestartBegun | Restarted) -> tuple[Effect, ...]:
+def apply_restart(cell: CellState, sequence: int, entry: RestartBegun | Restarted) -> tuple[Effect, ...]:
     """All servers have started again; domains come back from their disks."""
     match entry:
         case RestartBegun(token=token):
@@ -40,7 +37,7 @@ def apply_restart(cell: "CellState", sequence: int, entry: RestartBegun | Restar
             return (*effects, *conclude_restart(cell, sequence))
 
 
-def _objection(cell: "CellState", sequence: int, record: DomainRecord, cursor: int) -> str:
+def _objection(cell: CellState, sequence: int, record: DomainRecord, cursor: int) -> str:
     """Return why a domain that is back with this cursor cannot be used; empty: it can."""
     if cursor > sequence and cell.version >= FIRST_VERSION_IN_DOUBT:
         # What it says that it has done was ordered before it said so, and that before this entry.  Nobody would
@@ -50,7 +47,7 @@ def _objection(cell: "CellState", sequence: int, record: DomainRecord, cursor: i
     return f"it was handed request {skipped}, which was skipped" if 0 < skipped < cursor else ""
 
 
-def _begin_restart(cell: "CellState", sequence: int, token: int) -> tuple[Effect, ...]:
+def _begin_restart(cell: CellState, sequence: int, token: int) -> tuple[Effect, ...]:
     """Fresh domains are given up, filled or not; searches and states that were under way have ended."""
     if token <= cell.restart_token:
         return ()
@@ -73,7 +70,7 @@ def _begin_restart(cell: "CellState", sequence: int, token: int) -> tuple[Effect
     return (*effects, RestartWanted(token))
 
 
-def _active_after_restart(cell: "CellState", back: Sequence[DomainRecord]) -> Sequence[DomainRecord]:
+def _active_after_restart(cell: CellState, back: Sequence[DomainRecord]) -> Sequence[DomainRecord]:
     """Return who was active, and as many sleepers as are missing to answer: those without suspicion first."""
     if cell.version == 1:
         return back
@@ -91,7 +88,7 @@ def _active_after_restart(cell: "CellState", back: Sequence[DomainRecord]) -> Se
     return active
 
 
-def _retire_ahead(cell: "CellState", sequence: int, current: Restarting) -> list[Effect]:
+def _retire_ahead(cell: CellState, sequence: int, current: Restarting) -> list[Effect]:
     """Retire the few domains that claim to have executed a request which ended more than `f'` domains.
 
     Their word is not enough to feed the request to the others, and as long as they are there it cannot be skipped.
@@ -110,7 +107,7 @@ def _retire_ahead(cell: "CellState", sequence: int, current: Restarting) -> list
     return [cell.table.change(cell.domains[domain], Role.RETIRED, reason, sequence) for domain in ahead]
 
 
-def conclude_restart(cell: "CellState", sequence: int) -> list[Effect]:
+def conclude_restart(cell: CellState, sequence: int) -> list[Effect]:
     """When all are back or given up, everybody goes on from its own cursor.
 
     Who slept sleeps on, so that a request that kills meets no more domains than ever.

@@ -3,8 +3,6 @@
 Source: SPARE §4.5.4; design "Choice and evolution".
 """
 
-from typing import TYPE_CHECKING
-
 from replica_manager.core.cell.effects import (
     DomainSuspected,
     Effect,
@@ -18,9 +16,7 @@ from replica_manager.core.cell.effects import (
     StateFormatRaised,
 )
 from replica_manager.core.cell.entries import HaltRollOut, ProveImage, RollOutBegun, SettleImage
-from replica_manager.core.cell.point_release import release_point
 from replica_manager.core.cell.recoveries import Recovery
-from replica_manager.core.cell.revival import is_reviving
 from replica_manager.core.cell.rollouts import (
     ATTEMPTS_BACK_MAX,
     COMPLETE,
@@ -30,24 +26,21 @@ from replica_manager.core.cell.rollouts import (
     Waiting,
     plan_roll_out,
 )
+from replica_manager.core.cell.state import CellState, is_reviving, release_point
 from replica_manager.core.cell.transitions.restart import conclude_restart
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.roles import Role
 
-if TYPE_CHECKING:
-    from replica_manager.core.cell.state import CellState
-
-
 UNPROVEN = "its image has proven nothing, and no fault is tolerated"
 
 
-def plan_of(cell: "CellState", roll_out: RollOut) -> RollPlan:
+def plan_of(cell: CellState, roll_out: RollOut) -> RollPlan:
     """Return what a roll-out needs next, while no recovery is under way."""
     records = tuple(cell.domains.values())
     return plan_roll_out(roll_out, records, cell.live_servers, cell.f_prime, awaits_coming=cell.version > 1)
 
 
-def apply_settled(cell: "CellState", entry: SettleImage) -> tuple[Effect, ...]:
+def apply_settled(cell: CellState, entry: SettleImage) -> tuple[Effect, ...]:
     """A server tells what its domains have booted: from now on its fresh ones boot that."""
     settled = cell.roll_outs.settled
     if not cell.is_live(entry.server) or entry.server in settled:
@@ -60,7 +53,7 @@ def apply_settled(cell: "CellState", entry: SettleImage) -> tuple[Effect, ...]:
     return (ImageSettled(entry.server, entry.image), *raised)
 
 
-def apply_roll_out(cell: "CellState", sequence: int, entry: RollOutBegun) -> tuple[Effect, ...]:
+def apply_roll_out(cell: CellState, sequence: int, entry: RollOutBegun) -> tuple[Effect, ...]:
     """An operator wants other images on some servers."""
     roll_outs, wanted = cell.roll_outs, dict(entry.images)
     objection = _objection(cell, wanted)
@@ -73,7 +66,7 @@ def apply_roll_out(cell: "CellState", sequence: int, entry: RollOutBegun) -> tup
     return (RollOutBegan(begun.number, begun.token, tuple(sorted(targets.items()))),)
 
 
-def _objection(cell: "CellState", wanted: dict[int, str]) -> str:
+def _objection(cell: CellState, wanted: dict[int, str]) -> str:
     current = cell.roll_outs.current
     if not cell.mode.has_passive_replicas and cell.version > 1:
         return "without passive domains nobody would step in for a new image that is wrong"
@@ -88,7 +81,7 @@ def _objection(cell: "CellState", wanted: dict[int, str]) -> str:
     return f"server {unknown[0]} has not told which image its domains run" if unknown else ""
 
 
-def apply_proof(cell: "CellState", entry: ProveImage) -> tuple[Effect, ...]:
+def apply_proof(cell: CellState, entry: ProveImage) -> tuple[Effect, ...]:
     """A domain on the new image has given the votes that it had to: fresh ones of its server boot that image, too."""
     current = cell.roll_outs.current
     if current is None or current.number != entry.number or not entry.domain or current.proving != entry.domain:
@@ -100,7 +93,7 @@ def apply_proof(cell: "CellState", entry: ProveImage) -> tuple[Effect, ...]:
     return (ImageProved(current.number, server, DomainId(entry.domain), current.targets[server], entry.votes),)
 
 
-def apply_halt(cell: "CellState", sequence: int, entry: HaltRollOut) -> tuple[Effect, ...]:
+def apply_halt(cell: CellState, sequence: int, entry: HaltRollOut) -> tuple[Effect, ...]:
     """An operator has had enough of it."""
     current = cell.roll_outs.current
     if current is None or current.number != entry.number or current.halted:
@@ -108,7 +101,7 @@ def apply_halt(cell: "CellState", sequence: int, entry: HaltRollOut) -> tuple[Ef
     return _halt(cell, sequence, entry.reason)
 
 
-def judge(cell: "CellState", sequence: int, effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
+def judge(cell: CellState, sequence: int, effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
     """Halt the roll-out if what has just happened speaks against the new image.
 
     A domain that has to prove itself may not be suspected, and may not lose its role; one that has may not be wrong.
@@ -126,14 +119,14 @@ def judge(cell: "CellState", sequence: int, effects: tuple[Effect, ...]) -> tupl
     return ()
 
 
-def _is_unproven(cell: "CellState", current: RollOut) -> bool:
+def _is_unproven(cell: CellState, current: RollOut) -> bool:
     """Whether a domain serves, or is about to, on an image that has proven nothing."""
     step = cell.recoveries.current
     is_coming = step is not None and step.place and any(current.needs_proof(one.server) for one in step.renewals)
     return bool(current.proving or is_coming)
 
 
-def _take_out(cell: "CellState", sequence: int, domain: str) -> tuple[Effect, ...]:
+def _take_out(cell: CellState, sequence: int, domain: str) -> tuple[Effect, ...]:
     """Retire a domain, whose votes count no more, if the others are enough without it.
 
     Where one vote suffices an image that has proven nothing would decide alone.  Where they are not enough it cannot:
@@ -152,7 +145,7 @@ def _take_out(cell: "CellState", sequence: int, domain: str) -> tuple[Effect, ..
     return (*effects, *conclude_restart(cell, sequence))
 
 
-def _accusation(cell: "CellState", current: RollOut, effect: Effect) -> str:
+def _accusation(cell: CellState, current: RollOut, effect: Effect) -> str:
     match effect:
         case DomainSuspected(domain=domain, reason=reason) if domain == current.proving:
             return f"{domain} is suspected: {reason}"
@@ -165,7 +158,7 @@ def _accusation(cell: "CellState", current: RollOut, effect: Effect) -> str:
             return ""
 
 
-def _halt(cell: "CellState", sequence: int, reason: str) -> tuple[Effect, ...]:
+def _halt(cell: CellState, sequence: int, reason: str) -> tuple[Effect, ...]:
     current = cell.roll_outs.current
     assert current is not None, "nothing to halt"
     cell.roll_outs.settle_back()
@@ -173,7 +166,7 @@ def _halt(cell: "CellState", sequence: int, reason: str) -> tuple[Effect, ...]:
     return (RollOutHalted(current.number, reason), *_give_up_step(cell, sequence, reason))
 
 
-def _give_up_step(cell: "CellState", sequence: int, reason: str) -> tuple[Effect, ...]:
+def _give_up_step(cell: CellState, sequence: int, reason: str) -> tuple[Effect, ...]:
     """What was on its way to the new image is given up, unless it has taken its place already."""
     recovery = cell.recoveries.current
     effects: list[Effect] = []
@@ -188,7 +181,7 @@ def _give_up_step(cell: "CellState", sequence: int, reason: str) -> tuple[Effect
     return tuple(effects)
 
 
-def note_step_ended(cell: "CellState", sequence: int, ended: Recovery) -> tuple[Effect, ...]:
+def note_step_ended(cell: CellState, sequence: int, ended: Recovery) -> tuple[Effect, ...]:
     """A step is over; one that has failed on the way forward halts the roll-out."""
     current = cell.roll_outs.current
     if current is None or not ended.given_up:
@@ -203,7 +196,7 @@ def note_step_ended(cell: "CellState", sequence: int, ended: Recovery) -> tuple[
     return ()
 
 
-def note_left(cell: "CellState", server: int) -> None:
+def note_left(cell: CellState, server: int) -> None:
     """A server left: what it rejoins with boots the image that is settled for it, on the way back the former one."""
     current = cell.roll_outs.current
     if current is None or current.halted:
@@ -213,7 +206,7 @@ def note_left(cell: "CellState", server: int) -> None:
         current.proving = ""
 
 
-def may_recover(cell: "CellState") -> bool:
+def may_recover(cell: CellState) -> bool:
     """Whether an ordinary recovery may begin: while a roll-out is under way only if that waits, and nothing is proven.
 
     It would move roles, and the new image with them.  Where repairs wait for the next recovery, it waits for that.
@@ -222,7 +215,7 @@ def may_recover(cell: "CellState") -> bool:
     return current is None or (not current.proving and isinstance(plan_of(cell, current), Waiting))
 
 
-def maybe_end(cell: "CellState", sequence: int) -> tuple[Effect, ...]:
+def maybe_end(cell: CellState, sequence: int) -> tuple[Effect, ...]:
     """End the roll-out if there is nothing more to do."""
     current = cell.roll_outs.current
     if current is None or cell.recoveries.current is not None or cell.restarting is not None:
@@ -235,7 +228,7 @@ def maybe_end(cell: "CellState", sequence: int) -> tuple[Effect, ...]:
     return (effect, *(_maybe_raise_format(cell) if ended.outcome == COMPLETE else ()))
 
 
-def _maybe_raise_format(cell: "CellState") -> tuple[Effect, ...]:
+def _maybe_raise_format(cell: CellState) -> tuple[Effect, ...]:
     """States are given in the newest format that everybody reads; while a server is away nobody knows what it reads."""
     present = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
     if is_reviving(cell):

@@ -3,8 +3,6 @@
 Source: design "Repair", "Proactive recovery".
 """
 
-from typing import TYPE_CHECKING
-
 from replica_manager.core.cell.effects import (
     DomainFilled,
     Effect,
@@ -15,17 +13,14 @@ from replica_manager.core.cell.effects import (
     StateWanted,
 )
 from replica_manager.core.cell.entries import DomainReady, RecoveryPoint, RepairPoint
-from replica_manager.core.cell.point_release import release_point
+from replica_manager.core.cell.state import CellState, release_point
 from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, RECOVERY, REPAIR, StatePoint, choose_donors
 from replica_manager.core.cell.transitions.recovery import apply_recovery_point, note_filled
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.roles import Role
 
-if TYPE_CHECKING:
-    from replica_manager.core.cell.state import CellState
 
-
-def apply_point(cell: "CellState", sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
+def apply_point(cell: CellState, sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
     """Domains give their state as of this position, as `server` ordered."""
     match entry.kind:
         case kind if kind == RECOVERY:
@@ -36,7 +31,7 @@ def apply_point(cell: "CellState", sequence: int, server: int, entry: RecoveryPo
             return _apply_checkpoint(cell, sequence, entry.token)
 
 
-def _apply_checkpoint(cell: "CellState", sequence: int, token: int) -> tuple[Effect, ...]:
+def _apply_checkpoint(cell: CellState, sequence: int, token: int) -> tuple[Effect, ...]:
     """Every domain gives its state as of this position, unless another point is open."""
     if cell.state_point is not None:
         return (StateRefused(token, cell.state_point.point),)
@@ -47,7 +42,7 @@ def _apply_checkpoint(cell: "CellState", sequence: int, token: int) -> tuple[Eff
     return (StateWanted(cell.state_point),)
 
 
-def _apply_export(cell: "CellState", sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
+def _apply_export(cell: CellState, sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
     """Give the server that ordered this a state to write.
 
     A further attempt takes the place of the one before; so does another export of that server, which has given the
@@ -66,7 +61,7 @@ def _apply_export(cell: "CellState", sequence: int, server: int, entry: Recovery
     return (*effects, StateWanted(cell.state_point))
 
 
-def apply_closed(cell: "CellState", server: int, point: int, digests: list[tuple[str, bytes]]) -> tuple[Effect, ...]:
+def apply_closed(cell: CellState, server: int, point: int, digests: list[tuple[str, bytes]]) -> tuple[Effect, ...]:
     """Every domain has given its state at a checkpoint, or is gone; or an export has ended, as its server says."""
     current = cell.state_point
     if current is None or current.point != point or not current.is_preemptible:
@@ -77,7 +72,7 @@ def apply_closed(cell: "CellState", server: int, point: int, digests: list[tuple
     return (StateCompared(point, current.token, tuple((name, digest) for name, digest in digests)),)
 
 
-def end_export(cell: "CellState", server: int) -> tuple[Effect, ...]:
+def end_export(cell: CellState, server: int) -> tuple[Effect, ...]:
     """A server writes no file any more."""
     current = cell.state_point
     if current is None or (current.kind, current.host) != (EXPORT, server):
@@ -86,7 +81,7 @@ def end_export(cell: "CellState", server: int) -> tuple[Effect, ...]:
     return (StateEnded(current.point),)
 
 
-def apply_repair(cell: "CellState", sequence: int, entry: RepairPoint) -> tuple[Effect, ...]:
+def apply_repair(cell: CellState, sequence: int, entry: RepairPoint) -> tuple[Effect, ...]:
     """Begin to fill fresh domains; a further attempt of the same server takes the place of the one before.
 
     A checkpoint or an export gives way: one domain that does not give its state would else keep every repair out, also
@@ -113,7 +108,7 @@ def apply_repair(cell: "CellState", sequence: int, entry: RepairPoint) -> tuple[
     return (*effects, StateWanted(cell.state_point))
 
 
-def apply_ready(cell: "CellState", sequence: int, entry: DomainReady) -> tuple[Effect, ...]:
+def apply_ready(cell: CellState, sequence: int, entry: DomainReady) -> tuple[Effect, ...]:
     """A fresh domain holds the agreed state."""
     record = cell.table.present(entry.domain)
     if record is None or record.role is not Role.STARTING:

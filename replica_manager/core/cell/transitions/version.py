@@ -3,18 +3,14 @@
 Source: `docs/decisions/0026-manager-upgrade.md`.
 """
 
-from typing import TYPE_CHECKING
-
 from replica_manager.core.cell.effects import Effect, VersionRaisedTo
+from replica_manager.core.cell.ended_domains import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.entries import VersionRaised
-from replica_manager.core.cell.revival import FIRST_VERSION_OF_REVIVAL
+from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.faults import abort_skips
 
-if TYPE_CHECKING:
-    from replica_manager.core.cell.state import CellState
 
-
-def apply_raised(cell: "CellState", entry: VersionRaised) -> tuple[Effect, ...]:
+def apply_raised(cell: CellState, entry: VersionRaised) -> tuple[Effect, ...]:
     """The cell speaks a newer version from here on, if all its servers are there to hear it.
 
     Void while one is away.  Its proposer saw all of them speak the version, and one that left meanwhile may come back

@@ -21,6 +21,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply as apply_agreed
 from replica_manager.core.fragmentation import Fragmenter, FragmentSettings
 from replica_manager.protocol.large_values import LARGE_BYTES, encode_in_parts, is_view
 from replica_manager.server.settings import lower_timestamp
@@ -31,7 +32,7 @@ UPLOAD = bytes(range(256))
 
 def apply(cell: CellState, entry: CellEntry | bytes, server: int = 0) -> tuple[Effect, ...]:
     payload = entry if isinstance(entry, bytes) else encode_entry(entry)
-    return cell.apply(cell.sequence + 1, Entry(server, 1, cell.sequence + 1, payload))
+    return apply_agreed(cell, cell.sequence + 1, Entry(server, 1, cell.sequence + 1, payload))
 
 
 def cell_with_request(payload: bytes = UPLOAD) -> tuple[CellState, bytes]:
@@ -87,7 +88,7 @@ def test_what_a_process_left_incomplete_is_dropped() -> None:
     cell, entry = cell_with_request()
     for server in (0, 1):
         accepted(cell, fragments_of(entry)[:1], server)
-    cell.apply(cell.sequence + 1, ServerLeft(1, fenced=False))
+    apply_agreed(cell, cell.sequence + 1, ServerLeft(1, fenced=False))
     assert cell.partials.byte_count == 100
     apply(cell, RestartBegun(1))
     assert cell.partials.byte_count == 0

@@ -28,6 +28,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
@@ -45,7 +46,7 @@ class Cell:
     ) -> tuple[Effect, ...]:
         sequence = self.state.sequence + 1
         is_change = isinstance(entry, ServerLeft | ServerJoined | WitnessReplaced)
-        return self.state.apply(sequence, entry if is_change else Entry(server, 1, sequence, encode_entry(entry)))
+        return apply(self.state, sequence, entry if is_change else Entry(server, 1, sequence, encode_entry(entry)))
 
     def join(self, server: int, *names: str, incarnation: int = 9) -> tuple[Effect, ...]:
         return self.order(ServerJoined(server, incarnation, msgspec.msgpack.encode(names)))

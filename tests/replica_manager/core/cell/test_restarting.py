@@ -10,6 +10,7 @@ from replica_manager.core.cell.effects import CellRestarted
 from replica_manager.core.cell.entries import CellEntry, Progress, RestartBegun, Restarted, encode_entry
 from replica_manager.core.cell.restarting import Restarting
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
@@ -63,7 +64,7 @@ class Cell:
         sequence = self.state.sequence + 1
         if isinstance(entry, Progress):
             entry = msgspec.structs.replace(entry, seen=self.state.sequence)
-        effects = self.state.apply(sequence, Entry(server, 1, sequence, encode_entry(entry)))
+        effects = apply(self.state, sequence, Entry(server, 1, sequence, encode_entry(entry)))
         return [effect for effect in effects if isinstance(effect, CellRestarted)]
 
     def restart(self, cursor: int) -> CellRestarted:

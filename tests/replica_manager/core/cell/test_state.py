@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from agreement.paxos.messages import Change, Entry, ServerJoined, ServerLeft
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import ClientIssued, RequestAccepted, VersionRaisedTo
+from replica_manager.core.cell.ended_domains import End, Revival
 from replica_manager.core.cell.entries import (
     CellEntry,
     Consent,
@@ -52,12 +53,12 @@ from replica_manager.core.cell.fragments import PartialEntries
 from replica_manager.core.cell.poison import Poison, Skipping
 from replica_manager.core.cell.recoveries import Recoveries, Recovery, Renewal
 from replica_manager.core.cell.restarting import Restarting
-from replica_manager.core.cell.revival import End, Revival
 from replica_manager.core.cell.rollouts import RollOut, RollOuts
 from replica_manager.core.cell.rounds import Round, Rounds
 from replica_manager.core.cell.settlement import Settlement
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import StatePoint
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.roles import Role
@@ -146,9 +147,9 @@ def test_a_server_that_goes_on_from_a_snapshot_does_what_the_others_do(
     for sequence, entry in enumerate(agreed(order), 1):
         if sequence > cut and restored is None:
             restored = CellState.decode(state.encode())
-        effects = state.apply(sequence, entry)
+        effects = apply(state, sequence, entry)
         if restored is not None:
-            assert restored.apply(sequence, entry) == effects
+            assert apply(restored, sequence, entry) == effects
             assert restored.digest() == state.digest()
     if restored is not None:
         assert restored.encode() == state.encode()
@@ -217,19 +218,19 @@ def _another(owner: Any, name: str) -> Any:
 
 def open_client(state: CellState) -> ClientId:
     sequence = state.sequence + 1
-    state.apply(sequence, Entry(0, 1, sequence, encode_entry(OpenClient(bytes(16), 1))))
+    apply(state, sequence, Entry(0, 1, sequence, encode_entry(OpenClient(bytes(16), 1))))
     return ClientId(sequence.to_bytes(8) + bytes(16))
 
 
 def request(state: CellState, client: ClientId, number: int, timestamp_us: int, payload: bytes = b"p") -> Any:
     sequence = state.sequence + 1
     entry = Request(client, number, timestamp_us, bytes(16), payload)
-    return state.apply(sequence, Entry(0, 1, sequence, encode_entry(entry)))[0]
+    return apply(state, sequence, Entry(0, 1, sequence, encode_entry(entry)))[0]
 
 
 def test_a_client_is_called_by_the_position_at_which_it_was_opened() -> None:
     """And by what its intake server drew, so that nobody can guess it."""
-    effects = CellState(1, 10).apply(1, Entry(0, 1, 1, encode_entry(OpenClient(b"r" * 16, 7))))
+    effects = apply(CellState(1, 10), 1, Entry(0, 1, 1, encode_entry(OpenClient(b"r" * 16, 7))))
     assert effects == (ClientIssued(ClientId((1).to_bytes(8) + b"r" * 16), 7),)
 
 
@@ -272,7 +273,7 @@ def test_a_cell_is_raised_to_a_newer_version_once() -> None:
     """Every server that hears all others speak it may order that."""
     state = CellState(1, 10)
     raised = [
-        state.apply(at, Entry(0, 1, at, encode_entry(VersionRaised(to, 0)))) for at, to in enumerate((1, 2, 2), 1)
+        apply(state, at, Entry(0, 1, at, encode_entry(VersionRaised(to, 0)))) for at, to in enumerate((1, 2, 2), 1)
     ]
     assert raised == [(), (VersionRaisedTo(2),), ()]
 
@@ -285,9 +286,9 @@ def test_the_chain_of_digests_begins_alike_in_every_program() -> None:
 def test_a_name_of_a_domain_is_never_given_again() -> None:
     """Generation numbers come from the cell state: votes of a former domain may still be on their way."""
     state = CellState(1, 10)
-    state.apply(1, ServerLeft(0, True))
+    apply(state, 1, ServerLeft(0, True))
     payload = msgspec.msgpack.encode(("s0.g3", "s0.g4"))
-    state.apply(2, ServerJoined(0, 9, payload))
+    apply(state, 2, ServerJoined(0, 9, payload))
     assert state.next_generation[0] == 5
     assert state.domains[DomainId("s0.g3")].role is Role.ACTIVE
     assert CellState.decode(state.encode()).next_generation[0] == 5

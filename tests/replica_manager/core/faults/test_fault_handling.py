@@ -23,6 +23,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import Feed, FeedSettings, Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
@@ -65,7 +66,7 @@ class Bench:
     def request(self) -> RequestRecord:
         """Have a request delivered.  To the cell it is some entry that changes no role."""
         sequence = self.cell.sequence + 1
-        self.cell.apply(sequence, Entry(0, 1, sequence, encode_entry(OpenClient(bytes(16), 0))))
+        apply(self.cell, sequence, Entry(0, 1, sequence, encode_entry(OpenClient(bytes(16), 0))))
         record = RequestRecord(sequence, ClientId(bytes(24)), 1, 1, bytes(32), b"p")
         self.requests.append(sequence, record)
         self.voter.on_delivered(sequence)
@@ -75,7 +76,7 @@ class Bench:
         """Have a command delivered; the feeds get the roles that it gives."""
         sequence = self.cell.sequence + 1
         agreed = entry if isinstance(entry, ServerLeft) else Entry(0, 1, sequence, encode_entry(entry))
-        effects = self.cell.apply(sequence, agreed)
+        effects = apply(self.cell, sequence, agreed)
         self.requests.append(sequence, type(entry).__name__)
         self.voter.on_delivered(sequence)
         for domain, feed in self.feeds.items():
@@ -683,7 +684,7 @@ def test_a_sleeper_that_is_not_there_is_not_offered(why: str) -> None:
         bench.feeds[fresh].on_linked(1, 0)
     record = bench.request()
     bench.vote(record, s1_g1=RIGHT)
-    (effect,) = bench.cell.apply(2, Entry(0, 1, 2, encode_entry(Stalled(1, 1, [A1, A0], 1, True))))
+    (effect,) = apply(bench.cell, 2, Entry(0, 1, 2, encode_entry(Stalled(1, 1, [A1, A0], 1, True))))
     assert isinstance(effect, RoundOpened)
     bench.faults.on_round_opened(effect, NOW_MS, bench.output)
     bench.faults.offer(NOW_MS + LIMIT_MS, bench.output)

@@ -10,6 +10,7 @@ from replica_manager.core.cell.entries import CellEntry, Stopped, decode_entry
 from replica_manager.core.cell.rollouts import RollOut
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.membership.abandonment import Abandonment
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
@@ -24,7 +25,7 @@ class Bench:
 
     def __init__(self, server: int = 0, kind: str = REPAIR, host: int = 1) -> None:
         self.cell = CellState(2, 100)
-        self.cell.apply(1, ServerLeft(1, True))
+        apply(self.cell, 1, ServerLeft(1, True))
         self.cell.state_point = StatePoint(1, kind, (DONOR,), 0, FRESH, host)
         self.learners: set[int] = set()
         self.abandonment = Abandonment(server, TIMEOUT_MS, self.cell, self.learners)
@@ -96,7 +97,7 @@ def test_who_vanishes_for_a_moment_is_not_given_up_with_who_has_been_away_for_lo
     """A roll-out that goes back waits for several servers at a time."""
     cell, learners = CellState(2, 100), {2}
     for position, server in enumerate((1, 2), 1):
-        cell.apply(position, ServerLeft(server, False))
+        apply(cell, position, ServerLeft(server, False))
         list(cell.table.begin([f"s{server}.g3"], "to join", 2))
     cell.roll_outs.current = RollOut(1, 5, 2, {1: "next", 2: "next"}, {1: "former", 2: "former"})
     abandonment = Abandonment(0, TIMEOUT_MS, cell, learners)

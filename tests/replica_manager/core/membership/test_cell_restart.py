@@ -10,6 +10,7 @@ from replica_manager.core.cell.effects import CellRestarted
 from replica_manager.core.cell.entries import CellEntry, RestartBegun, Restarted, decode_entry
 from replica_manager.core.cell.restarting import Restarting
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
@@ -100,7 +101,7 @@ def test_the_cell_restarts_when_every_live_server_has_started_again(
 
 def test_who_has_left_is_not_waited_for() -> None:
     bench = Bench()
-    bench.cell.apply(1, ServerLeft(1, True))
+    apply(bench.cell, 1, ServerLeft(1, True))
     assert bench.restart.missing == []
 
 
@@ -125,7 +126,7 @@ def test_a_live_server_that_serves_shows_that_the_cell_went_on() -> None:
     assert not bench.restart.has_missed_the_cell()
     bench.restart.note_peer(1, MemberState.SERVING)
     assert bench.restart.has_missed_the_cell()
-    bench.cell.apply(1, ServerLeft(1, True))
+    apply(bench.cell, 1, ServerLeft(1, True))
     assert not bench.restart.has_missed_the_cell()
 
 

@@ -8,6 +8,7 @@ import pytest
 from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.restarting import Restarting
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.membership.lag_monitor import LagMonitor, LagSettings
 from replica_manager.core.output import CoreOutput
@@ -113,7 +114,7 @@ def test_a_server_without_which_the_cell_could_not_go_on_stays(why: str) -> None
     """S2: two that are in truth alive are more than the higher threshold makes up for."""
     bench = Bench()
     if why == "unfenced":
-        bench.cell.apply(1, ServerLeft(1, False))
+        apply(bench.cell, 1, ServerLeft(1, False))
     elif why == "restarting":
         bench.cell.restarting = Restarting(1, [])
     else:
@@ -131,7 +132,7 @@ def test_a_server_without_which_the_cell_could_not_go_on_stays(why: str) -> None
 
 def test_one_that_was_fenced_is_no_objection() -> None:
     bench = Bench()
-    bench.cell.apply(1, ServerLeft(1, True))
+    apply(bench.cell, 1, ServerLeft(1, True))
     bench.watch()
     assert [event.data["objection"] for event in bench.output.events] == [""]
 

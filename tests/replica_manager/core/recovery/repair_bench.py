@@ -12,6 +12,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.recoveries import RESILIENT
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput
@@ -53,7 +54,7 @@ class Bench:
         """Have an entry delivered, and its effects handled as `manager_core` does."""
         sequence = self.cell.sequence + 1
         agreed = entry if isinstance(entry, ServerLeft) else Entry(0, 1, sequence, encode_entry(entry))
-        for effect in self.cell.apply(sequence, agreed):
+        for effect in apply(self.cell, sequence, agreed):
             if isinstance(effect, StateWanted):
                 self.repair.on_state_wanted(effect.point, self.now_ms)
             elif isinstance(effect, RoleChanged):

@@ -19,6 +19,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.recoveries import RESILIENT
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import Power, PowerAction
 from replica_manager.core.output import FreshBoot
 from replica_manager.core.recovery.boot import BACKOFF_MS_MIN
@@ -312,7 +313,7 @@ def test_a_name_that_a_former_life_has_used_for_another_image_is_given_up_though
 def refuse(bench: Bench, entry: CellEntry) -> None:
     """Have an entry delivered that must be void."""
     sequence = bench.cell.sequence + 1
-    (refused,) = bench.cell.apply(sequence, Entry(0, 1, sequence, encode_entry(entry)))
+    (refused,) = apply(bench.cell, sequence, Entry(0, 1, sequence, encode_entry(entry)))
     assert isinstance(refused, RepairRefused)
     bench.settle()
     bench.repair.on_refused(refused.domains)

@@ -14,6 +14,7 @@ from replica_manager.core.cell.entries import (
     Stopped,
     encode_entry,
 )
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import Power
 from replica_manager.core.recovery.boot import BACKOFF_MS_MIN
 from replica_manager.protocol.identifiers import DomainId
@@ -65,7 +66,7 @@ def fill_one(bench: Bench, *donors: DomainId) -> DomainId:
     bench.repair.on_frame(fresh, StateSet(point), bench.output)
     bench.sync()
     assert [type(one) for one in bench.tick()] == [DomainReady]
-    bench.cell.apply(point + 1, Entry(0, 1, point + 1, encode_entry(DomainReady(fresh, point, point))))
+    apply(bench.cell, point + 1, Entry(0, 1, point + 1, encode_entry(DomainReady(fresh, point, point))))
     bench.settle()
     bench.repair.on_filled(fresh, bench.output)
     return fresh

@@ -20,6 +20,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import EXPORT
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput, ExportFailed, PartWanted
@@ -49,7 +50,7 @@ class Bench:
 
     def deliver(self, entry: CellEntry, *, is_stable: bool = True) -> None:
         sequence = self.cell.sequence + 1
-        for effect in self.cell.apply(sequence, Entry(0, 1, sequence, encode_entry(entry))):
+        for effect in apply(self.cell, sequence, Entry(0, 1, sequence, encode_entry(entry))):
             if isinstance(effect, StateWanted):
                 self.export.on_state_wanted(effect.point)
         while is_stable and self.buffer.prefix < sequence:
@@ -451,5 +452,5 @@ def test_points_of_others_are_left_alone() -> None:
     bench.deliver(RecoveryPoint("checkpoint", 0, TOKEN, 0))
     assert bench.tick() == []
     other = Bench()
-    other.cell.apply(1, Entry(1, 1, 1, encode_entry(RecoveryPoint(EXPORT, 0, TOKEN, 0))))
+    apply(other.cell, 1, Entry(1, 1, 1, encode_entry(RecoveryPoint(EXPORT, 0, TOKEN, 0))))
     assert other.tick() == []

@@ -8,6 +8,7 @@ import pytest
 
 from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
@@ -145,7 +146,7 @@ def test_of_a_number_known_from_a_notice_alone_any_other_live_server_may_have_th
     record = bench.stable()
     assert bench.ask(record) == [1]
     assert bench.tick(TIMEOUT_MS) == [2]
-    bench.cell.apply(1, ServerLeft(1, True))
+    apply(bench.cell, 1, ServerLeft(1, True))
     assert bench.tick(2 * TIMEOUT_MS) == [2]
 
 
@@ -153,7 +154,7 @@ def test_nobody_is_asked_where_nobody_is_left() -> None:
     bench = Bench()
     bench.feeds[A0].confirmed = 1
     for number, server in enumerate((1, 2), 1):
-        bench.cell.apply(number, ServerLeft(server, True))
+        apply(bench.cell, number, ServerLeft(server, True))
     record = bench.stable(A0)
     assert bench.ask(record) == []
 
@@ -162,7 +163,7 @@ def test_who_has_voted_here_or_has_left_is_not_asked() -> None:
     bench = Bench()
     bench.feeds[A0].confirmed = 1
     record = bench.stable(A0, A1, A2)
-    bench.cell.apply(1, ServerLeft(1, True))
+    apply(bench.cell, 1, ServerLeft(1, True))
     assert bench.ask(record) == [2]
 
 
@@ -260,7 +261,7 @@ def test_when_the_lowest_has_left_the_next_one_sends() -> None:
     bench.retire(A2)
     record = bench.stable(A0, A1)
     record.values = {RIGHT: (REPLY, UPDATE)}
-    bench.cell.apply(1, ServerLeft(0, True))
+    apply(bench.cell, 1, ServerLeft(0, True))
     bench.values.on_roles_changed()
     bench.values.push(record, bench.output)
     assert bench.sent() == [(2, Result(1, REPLY, UPDATE))]

@@ -7,6 +7,7 @@ import pytest
 
 from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.voting import voter as voting
@@ -431,7 +432,7 @@ def test_a_departure_counts_open_numbers_again() -> None:
     bench.vote(1, s0_g1=RIGHT)
     bench.vote(3, s0_g1=RIGHT)
     bench.vote(4, s0_g1=RIGHT)
-    bench.cell.apply(1, ServerLeft(1, True))
+    apply(bench.cell, 1, ServerLeft(1, True))
     assert bench.cell.threshold == 1
     assert [record.stable_digest for record in records] == [None] * 4
     bench.voter.recount()
@@ -490,7 +491,7 @@ def test_what_the_state_covers_that_a_server_begins_with_is_neither_judged_nor_a
     bench.buffer.restart_at(1)
     assert bench.voter.wanting_value(10) == []
     bench.buffer.restart_at(2)
-    bench.cell.apply(1, ServerLeft(1, True))
+    apply(bench.cell, 1, ServerLeft(1, True))
     bench.voter.recount()
     assert records[1].stable_digest is None
 

@@ -7,6 +7,7 @@ from agreement.changes import Entry
 from agreement.storage import Put
 from replica_manager.core.cell.entries import Progress, encode_entry
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.storage.compaction import LogKeeping
 
@@ -19,7 +20,7 @@ def cell_at(sequence: int, durable: int) -> CellState:
     cell = CellState(1, 10)
     for number in range(1, sequence + 1):
         report = Progress(number - 1, number - 1, min(durable, number - 1), 0, b"")
-        cell.apply(number, Entry(number % 2, 1, -(-number // 2), encode_entry(report)))
+        apply(cell, number, Entry(number % 2, 1, -(-number // 2), encode_entry(report)))
     return cell
 
 

@@ -34,6 +34,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.poison import IS_STABLE
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
@@ -50,7 +51,7 @@ class Cell:
     def order(self, entry: CellEntry | ServerLeft, server: int = 0) -> tuple[Effect, ...]:
         sequence = self.state.sequence + 1
         agreed = entry if isinstance(entry, ServerLeft) else Entry(server, 1, sequence, encode_entry(entry))
-        return self.state.apply(sequence, agreed)
+        return apply(self.state, sequence, agreed)
 
     def clients(self, count: int) -> None:
         """So many entries that change no role."""

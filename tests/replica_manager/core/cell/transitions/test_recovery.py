@@ -36,6 +36,7 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
@@ -52,7 +53,7 @@ class Cell:
     def order(self, entry: CellEntry | ServerLeft) -> tuple[Effect, ...]:
         sequence = self.state.sequence + 1
         agreed = entry if isinstance(entry, ServerLeft) else Entry(0, 1, sequence, encode_entry(entry))
-        return self.state.apply(sequence, agreed)
+        return apply(self.state, sequence, agreed)
 
     def begin(self, kind: str = LIGHTWEIGHT) -> Recovery:
         self.order(RecoveryBegun(kind, self.state.recoveries.begun_count + 1, 5))

@@ -31,6 +31,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
@@ -51,7 +52,7 @@ class Cell:
     def order(self, entry: CellEntry | ServerLeft, server: int = 0) -> tuple[Effect, ...]:
         sequence = self.state.sequence + 1
         agreed = entry if isinstance(entry, ServerLeft) else Entry(server, 1, sequence, encode_entry(entry))
-        return self.state.apply(sequence, agreed)
+        return apply(self.state, sequence, agreed)
 
     def begin(self, token: int = TOKEN) -> tuple[Effect, ...]:
         return self.order(RestartBegun(token))

@@ -47,6 +47,7 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recover
 from replica_manager.core.cell.rollouts import Done, RollOut, RollOuts, RollPlan, RollStep, Waiting
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.cell.transitions.rollout import _maybe_raise_format, plan_of
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
@@ -68,7 +69,7 @@ class Cell:
     def order(self, entry: CellEntry | ServerLeft) -> tuple[Effect, ...]:
         sequence = self.state.sequence + 1
         agreed = entry if isinstance(entry, ServerLeft) else Entry(0, 1, sequence, encode_entry(entry))
-        return self.state.apply(sequence, agreed)
+        return apply(self.state, sequence, agreed)
 
     def roll(self, *servers: int, token: int = 5) -> RollOut:
         self.order(RollOutBegun(token, [(server, NEW) for server in servers]))

@@ -30,6 +30,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, REPAIR
+from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
@@ -46,7 +47,7 @@ class Cell:
     def order(self, entry: CellEntry | ServerLeft, server: int = 0) -> tuple[Effect, ...]:
         sequence = self.state.sequence + 1
         agreed = entry if isinstance(entry, ServerLeft) else Entry(server, 1, sequence, encode_entry(entry))
-        return self.state.apply(sequence, agreed)
+        return apply(self.state, sequence, agreed)
 
     def checkpoint(self, token: int = 5) -> tuple[Effect, ...]:
         return self.order(RecoveryPoint(CHECKPOINT, 0, token))

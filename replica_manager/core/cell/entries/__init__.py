@@ -1,0 +1,105 @@
+"""The entries that replica managers propose for the agreed log, and their encoding.
+
+Agreement carries them as opaque payloads. Membership changes are entries of agreement itself (`agreement.changes`).
+Tags and the order of fields are the wire format. Hash and compare the received bytes, never a re-encoding.
+
+Several entries have a field `seen`: the last position that the proposer had applied when it proposed the entry. The
+cell uses it to ignore an entry that was based on outdated information.
+"""
+
+from replica_manager.core.cell.entries.codec import (
+    DIGEST_INTERVAL,
+    FRAGMENT_TAG,
+    NEWEST_TAG_OF_VERSION,
+    TAG_BYTE,
+    CellEntry,
+    EntryError,
+    command_name,
+    decode_entry,
+    encode_entry,
+    is_known_to,
+    is_offer,
+)
+from replica_manager.core.cell.entries.faults import (
+    AutoResolve,
+    Consent,
+    Convicted,
+    Demote,
+    Dissented,
+    Ended,
+    Offer,
+    Promote,
+    Resolve,
+    Retire,
+    SkipConsent,
+    Stalled,
+    Stopped,
+    Suspected,
+)
+from replica_manager.core.cell.entries.lifecycle import Paused, RebootWanted, RestartBegun, Restarted, VersionRaised
+from replica_manager.core.cell.entries.recovery import (
+    DomainReady,
+    HaltRollOut,
+    NextBooted,
+    PointClosed,
+    ProveImage,
+    RecoveryAborted,
+    RecoveryBegun,
+    RecoveryPoint,
+    RepairPoint,
+    RollOutBegun,
+    SettleImage,
+    Switch,
+)
+from replica_manager.core.cell.entries.requests import Fragment, OpenClient, Progress, Request, Settle, Void
+
+__all__ = [
+    "DIGEST_INTERVAL",
+    "FRAGMENT_TAG",
+    "NEWEST_TAG_OF_VERSION",
+    "TAG_BYTE",
+    "AutoResolve",
+    "CellEntry",
+    "Consent",
+    "Convicted",
+    "Demote",
+    "Dissented",
+    "DomainReady",
+    "Ended",
+    "EntryError",
+    "Fragment",
+    "HaltRollOut",
+    "NextBooted",
+    "Offer",
+    "OpenClient",
+    "Paused",
+    "PointClosed",
+    "Progress",
+    "Promote",
+    "ProveImage",
+    "RebootWanted",
+    "RecoveryAborted",
+    "RecoveryBegun",
+    "RecoveryPoint",
+    "RepairPoint",
+    "Request",
+    "Resolve",
+    "RestartBegun",
+    "Restarted",
+    "Retire",
+    "RollOutBegun",
+    "Settle",
+    "SettleImage",
+    "SkipConsent",
+    "Stalled",
+    "Stopped",
+    "Suspected",
+    "Switch",
+    "VersionRaised",
+    "Void",
+    "command_name",
+    "decode_entry",
+    "encode_entry",
+    "is_known_to",
+    "is_offer",
+]
