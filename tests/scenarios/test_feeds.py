@@ -10,7 +10,7 @@ from exec_wrapper.protocol.wire import NextPart, TakeState
 from replica_manager.core.cell.entries import CellEntry, Offer, Promote, Stalled, Stopped, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply as apply_agreed
-from replica_manager.core.manager import ManagerCore
+from replica_manager.core.handlers.entries import EntryHandler
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Position
 from replica_manager.protocol.requests import Outcome, Submission
@@ -67,7 +67,7 @@ def test_l1_planted_a_domain_that_is_active_from_its_activation_on_deadlocks_the
     """The scenario above finds it."""
     cell = LockstepCell(1)
     for core in cell.cores:
-        core.__class__ = SkipsAtActivation
+        core.entry_handler.__class__ = SkipsAtActivation
     assert replies_when_a_voter_dies_with_numbers_open(cell, 1) == []
 
 
@@ -95,11 +95,11 @@ def test_l1_a_the_domains_of_one_server_need_not_have_what_another_had_stable() 
         assert cell.domains[domain].rows == {b"a": b"x"}
 
 
-def outcomes_when_two_numbers_stall_in_the_wrong_order(manager: type[ManagerCore]) -> list[Outcome]:
+def outcomes_when_two_numbers_stall_in_the_wrong_order(handler: type[EntryHandler]) -> list[Outcome]:
     """L1, B (f = 1): a1 is silent, s and s+1 are open; some server orders Stalled(s+1) before Stalled(s)."""
     cell = LockstepCell(1, is_repairing=False)
     for core in cell.cores:
-        core.__class__ = manager
+        core.entry_handler.__class__ = handler
     sink = RecordingSink()
     clients = [cell.open_client(0, sink) for _ in range(2)]
     cell.muted.add(ACTIVE_1)
@@ -113,7 +113,7 @@ def outcomes_when_two_numbers_stall_in_the_wrong_order(manager: type[ManagerCore
 
 def test_l1_b_a_domain_activated_for_a_higher_number_answers_the_lower_one_too() -> None:
     """Its cursor decides where it starts, not the number that stalled."""
-    assert outcomes_when_two_numbers_stall_in_the_wrong_order(ManagerCore) == [Outcome.ANSWERED] * 2
+    assert outcomes_when_two_numbers_stall_in_the_wrong_order(EntryHandler) == [Outcome.ANSWERED] * 2
 
 
 def test_l1_b_planted_a_domain_that_starts_where_it_was_activated_answers_neither() -> None:
@@ -121,11 +121,11 @@ def test_l1_b_planted_a_domain_that_starts_where_it_was_activated_answers_neithe
     assert outcomes_when_two_numbers_stall_in_the_wrong_order(SkipsAtActivation) == []
 
 
-def outcomes_when_a_promotion_comes_between_a_number_and_its_voters_end(manager: type[ManagerCore]) -> list[Outcome]:
+def outcomes_when_a_promotion_comes_between_a_number_and_its_voters_end(handler: type[EntryHandler]) -> list[Outcome]:
     """L1, C: 1. s waits for a1.  2. Promote(p0), above it.  3. a1 dies; no time passes."""
     cell = LockstepCell(1, is_repairing=False)
     for core in cell.cores:
-        core.__class__ = manager
+        core.entry_handler.__class__ = handler
     sink = RecordingSink()
     client = cell.open_client(0, sink)
     cell.muted.add(ACTIVE_1)
@@ -137,7 +137,7 @@ def outcomes_when_a_promotion_comes_between_a_number_and_its_voters_end(manager:
 
 def test_l1_c_a_promoted_domain_answers_what_was_open_before_it() -> None:
     """A promotion moves no cursor."""
-    assert outcomes_when_a_promotion_comes_between_a_number_and_its_voters_end(ManagerCore) == [Outcome.ANSWERED]
+    assert outcomes_when_a_promotion_comes_between_a_number_and_its_voters_end(EntryHandler) == [Outcome.ANSWERED]
 
 
 def test_l1_c_planted_a_promoted_domain_that_starts_above_leaves_it_open() -> None:

@@ -16,7 +16,7 @@ from tests.replica_manager.core.test_malformed_peers import OneServer
 def test_a_departure_that_was_thought_of_before_another_one_is_thought_over() -> None:
     """Both come in one iteration of the event loop."""
     core = ManagerCore(core_settings(0, 2), 0, MemberState.SERVING)
-    core._output.departures.append(2)
+    core.output.departures.append(2)
     core.deliver(1, ServerLeft(1, fenced=False))
     assert core.take_output().departures == []
 

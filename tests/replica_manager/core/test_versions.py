@@ -231,7 +231,7 @@ def test_a_server_that_would_order_what_another_one_cannot_read_ends_before() ->
     core = LockstepCell().cores[0]
     core.order_activation(DomainId("s0.g2"))
     assert core.take_output().proposals
-    core._output.proposals.append(encode_entry(RAISED))
+    core.output.proposals.append(encode_entry(RAISED))
     with pytest.raises(AssertionError, match="too new for version 1"):
         core.take_output()
 

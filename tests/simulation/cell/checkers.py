@@ -10,7 +10,7 @@ from benchmarks.linearizability.checker import check
 from replica_manager.core.cell.effects import Effect, RequestAccepted, RequestResolved
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
-from replica_manager.core.manager import LAG_FACTOR
+from replica_manager.core.components import LAG_FACTOR
 from replica_manager.core.membership.lag_monitor import LagSettings
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.protocol.modes import Mode

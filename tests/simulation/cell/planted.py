@@ -20,6 +20,7 @@ from replica_manager.core.execution.feed import Feed, Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.retention import Retention
 from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.handlers.entries import EntryHandler
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.catch_up import CatchUp
@@ -130,17 +131,17 @@ class ForgetsOwnEntries(ManagerCore):
 
     def on_proposal_refused(self, payload: bytes) -> None:
         """Answer a client; forget the rest."""
-        self.admission.withdraw(self._output, payload)
+        self.admission.withdraw(self.output, payload)
 
 
-class SkipsAtActivation(ManagerCore):
+class SkipsAtActivation(EntryHandler):
     """A domain is active from the present position, not from its cursor."""
 
-    def _on_role_changed(self, effect: RoleChanged) -> None:
-        feed = self.feeds.get(effect.domain)
+    def _on_role_changed(self, effect: RoleChanged, now_ms: int) -> None:
+        feed = self._core.feeds.get(effect.domain)
         if feed is not None and effect.role is Role.ACTIVE:
-            feed.cursor = self.requests.last + 1
-        super()._on_role_changed(effect)
+            feed.cursor = self._core.requests.last + 1
+        super()._on_role_changed(effect, now_ms)
 
 
 class FeedsSleepers(Feed):
@@ -242,7 +243,7 @@ def forget_own_entries(server: SimulatedServer) -> None:
 
 def skip_at_activation(server: SimulatedServer) -> None:
     """See `SkipsAtActivation`."""
-    server.core.__class__ = SkipsAtActivation
+    server.core.entry_handler.__class__ = SkipsAtActivation
 
 
 def repeat_executions(server: SimulatedServer) -> None:

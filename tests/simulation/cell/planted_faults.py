@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping
 
+from agreement.changes import Change, Entry
 from replica_manager.core.admission.gate import IntakeGate
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import DomainSuspected, Effect, RequestHeld, RequestKilled, RoleChanged
@@ -22,7 +23,8 @@ from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.fault_handling import FaultHandling
 from replica_manager.core.faults.resolution import Resolving
 from replica_manager.core.faults.watch import DomainWatch
-from replica_manager.core.manager import ManagerCore
+from replica_manager.core.handlers.domains import DomainHandler
+from replica_manager.core.handlers.entries import EntryHandler
 from replica_manager.core.membership.lag_monitor import LagMonitor
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.membership.version_upgrade import VersionRaising
@@ -145,29 +147,30 @@ class FeedsSuccessors(Resolving):
             record.deadly_at = record.deadly_at if record.is_held else 0
 
 
-class ConvictsOnSuspicion(ManagerCore):
+class ConvictsOnSuspicion(EntryHandler):
     """Late is guilty."""
 
-    def _on_fault_effect(self, effect: Effect) -> None:
-        super()._on_fault_effect(effect)
+    def _on_effect(self, sequence: int, effect: Effect, agreed: Entry | Change, now_ms: int) -> None:
+        super()._on_effect(sequence, effect, agreed, now_ms)
         if isinstance(effect, DomainSuspected):
-            self._output.proposals.append(encode_entry(Convicted(effect.domain, 0, "late", self.cell.sequence)))
+            self._core.propose(Convicted(effect.domain, 0, "late", sequence))
 
 
-class GivesUpOnSuspicion(ManagerCore):
+class GivesUpOnSuspicion(EntryHandler):
     """Late is dead."""
 
-    def _on_fault_effect(self, effect: Effect) -> None:
-        super()._on_fault_effect(effect)
+    def _on_effect(self, sequence: int, effect: Effect, agreed: Entry | Change, now_ms: int) -> None:
+        super()._on_effect(sequence, effect, agreed, now_ms)
         if isinstance(effect, DomainSuspected):
-            self._output.proposals.append(encode_entry(Stopped(effect.domain, "late", self.cell.sequence)))
+            self._core.propose(Stopped(effect.domain, "late", sequence))
 
 
-class Forgives(ManagerCore):
+class Forgives(DomainHandler):
     """Notices what no domain may send, and goes on."""
 
-    def _on_misuse(self, domain: DomainId, reason: str) -> None:
-        self._event("domain_misbehaved", domain=domain, reason=reason)
+    def on_misuse(self, domain: DomainId, reason: str, now_ms: int) -> None:
+        """Only log it."""
+        self._core.emit("domain_misbehaved", domain=domain, reason=reason)
 
 
 class Stays(Membership):
@@ -334,15 +337,6 @@ def plan_without_guards(server: SimulatedServer) -> None:
     server.core.cell.__class__ = Unguarded
 
 
-def in_core(planted: type[ManagerCore]) -> Plant:
-    """Plant in the composition itself."""
-
-    def plant(server: SimulatedServer) -> None:
-        server.core.__class__ = planted
-
-    return plant
-
-
 def in_cell(name: str, planted: type[object]) -> Plant:
     """Plant in a part of the cell state, on every server alike."""
 
@@ -395,9 +389,9 @@ FAULT_CANARIES = {
     "feeds-successors": Canary(
         in_part("resolving", FeedsSuccessors), "met one too", lambda options: options.is_poisoned
     ),
-    "convicts-on-suspicion": Canary(in_core(ConvictsOnSuspicion), "no conviction", _is_slow),
-    "gives-up-on-suspicion": Canary(in_core(GivesUpOnSuspicion), "suspicion alone", _is_slow),
-    "forgives": Canary(in_core(Forgives), "liars are", has("frames")),
+    "convicts-on-suspicion": Canary(in_part("entry_handler", ConvictsOnSuspicion), "no conviction", _is_slow),
+    "gives-up-on-suspicion": Canary(in_part("entry_handler", GivesUpOnSuspicion), "suspicion alone", _is_slow),
+    "forgives": Canary(in_part("domain_handler", Forgives), "liars are", has("frames")),
     "stays-without-domains": Canary(
         in_part("membership", Stays), "rest", lambda options: options.domain_faults + options.domain_kills > 2
     ),
