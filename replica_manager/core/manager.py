@@ -285,8 +285,8 @@ class ManagerCore(Components):
         if self.needs_pump:
             self.needs_pump = False
             self._pump()
+            self.answers.flush_votes(self.output)  # votes come from domain frames, which always set `needs_pump`
         output = self.output
-        self.answers.flush_votes(output)
         self.output = CoreOutput()
         if self.rebooting.paused_ms is not None:
             output.replies.clear()

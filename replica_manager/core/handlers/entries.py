@@ -2,7 +2,7 @@
 
 from typing import assert_never
 
-from agreement.paxos.messages import Change, Entry
+from agreement.changes import Change, Entry
 from replica_manager.core.cell.effects import (
     CellRestarted,
     ClientIssued,
