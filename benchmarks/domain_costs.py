@@ -24,7 +24,6 @@ from typing import Any
 import pymysql
 
 from benchmarks.harness.environment import checkout_of, environment, labelled_checkout
-from benchmarks.harness.fault_cell import wait_until
 from benchmarks.harness.load.mix_users import MixUsers
 from benchmarks.harness.native_rubis import DATA_SET, START_TIME_US, NativeRubis, native_rubis
 from benchmarks.harness.process_kinds import Sums, added, cpu_by_kind, difference
@@ -34,6 +33,7 @@ from exec_wrapper.links import Channel, open_link
 from exec_wrapper.protocol.encoding import encode_execute, encode_frame
 from exec_wrapper.protocol.framing import decode_from_wrapper
 from exec_wrapper.protocol.wire import FRAME_BYTES_MAX, Executed, FromWrapper, Hello, OmitUpdates, WrapperHello
+from replica_manager.lab.cell import wait_until
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 BLOCK = 25

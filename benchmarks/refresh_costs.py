@@ -20,9 +20,9 @@ from sqlalchemy import Connection, func, select
 from benchmarks.evaluation.part_figures import GOAL_BATCH
 from benchmarks.evaluation.update_cost import execute_next, running_replica
 from benchmarks.harness.environment import environment
-from benchmarks.harness.fault_cell import Report
 from benchmarks.harness.load.mix_users import MixUsers
 from benchmarks.harness.native_rubis import CACHE_MIB, SEED, NativeRubis, native_rubis
+from benchmarks.harness.report import Report
 from benchmarks.harness.statistics import median_interval
 from exec_wrapper.service_adapter import SequencedUpdate
 from rubis_adapter.adapter import RubisAdapter

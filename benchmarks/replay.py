@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from itertools import takewhile
@@ -22,6 +22,7 @@ from typing import Any
 
 from benchmarks.harness.environment import environment
 from benchmarks.harness.native_rubis import native_rubis
+from benchmarks.harness.report import Report
 from benchmarks.harness.single_domain import (
     DomainFailed,
     DomainSource,
@@ -45,7 +46,6 @@ STATE_CREDIT = 4
 DIFFERENCES_TOLD_MAX = 10
 EXCERPT_BYTES = 40
 TOLD_EVERY_S = 10.0
-Report = Callable[[str], None]
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,6 @@ import math
 import signal
 import socket
 import subprocess
-import sys
 import time
 import urllib.error
 import urllib.request
@@ -18,6 +17,7 @@ from benchmarks.chaos.auction_tokens import DATA_SET, Marker
 from benchmarks.harness.load.tally import Tally
 from benchmarks.harness.load.thread import LoadFailed, LoadThread, Phases
 from images.fault_orders import FaultOrder, http_form, http_read
+from replica_manager.lab.cell import spare_command
 from rubis_adapter.client_emulator.emulated_client import EmulatedClient
 from rubis_adapter.client_emulator.emulation import require_descriptors
 from rubis_adapter.client_emulator.http_client import Done, HttpClient
@@ -73,7 +73,7 @@ class FailoverProxyProcess:
         Raises:
             LoadFailed: it ends, or does not listen in time.
         """
-        command = [sys.executable, "-P", "-m", "replica_manager", "proxy", "-c", str(self._config)]
+        command = spare_command("proxy", "-c", str(self._config))
         command += ["--listen", f"127.0.0.1:{self.port}", "--deadline-s", str(DEADLINE_S)]
         with self._log.open("wb") as log:
             # Its own session: Ctrl-C is for us, and we end it when nobody needs it any more.

@@ -146,7 +146,7 @@ class Injector:
         self._cell.in_server(server, partial(cuts.cut, part.network, part.direction))
         self._later(injected, part.duration_s, partial(self._cell.in_server, server, cuts.heal_partitions))
         address = next(parse_address(one.public_address) for one in self._cell.config.server if one.id == server)
-        if part.network == "public" and not self._cell.in_clients(partial(_answers, address)):
+        if part.network == "public" and not self._cell.among_clients(partial(_answers, address)):
             self._tail.record("public_unreachable", server=f"s{server}")
 
     def _fill(self, injected: Injected, view: CellView) -> None:

@@ -9,15 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.chaos.accounts import Accounts
-from benchmarks.chaos.cell_under_test import (
-    FAULTY_VARIANT,
-    ROUNDING,
-    CellUnderTest,
-    Report,
-    config_text,
-    rounding_servers,
-    wait_for,
-)
+from benchmarks.chaos.cell_under_test import FAULTY_VARIANT, ROUNDING, CellUnderTest, cell_text, rounding_servers
 from benchmarks.chaos.databases import count_key_value
 from benchmarks.chaos.earlier_run import passed_report, schedule_digest
 from benchmarks.chaos.event_tail import EventTail
@@ -29,7 +21,9 @@ from benchmarks.chaos.plot import draw, is_plot_possible
 from benchmarks.chaos.schedule import Schedule, StepPart
 from benchmarks.chaos.verdict import Outcome, report_of, summary_lines
 from benchmarks.harness.environment import commit, environment
+from benchmarks.harness.image_building import build_image
 from benchmarks.harness.load.thread import Load, LoadFailed
+from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.model import KeyValueModel
@@ -37,6 +31,7 @@ from benchmarks.linearizability.recorded import read_history
 from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
 from replica_manager.client.failover_values import Noted
 from replica_manager.config.member_addresses import framed_address
+from replica_manager.lab.cell import wait_for
 from replica_manager.protocol.control_errors import ControlError
 
 POLL_S = 0.1
@@ -96,15 +91,16 @@ def run_chaos(settings: ChaosSettings, report: Report) -> dict[str, Any]:
 
 def _run(settings: ChaosSettings, report: Report) -> dict[str, Any]:
     head = environment()
-    config = replace_cell(settings.directory, config_text(settings.schedule, settings.images), report)
+    config = replace_cell(settings.directory, cell_text(settings.schedule, settings.images), report)
     cell = CellUnderTest(settings.schedule, config)
     try:
+        cell.down(report, purge=True)
         cell.up(report)
         cell.keep_one_rounding(report)
         document = head | _Run(settings, cell, report).execute()
     finally:
         report("removing the cell")
-        cell.down(report)
+        cell.down(report, purge=True)
     document["load_average_after"] = environment()["load_average"]
     document["commit_after"] = commit()
     return document
@@ -113,15 +109,10 @@ def _run(settings: ChaosSettings, report: Report) -> dict[str, Any]:
 def _build_images(settings: ChaosSettings, report: Report) -> None:
     if settings.schedule.cell.driver == "subprocess":
         return
-    from images.build import build
-    from images.catalog import Catalog
-    from replica_manager.cli.image import ProgressLine
-
     names = [FAULTY_VARIANT[settings.schedule.cell.service]]
     names += [ROUNDING] if rounding_servers(settings.schedule) else []
     for name in names:
-        report(f"image {name}: building what is missing")
-        build(name, Catalog(settings.images), ProgressLine().show)
+        build_image(name, settings.images, report)
 
 
 def _conclude(settings: ChaosSettings, document: dict[str, Any]) -> dict[str, Any]:

@@ -15,21 +15,16 @@ from pathlib import Path
 from typing import Any, Literal
 
 from benchmarks.demo.session_window import Moment, look_now, window_figures
+from benchmarks.harness.cell import DATA_SET_START_US
 from benchmarks.harness.environment import environment
 from benchmarks.harness.image_building import build_image
 from benchmarks.harness.machine_traces import left_behind, machine_traces
+from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.sites import demo_site
 from benchmarks.sites.users import UserSettings, run_users
 from replica_manager.admin.checkpoint import take_checkpoint
-from replica_manager.admin.event_reader import EventQuery, read_events
-from replica_manager.config.address_plan import namespace_name
-from replica_manager.config.schema import Config
-from replica_manager.lab.down import take_down_whole
-from replica_manager.lab.network import namespaces
-from replica_manager.lab.network.cell_network import network_of
-from replica_manager.lab.up import bring_up
-from replica_manager.protocol.addresses import parse_address
+from replica_manager.lab.cell import LocalCell
 from replica_manager.records.events.alarms import alarm_of
 from replica_manager.system.event_loop import run as run_event_loop
 from replica_manager.system.host_load import slowdown
@@ -38,10 +33,7 @@ from rubis_adapter.client_emulator.settings import DEFAULT_TIMEOUT_S, EmulatorSe
 
 RUBIS = "rubis"
 IMAGE = "rubis-mariadb"
-DATA_SET_START_US = 1_700_000_000_000_000
-"""When the image's data set begins: auctions end one to seven days later."""
 CHECKPOINT_TIMEOUT_S = 600.0
-EVENTS_MAX = 1000
 POLL_S = 0.2
 USERS_TIMEOUT_S = 5.0
 """For the users to go when the demo is interrupted; they look up once a second."""
@@ -52,7 +44,6 @@ SESSION_S_MAX = 1800.0
 """A session with too few writes is repeated for longer, up to this length."""
 DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "groups of child processes"}
 """What the drivers make, in words."""
-Report = Callable[[str], None]
 
 _CELL_FILE = """# Made by `spare demo`; `spare cell down -c` this file removes everything after a crash of the command.
 [cell]
@@ -124,15 +115,14 @@ def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
 
 
 def _run(settings: DemoSettings, image: str, report: Report) -> dict[str, Any]:
-    config = replace_cell(settings.directory, _cell_text(settings, image), report)
-    network = network_of(config)
+    cell = LocalCell(replace_cell(settings.directory, _cell_text(settings, image), report))
     traces = machine_traces(str(settings.directory), settings.cell_name)
     try:
-        bring_up(config, network, report)
-        document = _serve(settings, config, report)
+        cell.up(report)
+        document = _serve(settings, cell, report)
     finally:
         report("stopping the cell")
-        take_down_whole(config, network, report)
+        cell.down(report)
     document["left_behind"] = left_behind(traces, machine_traces(str(settings.directory), settings.cell_name))
     return document
 
@@ -158,25 +148,25 @@ def _cell_text(settings: DemoSettings, image: str) -> str:
 # -- under load ------------------------------------------------------------------------------------------------
 
 
-def _serve(settings: DemoSettings, config: Config, report: Report) -> dict[str, Any]:
+def _serve(settings: DemoSettings, cell: LocalCell, report: Report) -> dict[str, Any]:
     before = environment()
-    first = take_checkpoint(config, CHECKPOINT_TIMEOUT_S)
+    first = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
     report(f"checkpoint at {first.point}: {'all databases equal' if first.is_equal else 'DATABASES DIFFER'}")
-    emulation, window = _run_load(settings, config, report)
+    emulation, window = _run_load(settings, cell, report)
     while needs_longer_session(settings, emulation | window):
         # New users are named after the seed, and a name can be registered only once.
         factor = max(2.0, 1.3 * WRITES_MIN / emulation["modifying_requests"])
         settings = replace(settings, session_s=min(SESSION_S_MAX, factor * settings.session_s), seed=settings.seed + 1)
         report(f"this machine is busy and served too few writes; repeating with {settings.session_s:.0f} s")
-        emulation, window = _run_load(settings, config, report)
-    last = take_checkpoint(config, CHECKPOINT_TIMEOUT_S)
+        emulation, window = _run_load(settings, cell, report)
+    last = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
     report(f"checkpoint at {last.point}: {'all databases equal' if last.is_equal else 'DATABASES DIFFER'}")
     return {
         **before,
         **emulation,
         **window,
         "service": settings.service,
-        **_faults(config),
+        **_faults(cell),
         "replica_state_digests": dict(last.digests),
         "replica_state_digests_at_start": dict(first.digests),
         "checkpoints": [first.point, last.point],
@@ -194,11 +184,9 @@ def needs_longer_session(settings: DemoSettings, figures: dict[str, Any]) -> boo
     return bool(is_short and figures["modifying_requests"] > 0 and figures["failed_requests"] == 0)
 
 
-def _faults(config: Config) -> dict[str, list[str]]:
+def _faults(cell: LocalCell) -> dict[str, list[str]]:
     """Return the domains that were proven faulty, and the requests on which replicas disagreed."""
-    servers = [server.id for server in config.server]
-    changes = read_events(config, servers, EventQuery(EVENTS_MAX, ["role_changed"]))
-    disputes = read_events(config, servers, EventQuery(EVENTS_MAX, ["request_disputed"]))
+    changes, disputes = cell.events("role_changed"), cell.events("request_disputed")
     return {
         "convictions": sorted({event["data"]["domain"] for event in changes if alarm_of(event["kind"], event["data"])}),
         "disputed_requests": list({event["data"]["sequence"]: event["text"] for event in disputes}.values()),
@@ -237,14 +225,13 @@ class _Phases:
             )
 
 
-def _run_load(settings: DemoSettings, config: Config, report: Report) -> tuple[dict[str, Any], dict[str, Any]]:
+def _run_load(settings: DemoSettings, cell: LocalCell, report: Report) -> tuple[dict[str, Any], dict[str, Any]]:
     phases = _Phases(report)
     outcome: dict[str, Any] = {}
 
     def emulate() -> None:
         try:
-            place = namespace_name(config.cell.name, "clients")
-            outcome["report"] = namespaces.call_in(place, lambda: _emulate(settings, config, phases.hear))
+            outcome["report"] = cell.among_clients(lambda: _emulate(settings, cell, phases.hear))
         except _Abandoned:
             pass
         finally:
@@ -254,8 +241,8 @@ def _run_load(settings: DemoSettings, config: Config, report: Report) -> tuple[d
     thread = threading.Thread(target=emulate, name="emulated-users", daemon=True)
     thread.start()
     try:
-        began = _look_after(phases.session_began, config)
-        ended = _look_after(phases.session_ended, config)
+        began = _look_after(phases.session_began, cell)
+        ended = _look_after(phases.session_ended, cell)
         while thread.is_alive():
             thread.join(POLL_S)
     except BaseException:
@@ -268,8 +255,8 @@ def _run_load(settings: DemoSettings, config: Config, report: Report) -> tuple[d
     return outcome["report"], window_figures(began, ended)
 
 
-def _emulate(settings: DemoSettings, config: Config, hear: Callable[[Progress], None]) -> dict[str, Any]:
-    addresses = tuple(parse_address(server.public_address) for server in config.server)
+def _emulate(settings: DemoSettings, cell: LocalCell, hear: Callable[[Progress], None]) -> dict[str, Any]:
+    addresses = tuple(cell.client_addresses)
     if settings.service != RUBIS:
         users = UserSettings(
             settings.service, addresses, settings.clients, settings.session_s, settings.think_time_scale, settings.seed
@@ -288,10 +275,10 @@ def _emulate(settings: DemoSettings, config: Config, hear: Callable[[Progress], 
     return run_event_loop(run_emulation(emulator, hear)).to_json()
 
 
-def _look_after(event: threading.Event, config: Config) -> Moment:
+def _look_after(event: threading.Event, cell: LocalCell) -> Moment:
     while not event.wait(POLL_S):
         pass
-    return look_now(config)
+    return look_now(cell)
 
 
 # -- the conclusion --------------------------------------------------------------------------------------------

@@ -4,9 +4,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from replica_manager.admin.control_client import ControlClient
-from replica_manager.config.paths import CellPaths
-from replica_manager.config.schema import Config
+from replica_manager.lab.cell import LocalCell, own_domains
 
 OBSERVATION_AGE_S = 1.2
 """Managers ask the hypervisor once a second: after this long their answer is of now."""
@@ -22,22 +20,13 @@ class Moment:
     @property
     def domains(self) -> dict[str, dict[str, Any]]:
         """What each server says of its own domains."""
-        return {
-            row["domain"]: row
-            for status in self.statuses
-            for row in status["domains"]
-            if row["server"] == status["server"]
-        }
+        return own_domains(self.statuses)
 
 
-def look_now(config: Config) -> Moment:
+def look_now(cell: LocalCell) -> Moment:
     """Ask every server."""
     time.sleep(OBSERVATION_AGE_S)
-    paths = CellPaths.of(config)
-    statuses = []
-    for server in config.server:
-        with ControlClient(paths.control_socket(server.id), 30.0) as client:
-            statuses.append(client.call("status"))
+    statuses = cell.statuses()
     return Moment(time.monotonic(), tuple(statuses))
 
 

@@ -16,9 +16,9 @@ from benchmarks.evaluation.services import Service
 from benchmarks.evaluation.system import Bytes
 from benchmarks.harness.cell import directory_mark
 from benchmarks.harness.environment import PROJECT
-from benchmarks.harness.fault_cell import NotInTime
 from benchmarks.harness.usage import traffic_beside
 from replica_manager.hypervisor.console import last_words
+from replica_manager.lab.cell import NotInTime
 from replica_manager.lab.network import namespaces
 from replica_manager.protocol.addresses import Address
 

@@ -1,49 +1,38 @@
 """Cells of every mode as systems that are measured."""
 
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.meter import Component
 from benchmarks.evaluation.samples import Refresh
 from benchmarks.evaluation.system import Bytes
-from benchmarks.harness.fault_cell import FaultCell, wait_until
+from benchmarks.harness.cell import MeasuredCell
 from benchmarks.harness.usage import Traffic, traffic_beside
-from replica_manager.config.paths import CellPaths
+from replica_manager.lab.cell import wait_until
 from replica_manager.lab.network.topology import PRIVATE, PUBLIC
 from replica_manager.protocol.addresses import Address
-from replica_manager.protocol.control_errors import ControlError
-from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.records.processes import ProcessRecord
 
 ResultT = TypeVar("ResultT")
 READY_TIMEOUT_S = 600.0
 """Somebody may have been suspected under load: a fresh domain with the small data set was seen to take six minutes."""
-GONE = ("retired", "left")
 _CARD_SUFFIX = "-card"
 
 
 class CellSystem:
     """A cell of any mode.  Implements `System`."""
 
-    def __init__(self, key: SystemKey, cell: FaultCell) -> None:
+    def __init__(self, key: SystemKey, cell: MeasuredCell) -> None:
         """Look at a running cell."""
         self.key = key
         self._cell = cell
-        self._paths = CellPaths.of(cell.config)
 
     @property
-    def cell(self) -> FaultCell:
+    def cell(self) -> MeasuredCell:
         """The cell itself, for what only cells can do."""
         return self._cell
-
-    def counters(self) -> dict[str, float]:
-        """Return what managers have counted so far: sums over all servers."""
-        sums: Counter[str] = Counter()
-        for status in self._cell.statuses():
-            sums.update(status["counters"])
-        return dict(sums)
 
     @property
     def addresses(self) -> list[Address]:
@@ -56,11 +45,11 @@ class CellSystem:
 
     def components(self) -> list[Component]:
         """See `System`."""
-        found = [_member(record) for record in self._records()]
+        found = [_member(record) for record in self._cell.records()]
         for name, row in sorted(self._cell.rows().items()):
             # Without a process it has just ended, or is about to boot.
             with suppress(LookupError):
-                if row["role"] not in GONE:
+                if row["role"] != "retired":
                     pid = self._cell.domain_process(name).pid
                     found.append(Component(name, row["role"], row["server"], pid, is_family=True))
         return found
@@ -72,7 +61,7 @@ class CellSystem:
             return Bytes(None, sent)
         public: dict[str, int] = {}
         private: dict[str, int] = {}
-        for record in self._records():
+        for record in self._cell.records():
             name = _member(record).name
             cards = {card.removesuffix(_CARD_SUFFIX): both for card, both in _cards(record).items()}
             if PRIVATE in cards:
@@ -92,20 +81,7 @@ class CellSystem:
 
     def wait_until_ready(self) -> None:
         """See `System`."""
-        wait_until(self._is_ready, f"{self.key.key} serves with all its domains", READY_TIMEOUT_S)
-
-    def _is_ready(self) -> bool:
-        try:
-            statuses = self._cell.statuses()
-        except ControlError:
-            return False
-        roles = ("active", "passive") if self.key.mode == "spare" else ("active",)
-        wanted = sorted((server.id, role) for server in self._cell.config.server for role in roles)
-        own = sorted((row["server"], row["role"]) for s in statuses for row in s["domains"] if _is_own(row, s))
-        return own == wanted and all(status["state"] == "serving" for status in statuses)
-
-    def _records(self) -> Sequence[ProcessRecord]:
-        return ProcessRecords(self._paths.processes).read()
+        wait_until(self._cell.is_whole, f"{self.key.key} serves with all its domains", READY_TIMEOUT_S)
 
 
 def _member(record: ProcessRecord) -> Component:
@@ -119,7 +95,3 @@ def _cards(record: ProcessRecord) -> dict[str, Traffic]:
     found = traffic_beside(record.identity.pid)
     wanted = (PUBLIC, PRIVATE) if record.kind == "witness" else (PUBLIC + _CARD_SUFFIX, PRIVATE + _CARD_SUFFIX)
     return {name: both for name, both in found.items() if name in wanted}
-
-
-def _is_own(row: dict[str, Any], status: dict[str, Any]) -> bool:
-    return bool(row["server"] == status["server"] and row["role"] not in GONE)

@@ -9,7 +9,7 @@ from benchmarks.evaluation.load_run import MARGIN_S, LoadProcess
 from benchmarks.evaluation.matrix import GROWTH_RAMP_S, GrowthWork
 from benchmarks.evaluation.meter import Component, Meter, load_average
 from benchmarks.evaluation.samples import GrowthSample, StateSample
-from benchmarks.harness.fault_cell import Report
+from benchmarks.harness.report import Report
 from benchmarks.recovery.large_state import fill
 from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 
@@ -34,10 +34,10 @@ def measure_growth(system: CellSystem, work: GrowthWork) -> GrowthSample:
     command += ["--clients", str(work.clients), "--warm-up-s", str(GROWTH_RAMP_S), "--session-s", str(work.session_s)]
     command += ["--payload-bytes", str(work.payload_bytes), "--update-bytes", str(work.update_bytes), "--wait"]
     with LoadProcess(system, command, GROWTH_RAMP_S + work.session_s + MARGIN_S, tells_ready=True) as load:
-        counted = system.counters()
+        counted = system.cell.counters()
         with Meter(managing(system)) as meter:
             clients = load.run()
-        counted = {name: value - counted[name] for name, value in system.counters().items()}
+        counted = {name: value - counted[name] for name, value in system.cell.counters().items()}
     return GrowthSample(
         f=work.system.f,
         payload_bytes=work.payload_bytes,
@@ -112,4 +112,4 @@ def _idle_bytes_per_s(system: CellSystem) -> float:
 
 
 def _peer_bytes(system: CellSystem) -> float:
-    return system.counters()["peer_bytes_sent"]
+    return system.cell.counters()["peer_bytes_sent"]

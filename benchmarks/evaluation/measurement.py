@@ -13,12 +13,13 @@ from typing import Any, Protocol
 from benchmarks.evaluation.matrix import Point, Stage
 from benchmarks.evaluation.samples import FAILURE, Failure
 from benchmarks.faults.clients import RequestFailed
-from benchmarks.harness.fault_cell import NotInTime, Report
 from benchmarks.harness.journal import Journal
 from benchmarks.harness.load import thread as load_thread
 from benchmarks.harness.load.process import LoadFailed
+from benchmarks.harness.report import Report
 from benchmarks.harness.single_domain import DomainFailed
 from replica_manager.hypervisor.interface import HypervisorError
+from replica_manager.lab.cell import NotInTime
 from replica_manager.protocol.control_errors import ControlError
 from rubis_adapter.errors import ServiceFailed
 

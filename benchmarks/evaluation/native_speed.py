@@ -4,8 +4,8 @@ import asyncio
 from pathlib import Path
 
 from benchmarks.harness.cell import KEY_VALUE, Driver
-from benchmarks.harness.fault_cell import Report
 from benchmarks.harness.image_building import build_image
+from benchmarks.harness.report import Report
 from images.catalog import Catalog
 from replica_manager.hypervisor.libvirt_selection import acceleration_chooser
 from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice

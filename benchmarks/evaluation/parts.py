@@ -7,7 +7,7 @@ from benchmarks.evaluation.matrix import CrashWork, LatencyWork, RecoveryWork
 from benchmarks.evaluation.profile import Profile
 from benchmarks.faults.run import FaultBenchmark, FaultSettings
 from benchmarks.faults.throughput import ThroughputSettings
-from benchmarks.harness.fault_cell import Report
+from benchmarks.harness.report import Report
 from benchmarks.recovery.run import RecoveryBenchmark, RecoverySettings
 from benchmarks.recovery.session import SessionSettings
 

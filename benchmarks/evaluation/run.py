@@ -16,11 +16,10 @@ from benchmarks.evaluation.samples import RUN
 from benchmarks.evaluation.systems import Place, may_make_networks, remove_all_systems
 from benchmarks.evaluation.tables import report_text
 from benchmarks.faults.plots import can_plot
-from benchmarks.harness.environment import commit, environment, is_on_real_disk
-from benchmarks.harness.fault_cell import Report
+from benchmarks.harness.environment import commit, environment, require_real_disk
 from benchmarks.harness.journal import Journal
+from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import DATABASES
-from benchmarks.null.run import NotOnDisk
 
 
 @dataclass(frozen=True)
@@ -63,8 +62,7 @@ class Evaluation:
         """
         directory, profile = self._settings.directory, self._settings.profile
         for written in (directory, DATABASES):
-            if not is_on_real_disk(written):
-                raise NotOnDisk(f"{written} is in memory: writes would cost nothing")
+            require_real_disk(written)
         place = Place(directory / "cells", self._settings.images, profile.driver, may_make_networks())
         header = {"commit": self._commit, "settings": asdict(profile)}
         with Journal(directory, header, is_fresh=self._settings.is_fresh, commit_now=commit) as journal:

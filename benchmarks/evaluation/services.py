@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Protocol
 
 from benchmarks.harness.cell import KEY_VALUE, Driver, MeasuredService
-from benchmarks.harness.fault_cell import Report
 from benchmarks.harness.image_building import build_image
 from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis, native_rubis
+from benchmarks.harness.report import Report
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 BARE = (sys.executable, "-m", "benchmarks.harness.bare_service", "--until-stdin-closes")

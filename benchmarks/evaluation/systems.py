@@ -13,7 +13,7 @@ from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.services import Service
 from benchmarks.evaluation.system import System
 from benchmarks.harness.cell import Driver, MeasuredPlan, measured_cell
-from benchmarks.harness.fault_cell import FaultCell, Report
+from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import remove_run
 
 
@@ -90,6 +90,6 @@ def _started(key: SystemKey, service: Service, place: Place, directory: Path) ->
         stall_start_ms=place.stall_start_ms,
     )
     with measured_cell(measured, lambda _: None) as cell:
-        system = CellSystem(key, FaultCell(cell.config))
+        system = CellSystem(key, cell)
         system.wait_until_ready()
         yield system

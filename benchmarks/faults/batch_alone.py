@@ -12,8 +12,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.chaos.cell_under_test import DATA_SET_START_US
 from benchmarks.faults.services import FaultService
+from benchmarks.harness.cell import DATA_SET_START_US
 from benchmarks.harness.single_domain import DomainFailed, DomainSource, FreshDomain, fresh_domain
 from exec_wrapper.protocol.wire import Applied, ApplyUpdates, Execute, Executed
 

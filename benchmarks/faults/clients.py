@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self, TypeVar
 
-from benchmarks.harness.fault_cell import FaultCell
+from benchmarks.harness.cell import MeasuredCell
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.identifiers import ClientId
@@ -66,7 +66,7 @@ class Pending:
 class CellClients:
     """A client of every server, on the clients' network; a context manager."""
 
-    def __init__(self, cell: FaultCell) -> None:
+    def __init__(self, cell: MeasuredCell) -> None:
         """Nothing is connected before `with`."""
         self._cell = cell
         self._loop = asyncio.new_event_loop()

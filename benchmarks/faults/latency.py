@@ -16,8 +16,11 @@ from typing import Any, Literal
 from benchmarks.faults.clients import Answer, CellClients, RequestFailed
 from benchmarks.faults.services import SERVICES, ServiceName
 from benchmarks.faults.timeline import Request, Timeline, breakdown, percentile, timeline_of
-from benchmarks.harness.fault_cell import FaultCell, NotInTime, Report, kill, wait_until
+from benchmarks.harness.cell import MeasuredCell
+from benchmarks.harness.report import Report
 from images.fault_orders import FaultKind, FaultOrder
+from replica_manager.lab.cell import NotInTime, wait_until
+from replica_manager.lab.cleanup import kill_at_once
 
 Fault = Literal["lie", "kill"]
 SUSPENDED_S = 1.5
@@ -83,7 +86,7 @@ class LatencyRun:
     """Faults of one kind in one cell."""
 
     def __init__(
-        self, cell: FaultCell, clients: CellClients, service: ServiceName, updates_max: int, passive_mode: str
+        self, cell: MeasuredCell, clients: CellClients, service: ServiceName, updates_max: int, passive_mode: str
     ) -> None:
         """Measure in `cell`, whose `U_max` is `updates_max`."""
         self._service = SERVICES[service]
@@ -191,7 +194,7 @@ class LatencyRun:
         self._clients.ask(server, self._order(victim, FaultKind.HANG))
         pending = self._clients.begin(server, self._write())
         time.sleep(KILL_AFTER_S)
-        kill([process])
+        kill_at_once([process])
         return pending.result()
 
 

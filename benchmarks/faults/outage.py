@@ -12,9 +12,12 @@ import time
 from collections.abc import Callable
 from typing import Any, Literal
 
-from benchmarks.harness.fault_cell import FaultCell, NotInTime, Report, kill
+from benchmarks.harness.cell import MeasuredCell
 from benchmarks.harness.load.process import LoadProcess, LoadResult, longest_gap_ms
+from benchmarks.harness.report import Report
 from replica_manager.config.address_plan import namespace_name
+from replica_manager.lab.cell import NotInTime
+from replica_manager.lab.cleanup import kill_at_once
 from replica_manager.system.processes import send
 
 Outage = Literal["killed", "frozen", "cut"]
@@ -25,7 +28,7 @@ AFTER_S = 20.0
 PRIVATE_LINK = "private"
 
 
-def measure_outage(cell: FaultCell, kind: Outage, server: int, report: Report) -> dict[str, Any]:
+def measure_outage(cell: MeasuredCell, kind: Outage, server: int, report: Report) -> dict[str, Any]:
     """Return what clients saw, or why it is not known; `server` fails, and is mended afterwards."""
     row: dict[str, Any] = {"outage": kind, "server": server}
     try:
@@ -38,7 +41,7 @@ def measure_outage(cell: FaultCell, kind: Outage, server: int, report: Report) -
     return row
 
 
-def _strike(cell: FaultCell, kind: Outage, server: int, report: Report) -> dict[str, Any]:
+def _strike(cell: MeasuredCell, kind: Outage, server: int, report: Report) -> dict[str, Any]:
     strike, heal_partitions = _means(cell, kind, server)
     was_leader = cell.leader() == server
     with LoadProcess(cell, CLIENTS, RATE_RPS, BEFORE_S + AFTER_S) as load:
@@ -58,11 +61,12 @@ def _strike(cell: FaultCell, kind: Outage, server: int, report: Report) -> dict[
     return row
 
 
-def _means(cell: FaultCell, kind: Outage, server: int) -> tuple[Callable[[], object], Callable[[], object]]:
+def _means(cell: MeasuredCell, kind: Outage, server: int) -> tuple[Callable[[], object], Callable[[], object]]:
     """Return what hurts the server, and what ends that."""
     if kind == "killed":
-        victims = cell.server_processes(server)
-        return lambda: kill(victims), lambda: cell.restart_server(server)
+        own = [row["domain"] for row in cell.status(server)["domains"] if row["server"] == server]
+        victims = [cell.manager_process(server), *map(cell.domain_process, own)]
+        return lambda: kill_at_once(victims), lambda: cell.start_member("server", server)
     if kind == "frozen":
         manager = cell.manager_process(server)
         return lambda: send(manager, signal.SIGSTOP), lambda: send(manager, signal.SIGCONT)

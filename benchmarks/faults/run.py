@@ -21,21 +21,23 @@ from benchmarks.faults.clients import CellClients
 from benchmarks.faults.latency import Fault, LatencyRun, worst_medians
 from benchmarks.faults.outage import Outage, measure_outage
 from benchmarks.faults.plots import can_plot, plot_report
-from benchmarks.faults.services import SERVICES, ServiceName
+from benchmarks.faults.services import FAULTY_COMMAND, SERVICES, ServiceName
 from benchmarks.faults.throughput import SHARE_WANTED, ThroughputSettings, measure_throughput
 from benchmarks.faults.wake_up import measure_wake_up
+from benchmarks.harness.cell import Driver, MeasuredCell, MeasuredPlan, PassiveMode, measured_cell
 from benchmarks.harness.environment import environment
-from benchmarks.harness.fault_cell import CellPlan, Driver, FaultCell, Report, fault_cell
 from benchmarks.harness.image_building import build_image
+from benchmarks.harness.report import Report
 from benchmarks.harness.single_domain import DomainSource, MachineSource, ProcessSource
 
-PassiveMode = Literal["suspended", "running"]
 Part = Literal["wake-up", "latency", "throughput", "outage"]
 PARTS: tuple[Part, ...] = ("wake-up", "latency", "throughput", "outage")
 BAR_UPDATES = 100
 LATENCY_BARS_MS = {"suspended": 60.0, "running": 40.0}
 BAR_RECOVERED_MS = 1000
 BAR_WAKE_UP_MS = 5.0
+STALL_START_MS = 250
+"""The least time by which a domain must lag behind another one before it is suspected."""
 
 
 @dataclass(frozen=True)
@@ -119,19 +121,8 @@ class FaultBenchmark:
 
     def _cell(
         self, mode: PassiveMode = "suspended", size: int = BAR_UPDATES, service: ServiceName = "key-value"
-    ) -> AbstractContextManager[FaultCell]:
-        settings = self._settings
-        wanted = SERVICES[service]
-        plan = CellPlan(
-            settings.directory,
-            settings.images,
-            settings.driver,
-            size,
-            mode,
-            image=wanted.image,
-            settings=wanted.settings,
-        )
-        return fault_cell(plan, self._report)
+    ) -> AbstractContextManager[MeasuredCell]:
+        return measured_cell(cell_plan(self._settings, service, mode, size), self._report)
 
     def _batches_alone(self, service: ServiceName) -> None:
         settings = self._settings
@@ -144,7 +135,7 @@ class FaultBenchmark:
     def _sound_domain(self, service: ServiceName) -> DomainSource:
         settings = self._settings
         if settings.driver == "subprocess":
-            return ProcessSource(CellPlan(settings.directory, settings.images, settings.driver).command)
+            return ProcessSource(FAULTY_COMMAND)
         return MachineSource(SERVICES[service].sound_image, settings.images, settings.driver)
 
     def _latency(self, service: ServiceName, mode: PassiveMode, size: int) -> None:
@@ -183,6 +174,21 @@ class FaultBenchmark:
             return
         self.document["plots"] = [str(file) for file in plot_report(self.document, self._settings.directory)]
         self._write()
+
+
+def cell_plan(settings: FaultSettings, service: ServiceName, mode: PassiveMode, size: int) -> MeasuredPlan:
+    """Return the plan of a cell whose domains misbehave on command; `size` is `U_max`."""
+    return MeasuredPlan(
+        settings.directory,
+        driver=settings.driver,
+        service=SERVICES[service].measured,
+        images=settings.images,
+        name="faults",
+        refresh_updates_max=size,
+        stall_start_ms=STALL_START_MS,
+        passive_mode=mode,
+        is_supervised=True,
+    )
 
 
 def _possible(settings: FaultSettings) -> tuple[Outage, ...]:

@@ -6,13 +6,15 @@ from typing import Literal
 
 from benchmarks.chaos.auction_load import COMMENT_PAGE
 from benchmarks.chaos.auction_tokens import DATA_SET
-from benchmarks.chaos.cell_under_test import DATA_SET_START_US, FAULTY_VARIANT
+from benchmarks.chaos.cell_under_test import FAULTY_VARIANT
+from benchmarks.harness.cell import DATA_SET_START_US, KEY_VALUE_PROGRAM, MeasuredService
 from exec_wrapper.examples.key_value_commands import OK, encode_set
-from images.fault_orders import FaultOrder, http_form, http_read, key_value_read
+from images.fault_orders import FaultOrder, http_form, http_read, key_value_read, treacherous_command
 
 ServiceName = Literal["key-value", "rubis"]
 KEYS = 64
 VALUE_BYTES = 100
+FAULTY_COMMAND = (*treacherous_command(*KEY_VALUE_PROGRAM),)
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,11 @@ class FaultService:
     def sound_image(self) -> str:
         """The image without the layer that obeys."""
         return self.image.partition("+")[0]
+
+    @property
+    def measured(self) -> MeasuredService:
+        """What the domains of a cell run. Child processes always run the key-value service."""
+        return MeasuredService("framed", FAULTY_COMMAND, self.image, self.settings, injects_faults=True)
 
 
 def _set(number: int) -> bytes:

@@ -9,7 +9,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.harness.fault_cell import FaultCell, Report, kill
+from benchmarks.harness.cell import MeasuredCell
 from benchmarks.harness.load.process import (
     LoadProcess,
     LoadResult,
@@ -18,6 +18,8 @@ from benchmarks.harness.load.process import (
     per_second,
     recovered_ms,
 )
+from benchmarks.harness.report import Report
+from replica_manager.lab.cleanup import kill_at_once
 
 SHARE_WANTED = 0.8
 EDGE_S = 1
@@ -35,7 +37,7 @@ class ThroughputSettings:
     rounds: int = 3
 
 
-def measure_throughput(cell: FaultCell, settings: ThroughputSettings, report: Report) -> dict[str, Any]:
+def measure_throughput(cell: MeasuredCell, settings: ThroughputSettings, report: Report) -> dict[str, Any]:
     """Return `saturation_rps`, `load_rps` and all runs as plain values.
 
     Raises:
@@ -59,7 +61,7 @@ def measure_throughput(cell: FaultCell, settings: ThroughputSettings, report: Re
     return {"saturation_rps": saturation_rps, "load_rps": load_rps, "runs": runs}
 
 
-def _saturation_rps(cell: FaultCell, settings: ThroughputSettings) -> float:
+def _saturation_rps(cell: MeasuredCell, settings: ThroughputSettings) -> float:
     with LoadProcess(cell, settings.clients, 0, settings.saturation_s + EDGE_S) as load:
         replied_us = load.result().replied_us
     if not replied_us:
@@ -68,7 +70,7 @@ def _saturation_rps(cell: FaultCell, settings: ThroughputSettings) -> float:
     return round(counted / max(0.001, (replied_us[-1] - replied_us[0]) / 1e6 - EDGE_S), 1)
 
 
-def _crash_run(cell: FaultCell, settings: ThroughputSettings, rate_rps: float, server: int) -> dict[str, Any]:
+def _crash_run(cell: MeasuredCell, settings: ThroughputSettings, rate_rps: float, server: int) -> dict[str, Any]:
     cell.wait_until_whole()
     victim = cell.domain(server, "active")
     process = cell.domain_process(victim)
@@ -76,7 +78,7 @@ def _crash_run(cell: FaultCell, settings: ThroughputSettings, rate_rps: float, s
     with LoadProcess(cell, settings.clients, rate_rps, before_s + settings.after_s) as load:
         time.sleep(before_s)  # a length of time is what is measured here
         crash_us = time.time_ns() // 1000
-        kill([process])
+        kill_at_once([process])
         result = load.result()
     return {"victim": victim, **crash_figures(result, crash_us, settings.before_s, settings.after_s)}
 

@@ -1,4 +1,4 @@
-"""What every report says about where it was made."""
+"""Where a benchmark runs: the code and the machine that a report names, and how child processes are started."""
 
 import argparse
 import hashlib
@@ -6,12 +6,36 @@ import os
 import platform
 import subprocess
 import sys
+from contextlib import suppress
+from importlib.metadata import PackageNotFoundError
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.usage import stolen_share, stolen_ticks
+from replica_manager.system.clock import SystemClock
+from replica_manager.system.release import release
+
 UNKNOWN = "unknown"
-"""The commit outside of a checkout, or where git refuses to tell."""
+"""The `commit` of code that is neither a checkout nor installed."""
 PROJECT = Path(__file__).resolve().parents[2]
+"""The directory that contains the packages: a checkout, or `site-packages`."""
+PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter")
+
+
+class NotOnDisk(Exception):
+    """Raised when a benchmark would write to a file system in memory, where writes and syncs cost nothing."""
+
+    hint = "choose a directory on a disk with --directory"
+
+
+def python_command(module: str, *arguments: str) -> list[str]:
+    """Return the command line that runs a module with this interpreter, whatever the working directory contains."""
+    return [sys.executable, "-P", "-m", module, *arguments]
+
+
+def now_us() -> int:
+    """Return the wall clock in microseconds since 1970: the clock of the events of every server on this machine."""
+    return SystemClock().wall_us()
 
 
 def environment() -> dict[str, Any]:
@@ -23,7 +47,7 @@ def environment() -> dict[str, Any]:
         "cpu_count": os.cpu_count(),
         "python": platform.python_version(),
         "kernel": platform.release(),
-        "steal_percent": steal_percent(),
+        "steal_percent": stolen_share((0, 0), stolen_ticks()),
     }
 
 
@@ -49,36 +73,46 @@ def labelled_checkout(label: str) -> str:
 
 
 def commit(project: Path = PROJECT) -> str:
-    """Return the commit of a checkout; `unknown` outside of one.
+    """Return what identifies the code in `project`: the commit of a checkout, otherwise the installed version.
 
-    If files differ from it, `+` and a mark of the difference follow: what was measured with one change must not be
-    taken for what was measured with another.  Modules that git does not know yet count, for they are imported too.
+    A run resumes from earlier samples only if this value is the same. So a checkout with changes, including modules
+    that git does not track yet, gets `+` and a digest of the changes. A version always gets `+` and a digest of the
+    modules, because many development builds share one version.
     """
+    # Without this test, git would name the repository that happens to contain the virtual environment.
+    if (project / ".git").exists():
+        with suppress(OSError, subprocess.CalledProcessError):
+            return _checkout_commit(project)
     try:
-        head = _git(project, "rev-parse", "--short=12", "HEAD").decode().strip()
-        difference = _git(project, "diff", "HEAD", "--binary", "--no-ext-diff", "--no-color")
-        for name in _git(project, "ls-files", "--others", "--exclude-standard", "-z", "--", "*.py").split(b"\0")[:-1]:
-            difference += name + b"\0" + (project / os.fsdecode(name)).read_bytes()
-    except (OSError, subprocess.CalledProcessError):
+        version = release()
+    except PackageNotFoundError:
         return UNKNOWN
-    return f"{head}+{hashlib.sha256(difference).hexdigest()[:8]}" if difference else head
+    modules = sorted(path for package in PACKAGES for path in (project / package).rglob("*.py"))
+    return f"{version}+{_digest(b''.join(path.read_bytes() for path in modules))}"
+
+
+def _checkout_commit(project: Path) -> str:
+    head = _git(project, "rev-parse", "--short=12", "HEAD").decode().strip()
+    difference = _git(project, "diff", "HEAD", "--binary", "--no-ext-diff", "--no-color")
+    for name in _git(project, "ls-files", "--others", "--exclude-standard", "-z", "--", "*.py").split(b"\0")[:-1]:
+        difference += name + b"\0" + (project / os.fsdecode(name)).read_bytes()
+    return f"{head}+{_digest(difference)}" if difference else head
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:8]
 
 
 def _git(project: Path, *words: str) -> bytes:
     return subprocess.run(["git", *words], cwd=project, capture_output=True, check=True).stdout
 
 
-def steal_percent() -> float:
-    """Return the share of CPU time that the machine did not get since its boot.  Source: proc(5), /proc/stat."""
-    fields = [int(word) for word in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
-    return round(100 * fields[7] / max(1, sum(fields)), 2)
-
-
-def is_on_real_disk(path: Path) -> bool:
-    """Whether `path` is on a file system that survives a power cut.  Source: proc(5), /proc/mounts."""
+def require_real_disk(path: Path) -> None:
+    """Raise `NotOnDisk` unless `path` is on a file system that survives a power cut. Source: proc(5), /proc/mounts."""
     best = ("", "")
     for line in Path("/proc/mounts").read_text().splitlines():
         _, mount, kind, *_ = line.split()
         if str(path.resolve()).startswith(mount) and len(mount) > len(best[0]):
             best = (mount, kind)
-    return best[1] not in {"tmpfs", "ramfs", "devtmpfs"}
+    if best[1] in {"tmpfs", "ramfs", "devtmpfs"}:
+        raise NotOnDisk(f"{path} is in memory: syncs and writes would cost nothing")

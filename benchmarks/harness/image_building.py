@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from benchmarks.harness.fault_cell import Report
+from benchmarks.harness.report import Report
 
 
 def build_image(recipe: str, images: Path, report: Report) -> str:

@@ -6,19 +6,14 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
+from benchmarks.harness.cell import HEADER, PassiveMode
 from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis
+from benchmarks.harness.report import Report
 from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
-from replica_manager.admin.event_reader import EventQuery, read_events
-from replica_manager.config.address_plan import namespace_name
-from replica_manager.config.loader import load
 from replica_manager.config.schema import Config, HypervisorSection, TimeoutsSection
-from replica_manager.lab.down import plan_down, take_down
-from replica_manager.lab.loopback_ports import free_port
-from replica_manager.lab.network.cell_network import network_of
-from replica_manager.lab.up import bring_up
-from replica_manager.protocol.addresses import parse_address
+from replica_manager.lab.cell import LocalCell, config_text, loopback_members, write_config
 from replica_manager.server.storage.recorder import recording_path
 from replica_manager.system.event_loop import run as run_event_loop
 from rubis_adapter.client_emulator.emulation import run_emulation
@@ -27,28 +22,10 @@ from rubis_adapter.client_emulator.settings import EmulatorSettings, Progress
 CHECKPOINT_TIMEOUT_S = 600.0
 DISAGREEMENTS = ("vote_contradicts", "vote_diverged", "vote_exceeded", "state_vote_exceeded", "domain_misbehaved")
 """Events of a domain that said something else than the others, or what no correct one says."""
-EVENTS_READ_MAX = 1000
 TOLD_EVERY_S = 10.0
 RECORDINGS = "recordings"
 """Directory of the recordings, beside the cell's file."""
 CPU_WEIGHT_BACKGROUND = HypervisorSection().cpu_weight_background
-Report = Callable[[str], None]
-PassiveMode = Literal["suspended", "running"]
-
-_HEAD = f"""# Made by a benchmark; `spare cell down -c` this file removes everything after a crash of it.
-[cell]
-name = "%(name)s"
-f = 1
-network = "%(network)s"
-state_dir = "cell"
-restart = "never"
-passive_mode = "%(passive_mode)s"
-
-[service]
-listen = "http"
-clock_start_us = {START_TIME_US}
-record = "%(record)s"
-"""
 
 
 class LiveRecordingFailed(Exception):
@@ -97,17 +74,15 @@ def native_cell(
     cpu_weight_background: float = CPU_WEIGHT_BACKGROUND,
 ) -> Config:
     """Return a cell of child processes on this machine, whose files are below `directory`; an empty `record`: none."""
-    text = _HEAD % {"name": name, "network": "loopback", "record": record, "passive_mode": passive_mode}
-    words = ", ".join(f'"{word}"' for word in rubis.command())
-    text += f'command = [{words}]\n\n[hypervisor]\ndriver = "subprocess"\nisolation = "none"\n'
-    text += f"cpu_weight_background = {cpu_weight_background}\n"
-    text += f"\n[timeouts]\nstall_start_ms = {stall_start_ms}\n"
-    for server in range(2):
-        text += f'\n[[server]]\nid = {server}\npublic_address = "127.0.0.1:{free_port()}"\n'
-        text += f'framed_address = "127.0.0.1:{free_port()}"\n'
-        text += f'private_address = "127.0.0.1:{free_port()}"\nadmin_address = "127.0.0.1:{free_port()}"\n'
-    text += f'\n[[witness]]\nid = 0\nprivate_address = "127.0.0.1:{free_port()}"\n'
-    return _written(directory, text)
+    document = _document(name, "loopback", record, passive_mode)
+    document["service"]["command"] = rubis.command()
+    document["hypervisor"] = {
+        "driver": "subprocess",
+        "isolation": "none",
+        "cpu_weight_background": cpu_weight_background,
+    }
+    document["timeouts"] = {"stall_start_ms": stall_start_ms}
+    return write_config(directory / "cell.toml", HEADER + config_text(document) + loopback_members(is_http=True))
 
 
 def machine_cell(
@@ -130,19 +105,23 @@ def machine_cell(
         driver: of the hypervisor.
         cpu_weight_background: share of a busy processor for domains that nobody waits for.
     """
-    text = _HEAD % {"name": name, "network": "namespaces", "record": record, "passive_mode": "suspended"}
-    text += f'\n[hypervisor]\ndriver = "{driver}"\nimage_dir = "{images}"\n'
-    text += f"cpu_weight_background = {cpu_weight_background}\n"
-    for server, image in enumerate(server_images):
-        text += f'\n[[server]]\nid = {server}\nimage = "{image}"\n'
-    return _written(directory, text)
+    document = _document(name, "namespaces", record, "suspended")
+    document["hypervisor"] = {"driver": driver, "image_dir": images, "cpu_weight_background": cpu_weight_background}
+    document["server"] = [{"id": server, "image": image} for server, image in enumerate(server_images)]
+    return write_config(directory / "cell.toml", HEADER + config_text(document))
 
 
-def _written(directory: Path, text: str) -> Config:
-    directory.mkdir(parents=True, exist_ok=True)
-    file = directory / "cell.toml"
-    file.write_text(text)
-    return load(file)
+def _document(name: str, network: str, record: str, passive_mode: PassiveMode) -> dict[str, Any]:
+    return {
+        "cell": {
+            "name": name,
+            "network": network,
+            "state_dir": "cell",
+            "restart": "never",
+            "passive_mode": passive_mode,
+        },
+        "service": {"listen": "http", "clock_start_us": START_TIME_US, "record": record},
+    }
 
 
 def record_live(
@@ -160,21 +139,21 @@ def record_live(
         LiveRecordingFailed: the users ended before the wanted number of requests.
         ControlError: the cell cannot be started, or a checkpoint cannot be taken.
     """
-    network = network_of(config)
-    take_down(config, network, plan_down(config, purge=True), report)
+    cell = LocalCell(config)
+    cell.down(report, purge=True)
     try:
-        bring_up(config, network, report)
-        session = _serve(config, settings, report, under_load)
+        cell.up(report)
+        session = _serve(cell, settings, report, under_load)
     finally:
-        take_down(config, network, plan_down(config, purge=False), report)
-    take_down(config, network, plan_down(config, purge=True), report)
+        cell.down(report)
+    cell.down(report, purge=True)  # not after a failure: the logs show its cause
     return session
 
 
 def _serve(
-    config: Config, settings: LiveSettings, report: Report, under_load: Callable[[Config], None] | None
+    cell: LocalCell, settings: LiveSettings, report: Report, under_load: Callable[[Config], None] | None
 ) -> LiveSession:
-    users = _Users(config, settings, report)
+    config, users = cell.config, _Users(cell, settings, report)
     users.start()
     try:
         users.first_part.wait()
@@ -191,8 +170,8 @@ def _serve(
     checkpoints.append(take_checkpoint(config, CHECKPOINT_TIMEOUT_S))
     directory = Path(config.service.record)
     recordings = tuple(recording_path(directory, server.id) for server in config.server)
-    disagreements = Counter(str(event["kind"]) for event in _events(config, *DISAGREEMENTS))
-    images = {event["data"]["domain"]: event["data"]["image"] for event in _events(config, "domain_ready")}
+    disagreements = Counter(str(event["kind"]) for event in cell.events(*DISAGREEMENTS))
+    images = {event["data"]["domain"]: event["data"]["image"] for event in cell.events("domain_ready")}
     return LiveSession(
         recordings,
         tuple(checkpoints),
@@ -204,14 +183,10 @@ def _serve(
     )
 
 
-def _events(config: Config, *kinds: str) -> Sequence[Mapping[str, Any]]:
-    return read_events(config, [server.id for server in config.server], EventQuery(EVENTS_READ_MAX, kinds))
-
-
 class _Users:
     """The emulated users, in a thread beside the one that looks after the cell."""
 
-    def __init__(self, config: Config, settings: LiveSettings, report: Report) -> None:
+    def __init__(self, cell: LocalCell, settings: LiveSettings, report: Report) -> None:
         self.first_part = threading.Event()
         """Enough requests for the first checkpoint are answered, or the users have ended."""
         self.wanted_part = threading.Event()
@@ -220,7 +195,7 @@ class _Users:
         self.requests = 0
         self.failed_requests = 0
         self.session_s = 0.0
-        self._config = config
+        self._cell = cell
         self._settings = settings
         self._report = report
         self._told_s = 0.0
@@ -242,13 +217,7 @@ class _Users:
 
     def _run(self) -> None:
         try:
-            if self._config.cell.network == "namespaces":
-                from replica_manager.lab.network import namespaces
-
-                place = namespace_name(self._config.cell.name, "clients")
-                namespaces.call_in(place, lambda: run_event_loop(self._emulate()))
-            else:
-                run_event_loop(self._emulate())
+            self._cell.among_clients(lambda: run_event_loop(self._emulate()))
         finally:
             self.has_ended = True
             self.first_part.set()
@@ -257,7 +226,7 @@ class _Users:
     async def _emulate(self) -> None:
         enough = asyncio.Event()
         emulator = EmulatorSettings(
-            addresses=tuple(parse_address(server.public_address) for server in self._config.server),
+            addresses=tuple(self._cell.client_addresses),
             clients=self._settings.clients,
             think_time_scale=self._settings.think_time_scale,
             up_ramp_s=0.0,

@@ -9,8 +9,7 @@ from pathlib import Path
 from benchmarks.harness.cell import directory_mark
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
-from replica_manager.lab.down import plan_down, take_down
-from replica_manager.lab.network.cell_network import network_of
+from replica_manager.lab.cell import LocalCell, ignore, write_config
 
 CELL_FILE = "cell.toml"
 DATABASES = Path("/var/tmp")  # noqa: S108  (a name that somebody else has taken there is refused, not followed)
@@ -49,9 +48,7 @@ def replace_cell(directory: Path, text: str, report: Callable[[str], None]) -> C
         ControlError: the former cell cannot be taken down.
     """
     remove_cell(directory, report)
-    file = directory / CELL_FILE
-    file.write_text(text)
-    return load(file)
+    return write_config(directory / CELL_FILE, text)
 
 
 def remove_cell(directory: Path, report: Callable[[str], None]) -> None:
@@ -63,8 +60,7 @@ def remove_cell(directory: Path, report: Callable[[str], None]) -> None:
     file = directory / CELL_FILE
     # An empty one was not on the disk yet when the power was cut, which ended the cell too.
     if file.exists() and file.stat().st_size:
-        config = load(file)
-        take_down(config, network_of(config), plan_down(config, purge=True), report)
+        LocalCell(load(file)).down(report, purge=True)
 
 
 def databases_of(directory: Path) -> Path:
@@ -81,6 +77,6 @@ def remove_run(directory: Path) -> None:
     Raises:
         ControlError: the cell cannot be taken down.
     """
-    remove_cell(directory, lambda _: None)
+    remove_cell(directory, ignore)
     shutil.rmtree(databases_of(directory), ignore_errors=True)
     shutil.rmtree(directory, ignore_errors=True)

@@ -13,13 +13,13 @@ from typing import Any
 import msgspec
 
 from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
-from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.execution.feed import PowerAction
 from replica_manager.hypervisor.console import last_words
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.hypervisor.selection import open_hypervisor
+from replica_manager.lab.cell import config_text, write_config
 from replica_manager.protocol.identifiers import DomainId, domain_id
 from replica_manager.records.recording.format import RecordingHead
 from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains
@@ -31,13 +31,6 @@ SERVER = 0
 DOMAIN = domain_id(SERVER, 1)
 ANSWER_TIMEOUT_S = 300.0
 """Emulated machines on a busy host take seconds for one request."""
-
-_HEAD = """# Made by `benchmarks.replay`.
-[cell]
-name = "{name}"
-network = "loopback"
-state_dir = "{directory}/state"
-"""
 
 
 class DomainFailed(Exception):
@@ -53,10 +46,10 @@ class MachineSource:
     driver: str = "libvirt"
     """Or `lxc`: a container of the image."""
 
-    def sections(self) -> str:
-        """Return the sections of the configuration that say so."""
-        hypervisor = f'[hypervisor]\ndriver = "{self.driver}"\nimage_dir = "{self.images.resolve()}"\n'
-        return f'[service]\nimage = "{self.image}"\n\n{hypervisor}'
+    def sections(self) -> dict[str, Any]:
+        """Return the sections of the configuration that select it."""
+        hypervisor = {"driver": self.driver, "image_dir": self.images.resolve()}
+        return {"service": {"image": self.image}, "hypervisor": hypervisor}
 
 
 @dataclass(frozen=True)
@@ -65,10 +58,9 @@ class ProcessSource:
 
     command: tuple[str, ...]
 
-    def sections(self) -> str:
-        """Return the sections of the configuration that say so."""
-        words = ", ".join(f'"{word}"' for word in self.command)
-        return f'[service]\ncommand = [{words}]\n\n[hypervisor]\ndriver = "subprocess"\nisolation = "none"\n'
+    def sections(self) -> dict[str, Any]:
+        """Return the sections of the configuration that select it."""
+        return {"service": {"command": self.command}, "hypervisor": {"driver": "subprocess", "isolation": "none"}}
 
 
 DomainSource = MachineSource | ProcessSource
@@ -186,11 +178,8 @@ async def fresh_domain(
 
 
 def _configuration(directory: Path, source: DomainSource, head: RecordingHead | None) -> Config:
-    directory.mkdir(parents=True, exist_ok=True)
-    file = directory / "replay.toml"
-    name = f"replay-{os.getpid()}"
-    file.write_text(_HEAD.format(name=name, directory=directory.resolve()) + "\n" + source.sections())
-    config = load(file)
+    cell = {"name": f"replay-{os.getpid()}", "network": "loopback", "state_dir": directory.resolve() / "state"}
+    config = write_config(directory / "replay.toml", config_text({"cell": cell, **source.sections()}))
     if head is None:
         return config
     # Only these two of the recorded cell's limits are known, and only they matter to one domain.

@@ -58,6 +58,18 @@ def write_bytes(pid: int) -> int:
     return max(0, int(values["write_bytes"]) - int(values["cancelled_write_bytes"]))
 
 
+def process_cpu_seconds(pid: int) -> float:
+    """Return user and system time of a process.  Source: proc(5), /proc/pid/stat fields 14 and 15."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
+
+
+def peak_memory_bytes(pid: int) -> int:
+    """Return the most memory that a process ever had resident.  Source: proc(5), `VmHWM` in /proc/pid/status."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return 1024 * next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:"))
+
+
 def memory_bytes(pids: Iterable[int]) -> int:
     """Return resident memory; what processes share is counted once, in parts, where the kernel tells."""
     return sum(map(_proportional_bytes, pids))

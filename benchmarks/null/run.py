@@ -11,21 +11,21 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.cell import Durability, NullCell, null_cell, process_cpu_seconds
-from benchmarks.harness.environment import environment, is_on_real_disk
+from benchmarks.harness.cell import Durability, MeasuredCell, null_cell
+from benchmarks.harness.environment import environment, require_real_disk
+from benchmarks.harness.report import Report
+from benchmarks.harness.usage import process_cpu_seconds
 from replica_manager.protocol.modes import ModeName
 
 CLIENT_COUNTS = (1, 64)
 SYNC: Durability = "sync"
 MEMORY_CLIENT_IDS = 20_000
 MEMORY_SAMPLES = 10
-Report = Callable[[str], None]
 
 
 @dataclass(frozen=True)
@@ -61,8 +61,7 @@ def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]
         NotOnDisk: the directory would make syncs free.
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
-    if not is_on_real_disk(settings.directory):
-        raise NotOnDisk(f"{settings.directory} is in memory: syncs would cost nothing")
+    require_real_disk(settings.directory)
     before = environment()
     with ExitStack() as stack:
         bare = stack.enter_context(_BareService())
@@ -87,10 +86,6 @@ def _system(mode: ModeName, durability: Durability) -> str:
     return mode if durability == SYNC else f"{mode}-{durability}"
 
 
-class NotOnDisk(Exception):
-    """Raised when the benchmark's directory is no real disk: our misuse; choose another directory."""
-
-
 class _BareService:
     """The unreplicated service in a process of its own."""
 
@@ -112,7 +107,7 @@ class _BareService:
 
 
 def _interleaved_rounds(
-    settings: NullSettings, cells: dict[str, NullCell], bare: _BareService, report: Report
+    settings: NullSettings, cells: dict[str, MeasuredCell], bare: _BareService, report: Report
 ) -> dict[tuple[str, int], list[Sample]]:
     samples: dict[tuple[str, int], list[Sample]] = {}
     leaders = {system: cell.addresses[cell.leader()] for system, cell in cells.items()}
@@ -135,11 +130,11 @@ def _tell(report: Report, samples: dict[tuple[str, int], list[Sample]], total: i
     report(f"{done}/{total} {name}: {sample.load['throughput_rps']:.0f}/s, p50 {latency['p50']} ms")
 
 
-def _spare_sample(settings: NullSettings, cell: NullCell, address: str, clients: int) -> Sample:
-    cpu, counters = cell.cpu_seconds(), _counters(cell)
+def _spare_sample(settings: NullSettings, cell: MeasuredCell, address: str, clients: int) -> Sample:
+    cpu, counters = cell.cpu_seconds(), cell.counters()
     load = _load([address], clients, settings.warm_up_s, settings.session_s)
     time.sleep(1.1)  # the hypervisor is asked for CPU times once a second
-    after_cpu, after = cell.cpu_seconds(), _counters(cell)
+    after_cpu, after = cell.cpu_seconds(), cell.counters()
     requests = load["requests_sent"]
     per_request = {name: _us(after_cpu[name] - cpu.get(name, 0.0), requests) for name in after_cpu}
     per_request["client"] = load["client_cpu_us_per_request"]
@@ -157,15 +152,6 @@ def _us(seconds: float, requests: int) -> float:
     return round(1e6 * seconds / max(1, requests), 2)
 
 
-def _counters(cell: NullCell) -> dict[str, float]:
-    """Sums over all servers."""
-    sums: dict[str, float] = {}
-    for status in cell.statuses():
-        for name, value in status["counters"].items():
-            sums[name] = sums.get(name, 0.0) + value
-    return sums
-
-
 def _load(addresses: list[str], clients: int, warm_up_s: float, session_s: float, *more: str) -> dict[str, Any]:
     command = [sys.executable, "-m", "benchmarks.harness.load.framed", *addresses, "--clients", str(clients)]
     command += ["--warm-up-s", str(warm_up_s), "--session-s", str(session_s), *more]
@@ -174,7 +160,7 @@ def _load(addresses: list[str], clients: int, warm_up_s: float, session_s: float
     return result
 
 
-def _memory_run(settings: NullSettings, cell: NullCell, report: Report) -> dict[str, Any]:
+def _memory_run(settings: NullSettings, cell: MeasuredCell, report: Report) -> dict[str, Any]:
     """Send many requests from many client ids and watch the managers' memory."""
     samples: list[dict[str, Any]] = [{"requests": 0, "manager_mib": _mib(cell)}]
     share = settings.memory_requests // MEMORY_SAMPLES
@@ -190,7 +176,7 @@ def _memory_run(settings: NullSettings, cell: NullCell, report: Report) -> dict[
     return {"client_ids": MEMORY_CLIENT_IDS, "samples": samples}
 
 
-def _mib(cell: NullCell) -> list[float]:
+def _mib(cell: MeasuredCell) -> list[float]:
     return [round(value / 2**20, 1) for value in cell.manager_memory_bytes()]
 
 

@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from benchmarks.harness.cell import peak_memory_bytes
-from benchmarks.harness.fault_cell import FaultCell, Report
+from benchmarks.harness.cell import MeasuredCell
 from benchmarks.harness.load.process import LoadResult
 from benchmarks.harness.load.results import Window, recovery_figures
 from benchmarks.harness.load.rubis import MixLoad
+from benchmarks.harness.report import Report
 from benchmarks.recovery.phases import RecoverySteps
 from benchmarks.recovery.session import AFTER_S, CHECKPOINT_TIMEOUT_S, go_on, now_us, series
 from benchmarks.recovery.single import run_recovery, serving_domains, wait_until_at_rest
@@ -59,7 +59,7 @@ class _Recovered(NamedTuple):
 
 
 def measure_data_set(
-    cell: FaultCell, settings: DataSetSettings, report: Report, save: Callable[[dict[str, Any]], None]
+    cell: MeasuredCell, settings: DataSetSettings, report: Report, save: Callable[[dict[str, Any]], None]
 ) -> None:
     """Renew all domains of a cell twice, with sleepers' states and with everybody's, under a light load.
 
@@ -85,7 +85,7 @@ def measure_data_set(
 
     def told(load: LoadResult, window: Window) -> dict[str, Any]:
         rows = [one.row(load, part_bytes) for one in done]
-        return {**document, **series(load, window, rows), "manager_peak_bytes": _peaks(cell)}
+        return {**document, **series(load, window, rows), "manager_peak_bytes": cell.manager_peak_bytes()}
 
     with MixLoad(
         cell.client_addresses, cell.clients_namespace, settings.users, settings.rate_rps, SEED, settings.data_set
@@ -107,13 +107,9 @@ def measure_data_set(
     save({**document, "checkpoint": {"point": checkpoint.point, "digests": dict(checkpoint.digests)}})
 
 
-def _used(cell: FaultCell) -> _Used:
+def _used(cell: MeasuredCell) -> _Used:
     statuses = {f"manager {status['server']}": status for status in cell.statuses()}
     return _Used(
         {name: int(status["counters"]["peer_bytes_sent"]) for name, status in statuses.items()},
         {name: float(status["cpu_seconds"]) for name, status in statuses.items()},
     )
-
-
-def _peaks(cell: FaultCell) -> dict[str, int]:
-    return {f"manager {server.id}": peak_memory_bytes(cell.manager_pid(server.id)) for server in cell.config.server}

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.faults.clients import RequestFailed
-from benchmarks.harness.cell import peak_memory_bytes
-from benchmarks.harness.fault_cell import FaultCell, Report
+from benchmarks.harness.cell import MeasuredCell
 from benchmarks.harness.load.thread import LoadThread, Phases
+from benchmarks.harness.report import Report
 from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.client.failover_client import ClientSession, FailoverClient
@@ -32,7 +32,7 @@ class StateSettings:
     """Each of `VALUE_BYTES` random bytes: 256 MiB."""
 
 
-def measure_large_state(cell: FaultCell, settings: StateSettings, report: Report) -> dict[str, Any]:
+def measure_large_state(cell: MeasuredCell, settings: StateSettings, report: Report) -> dict[str, Any]:
     """Fill the cell and renew its domains once; return phases and the managers' memory.
 
     Raises:
@@ -43,7 +43,7 @@ def measure_large_state(cell: FaultCell, settings: StateSettings, report: Report
     wait_until_at_rest(cell)
     filled_s = fill(cell, settings.values, VALUE_BYTES, report)
     wait_until_at_rest(cell)
-    peak_before = _peaks(cell)
+    peak_before = cell.manager_peak_bytes()
     report(f"{settings.values} values in {filled_s:.0f} s; recovery begins")
     steps = run_recovery(cell, report)
     return {
@@ -52,15 +52,11 @@ def measure_large_state(cell: FaultCell, settings: StateSettings, report: Report
         "filling_s": round(filled_s, 1),
         **steps.row(),
         "manager_peak_bytes_when_filled": peak_before,
-        "manager_peak_bytes": _peaks(cell),
+        "manager_peak_bytes": cell.manager_peak_bytes(),
     }
 
 
-def _peaks(cell: FaultCell) -> dict[str, int]:
-    return {f"manager {server.id}": peak_memory_bytes(cell.manager_pid(server.id)) for server in cell.config.server}
-
-
-def fill(cell: FaultCell, values: int, value_bytes: int, report: Report) -> float:
+def fill(cell: MeasuredCell, values: int, value_bytes: int, report: Report) -> float:
     """Write values of random bytes; return the seconds that it took.  Written again they are the same ones.
 
     Raises:

@@ -8,7 +8,6 @@ Source: SPARE §4.5; design "Proactive recovery".
 """
 
 import json
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
@@ -16,13 +15,21 @@ from pathlib import Path
 from typing import Any, Literal
 
 from benchmarks.faults.plots import can_plot
-from benchmarks.harness.cell import directory_mark
-from benchmarks.harness.environment import commit, environment
-from benchmarks.harness.fault_cell import KEY_VALUE, CellPlan, Driver, FaultCell, Report, fault_cell, running_cell
+from benchmarks.harness.cell import (
+    KEY_VALUE_PROGRAM,
+    Driver,
+    MeasuredCell,
+    MeasuredPlan,
+    MeasuredService,
+    directory_mark,
+    measured_cell,
+)
+from benchmarks.harness.environment import commit, environment, python_command
 from benchmarks.harness.image_building import build_image
 from benchmarks.harness.journal import Journal
 from benchmarks.harness.live_recording import CPU_WEIGHT_BACKGROUND, machine_cell, native_cell
 from benchmarks.harness.native_rubis import native_rubis
+from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import databases_of, remove_cell
 from benchmarks.recovery.data_set import DataSetSettings, measure_data_set
 from benchmarks.recovery.large_state import StateSettings, measure_large_state
@@ -36,6 +43,7 @@ PARTS: tuple[Part, ...] = ("load", "large-state")
 """Without being asked; making a large data set takes minutes before anything is measured."""
 RUBIS_IMAGE = "rubis-mariadb"
 LARGE_IMAGE = "key-value+large"
+LARGE_UPDATES_MAX = 100
 NAME = "recovery"
 SNAPSHOT_MS = 60_000
 """The store pauses when it writes all values as a snapshot, which is no fault: who is suspected while the cell is
@@ -119,7 +127,7 @@ class RecoveryBenchmark:
             measure_data_set(cell, self._settings.data_set, self._report, self._save_data_set)
 
     @contextmanager
-    def _rubis_cell(self) -> Iterator[FaultCell]:
+    def _rubis_cell(self) -> Iterator[MeasuredCell]:
         settings, name = self._settings, f"{NAME}-{directory_mark(self._settings.directory)}"
         if settings.driver != "subprocess":
             image = build_image(RUBIS_IMAGE, settings.images, self._report)
@@ -132,14 +140,14 @@ class RecoveryBenchmark:
                 driver=settings.driver,
                 cpu_weight_background=settings.cpu_weight_background,
             )
-            with running_cell(config, self._report) as cell:
+            with MeasuredCell(config).running(self._report) as cell:
                 yield cell
             return
         with self._native_cell("tiny") as cell:
             yield cell
 
     @contextmanager
-    def _native_cell(self, size: str) -> Iterator[FaultCell]:
+    def _native_cell(self, size: str) -> Iterator[MeasuredCell]:
         directory = self._settings.directory
         self._report(f"making the data set {size}")
         with native_rubis(DatabaseKind.MARIADB, size, databases_of(directory)) as rubis:
@@ -151,26 +159,27 @@ class RecoveryBenchmark:
                 stall_start_ms=TIMEOUT_MS,
                 cpu_weight_background=self._settings.cpu_weight_background,
             )
-            with running_cell(config, self._report) as cell:
+            with MeasuredCell(config).running(self._report) as cell:
                 yield cell
 
     @contextmanager
-    def _large_cell(self) -> Iterator[FaultCell]:
+    def _large_cell(self) -> Iterator[MeasuredCell]:
         settings = self._settings
         image = LARGE_IMAGE
         if settings.driver != "subprocess":
             image = build_image(LARGE_IMAGE, settings.images, self._report)
-        command = (sys.executable, "-P", "-m", *KEY_VALUE, "--directory", "{disk}/data")
-        plan = CellPlan(
+        command = python_command(*KEY_VALUE_PROGRAM, "--directory", "{disk}/data")
+        plan = MeasuredPlan(
             settings.directory,
-            settings.images,
-            settings.driver,
-            stall_start_ms=SNAPSHOT_MS,
+            driver=settings.driver,
+            service=MeasuredService("framed", tuple(command), image),
+            images=settings.images,
             name=NAME,
-            image=image,
-            command=command,
+            refresh_updates_max=LARGE_UPDATES_MAX,
+            stall_start_ms=SNAPSHOT_MS,
+            is_supervised=True,
         )
-        with fault_cell(plan, self._report) as cell:
+        with measured_cell(plan, self._report) as cell:
             yield cell
 
     def _save_data_set(self, found: dict[str, Any]) -> None:

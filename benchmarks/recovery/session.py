@@ -10,12 +10,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from benchmarks.harness.fault_cell import FaultCell, Report
+from benchmarks.harness.cell import MeasuredCell
 from benchmarks.harness.load.process import LoadResult
 from benchmarks.harness.load.results import Window, by_second, rate_rps, recovery_figures
 from benchmarks.harness.load.rubis import MixLoad
 from benchmarks.harness.load.thread import LoadFailed
 from benchmarks.harness.machine_speed import MachineSpeed, slowdown
+from benchmarks.harness.report import Report
 from benchmarks.recovery.phases import RecoverySteps
 from benchmarks.recovery.single import remains_of, run_recovery, serving_domains, wait_until_at_rest
 from replica_manager.admin.checkpoint import take_checkpoint
@@ -60,7 +61,7 @@ class _Recovered(NamedTuple):
 class RecoverySession:
     """One cell under load."""
 
-    def __init__(self, cell: FaultCell, settings: SessionSettings, report: Report, save: Callable[[], None]) -> None:
+    def __init__(self, cell: MeasuredCell, settings: SessionSettings, report: Report, save: Callable[[], None]) -> None:
         """Prepare; `save` is called whenever there is something new in `document`."""
         self._cell = cell
         self._settings = settings

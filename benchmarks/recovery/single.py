@@ -4,9 +4,11 @@ import contextlib
 import time
 from collections.abc import Sequence
 
-from benchmarks.harness.fault_cell import FaultCell, NotInTime, Report, wait_until
+from benchmarks.harness.cell import MeasuredCell
+from benchmarks.harness.report import Report
 from benchmarks.recovery.phases import ENDS, INCIDENTS, KINDS, RecoverySteps, steps_of
 from replica_manager.admin.recovery import recover_and_wait
+from replica_manager.lab.cell import NotInTime, wait_until
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.server.domains.disks import DomainStorage
 
@@ -19,7 +21,7 @@ TOLD_EVERY_S = 10.0
 SERVING = ("active", "passive")
 
 
-def run_recovery(cell: FaultCell, report: Report, *, is_resilient: bool = False) -> RecoverySteps:
+def run_recovery(cell: MeasuredCell, report: Report, *, is_resilient: bool = False) -> RecoverySteps:
     """Renew all domains of a cell that is at rest; return how long that took, when it is at rest again.
 
     Raises:
@@ -55,7 +57,7 @@ def seldom(report: Report) -> Report:
     return tell
 
 
-def wait_until_at_rest(cell: FaultCell) -> None:
+def wait_until_at_rest(cell: MeasuredCell) -> None:
     """Wait for full redundancy without any recovery under way: one that left somebody out is followed by another one.
 
     Raises:
@@ -64,30 +66,26 @@ def wait_until_at_rest(cell: FaultCell) -> None:
     wait_until(lambda: cell.is_whole() and not any(s["recovery"] for s in cell.statuses()), "the cell is at rest")
 
 
-def serving_domains(cell: FaultCell) -> list[str]:
+def serving_domains(cell: MeasuredCell) -> list[str]:
     """Return the domains that are active or passive."""
     return sorted(name for name, row in cell.rows().items() if row["role"] in SERVING)
 
 
-def remains_of(cell: FaultCell, domains: Sequence[str]) -> list[str]:
+def remains_of(cell: MeasuredCell, domains: Sequence[str]) -> list[str]:
     """Return what is left of domains that are to be gone, after some patience: roles, processes, disks."""
     with contextlib.suppress(NotInTime):
         wait_until(lambda: not _remains(cell, domains), "the former domains are gone", END_TIMEOUT_S)
     return _remains(cell, domains)
 
 
-def _remains(cell: FaultCell, domains: Sequence[str]) -> list[str]:
+def _remains(cell: MeasuredCell, domains: Sequence[str]) -> list[str]:
     rows = cell.rows()
-    found = [f"{name} is {rows[name]['role']}" for name in domains if name in rows and _has_role(rows[name]["role"])]
+    found = [f"{name} is {rows[name]['role']}" for name in domains if name in rows and rows[name]["role"] != "retired"]
     found += [f"a process of {name}" for name in domains if _has_process(cell, name)]
     return found + [f"the disk of {name}" for name in domains if _has_disk(cell, DomainId(name))]
 
 
-def _has_role(role: str) -> bool:
-    return role not in ("retired", "left")
-
-
-def _has_process(cell: FaultCell, domain: str) -> bool:
+def _has_process(cell: MeasuredCell, domain: str) -> bool:
     try:
         cell.domain_process(domain)
     except LookupError:
@@ -95,5 +93,5 @@ def _has_process(cell: FaultCell, domain: str) -> bool:
     return True
 
 
-def _has_disk(cell: FaultCell, domain: DomainId) -> bool:
+def _has_disk(cell: MeasuredCell, domain: DomainId) -> bool:
     return DomainStorage(cell.config, server_of(domain)).disk_of(domain) is not None

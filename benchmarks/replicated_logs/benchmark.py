@@ -12,23 +12,23 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.environment import commit, environment, is_on_real_disk
+from benchmarks.harness.environment import commit, environment, require_real_disk
 from benchmarks.harness.journal import Journal
-from benchmarks.replicated_logs.errors import LoadFailed, NotADisk, SystemMissing
+from benchmarks.harness.report import Report
+from benchmarks.replicated_logs.errors import LoadFailed, SystemMissing
 from benchmarks.replicated_logs.member_processes import PROJECT
 from benchmarks.replicated_logs.plan import Comparison, Plan, Sample, complete_samples, left_to_do, seconds_left
 from benchmarks.replicated_logs.plots import can_plot, plot_report
 from benchmarks.replicated_logs.rows import REFERENCE, ratio_rows, system_rows
 from benchmarks.replicated_logs.systems import SYSTEMS, Durability, RunningLog, SystemName
 
-Report = Callable[[str], None]
 ROUNDS_WANTED = 7
 """With fewer the interval of a median is hardly more than the range of the values."""
 START_GUESS_S = 10.0
@@ -95,13 +95,12 @@ def run_log_benchmark(settings: LogSettings, report: Report) -> dict[str, Any]:
 
     Raises:
         SystemMissing: see `select`.
-        NotADisk: the directory would make syncs free.
+        NotOnDisk: the directory would make syncs free.
         DirectoryInUse, JournalDamaged, SourcesChanged: earlier samples cannot be gone on with.
         MemberFailed, LoadFailed: a system failed; what was measured before is kept.
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
-    if not is_on_real_disk(settings.directory):
-        raise NotADisk(f"{settings.directory} is in memory: syncs would cost nothing")
+    require_real_disk(settings.directory)
     selection = select(settings)
     for row in selection.left_out:
         hint = f" ({row['hint']})" if row["hint"] else ""

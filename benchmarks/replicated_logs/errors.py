@@ -27,9 +27,3 @@ class MemberFailed(LogBenchmarkError):
 
 class LoadFailed(LogBenchmarkError):
     """Raised when the clients end without a result, or a request is not acknowledged: a member failed under load."""
-
-
-class NotADisk(LogBenchmarkError):
-    """Raised when the directory is in memory, where syncs cost nothing: our misuse."""
-
-    hint = "choose another one with --directory"

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Self, TypeVar
 
-from benchmarks.harness.cell import process_cpu_seconds
+from benchmarks.harness.usage import process_cpu_seconds
 from benchmarks.replicated_logs.errors import MemberFailed
 
 PROJECT = Path(__file__).resolve().parent.parent.parent

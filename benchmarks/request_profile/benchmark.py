@@ -16,7 +16,7 @@ import signal
 import statistics
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -24,12 +24,12 @@ from typing import Any, Literal
 
 from benchmarks.evaluation.profile import ServiceName
 from benchmarks.harness.environment import environment
+from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in
 from benchmarks.request_profile.components import parse, shares
 from benchmarks.request_profile.profiled_cell import ProfiledCell, Target, profiled_cell
 from benchmarks.request_profile.rows import component_rows, slowdown
 
-Report = Callable[[str], None]
 END_TIMEOUT_S = 120.0
 SLOWDOWN_MAX = 0.25
 """Beyond this the cell that was sampled is not the one whose CPU times stand beside."""

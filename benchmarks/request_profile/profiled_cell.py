@@ -14,10 +14,10 @@ from benchmarks.evaluation.services import prepared
 from benchmarks.evaluation.system import System
 from benchmarks.evaluation.systems import Place, running
 from benchmarks.harness.environment import PROJECT
-from benchmarks.harness.fault_cell import Report
 from benchmarks.harness.ledger import family_of
 from benchmarks.harness.load.process import LoadFailed
 from benchmarks.harness.process_kinds import APPLICATION_SERVER, WRAPPER, Sums, cpu_by_kind, difference, kind_of
+from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import databases_of
 from benchmarks.harness.usage import look_at_processes
 from benchmarks.request_profile.components import Classify, component_of

@@ -4,6 +4,7 @@ import subprocess
 from pathlib import Path
 
 from benchmarks.harness.environment import commit
+from replica_manager.system.release import release
 
 
 def git(project: Path, *words: str) -> None:
@@ -34,5 +35,16 @@ def test_every_state_of_the_sources_has_a_mark_of_its_own(tmp_path: Path) -> Non
     assert commit(tmp_path) == clean
 
 
-def test_outside_of_a_checkout_the_commit_is_unknown(tmp_path: Path) -> None:
-    assert commit(tmp_path) == "unknown"
+def test_installed_code_is_named_by_its_version_even_inside_another_repository(tmp_path: Path) -> None:
+    """Two builds of one development version differ, so the samples of one are not resumed with the other."""
+    git(tmp_path, "init")
+    git(tmp_path, "commit", "--allow-empty", "-m", "A user's own project")
+    installed = tmp_path / "site-packages"
+    module = installed / "benchmarks" / "module.py"
+    module.parent.mkdir(parents=True)
+    marks = []
+    for text in ("one = 1\n", "one = 2\n", "one = 1\n"):
+        module.write_text(text)
+        marks.append(commit(installed))
+    assert all(mark.startswith(f"{release()}+") for mark in marks)
+    assert marks[0] == marks[2] != marks[1]

@@ -4,12 +4,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.faults.plots import latency_lines, plot_report
-from benchmarks.faults.run import bars, client_bars, summary_lines, time_left_s
-from benchmarks.faults.services import SERVICES
-from benchmarks.harness.fault_cell import CellPlan, Driver, cell_text
+from benchmarks.faults.run import FaultSettings, bars, cell_plan, client_bars, summary_lines, time_left_s
+from benchmarks.harness.cell import cell_text
 from replica_manager.config.loader import load
-
-DRIVERS: tuple[Driver, ...] = ("subprocess", "libvirt")
 
 
 def row(
@@ -119,14 +116,9 @@ def test_the_pictures_are_written_beside_the_report(tmp_path: Path) -> None:
     assert all(file.read_bytes().startswith(b"\x89PNG") for file in files)
 
 
-def _rubis_plan(directory: Path) -> CellPlan:
-    rubis = SERVICES["rubis"]
-    return CellPlan(directory, directory, "libvirt", 300, "running", image=rubis.image, settings=rubis.settings)
-
-
 def test_the_file_of_either_kind_of_cell_has_no_mistake(tmp_path: Path) -> None:
-    plans = [CellPlan(tmp_path, tmp_path, driver, 300, "running") for driver in DRIVERS]
-    for plan in (*plans, _rubis_plan(tmp_path)):
+    for driver, service in (("subprocess", "key-value"), ("libvirt", "key-value"), ("libvirt", "rubis")):
+        plan = cell_plan(FaultSettings(tmp_path, tmp_path, driver), service, "running", 300)
         (tmp_path / "cell.toml").write_text(cell_text(plan))
         config = load(tmp_path / "cell.toml")
         assert (config.updates.refresh_updates_max, config.cell.passive_mode) == (300, "running")

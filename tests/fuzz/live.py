@@ -66,7 +66,7 @@ def besiege(listen: str, count: int, seed: int, report: Report) -> Siege:
         except* (AssertionError, OSError, TimeoutError, EOFError) as errors:
             siege.findings += [f"a correct client was not served: {error!r}" for error in _leaves(errors)]
         siege.findings += [f"{name} has ended" for name in cell.dead_members()]
-        cell.stop()
+        cell.down()
         _check_events(cell, siege)
     return siege
 

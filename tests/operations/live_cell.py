@@ -3,26 +3,17 @@
 import asyncio
 import json
 import os
-import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
-from replica_manager.admin.control_client import ControlClient
-from replica_manager.admin.event_reader import EventQuery, read_events
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
-from replica_manager.config.loader import load
-from replica_manager.config.paths import CellPaths
-from replica_manager.lab.loopback_ports import free_port
-from replica_manager.protocol.addresses import parse_address
-from replica_manager.protocol.control_errors import ControlError
+from replica_manager.lab.cell import LocalCell, loopback_members, wait_for, write_config
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
-from replica_manager.records.processes import ProcessRecord, ProcessRecords
 
 TIMEOUT_S = 180.0
 COMMAND_S = 300.0
@@ -54,8 +45,10 @@ command = ["{python}", "-P", "-m", "exec_wrapper", "--link", "unix:{{channel}}",
 """
 
 
-class LiveCell:
-    """One cell; `up` starts it."""
+class LiveCell(LocalCell):
+    """A cell that tests operate through the `spare` command line, of this release or of another one."""
+
+    call_timeout_s = 5.0
 
     def __init__(
         self,
@@ -85,7 +78,6 @@ class LiveCell:
         """Where the program is that `spare` runs, and with it the members that it starts."""
         self.launcher: tuple[str, ...] = ()
         """The command that starts `spare`, for example as another user."""
-        self.file = directory / "spare.toml"
         text = CELL.format(
             name=f"ops-{os.getpid()}",
             crash_ms=crash_ms,
@@ -93,15 +85,7 @@ class LiveCell:
             rest=rest,
             service=service_lines or COMMAND.format(python=sys.executable, service=service),
         )
-        for number in (0, 1):
-            text += f"[[server]]\nid = {number}\n"
-            for key in ("public_address", "private_address", "admin_address"):
-                text += f'{key} = "127.0.0.1:{free_port()}"\n'
-        for number in range(witnesses):
-            text += f'[[witness]]\nid = {number}\nprivate_address = "127.0.0.1:{free_port()}"\n'
-        self.file.write_text(text)
-        self.config = load(self.file)
-        self.paths = CellPaths.of(self.config)
+        super().__init__(write_config(directory / "spare.toml", text + loopback_members(witnesses=witnesses)))
 
     # -- commands ----------------------------------------------------------------------------------------------
 
@@ -124,47 +108,20 @@ class LiveCell:
         assert code == 0, f"spare {' '.join(words)}: {code}\n{out}\n{err}"
         return out or err
 
-    def status(self) -> dict[str, Any]:
+    def spare_status(self) -> dict[str, Any]:
         """Return `spare status -o json`."""
         document: dict[str, Any] = json.loads(self.spare("status", "-o", "json")[1])
         return document
-
-    def ask(self, server: int, method: str = "status", **parameters: Any) -> dict[str, Any]:
-        """Ask one server's control socket; nothing if it does not answer."""
-        try:
-            with ControlClient(self.paths.control_socket(server), 5.0) as client:
-                answer: dict[str, Any] = client.call(method, **parameters)
-                return answer
-        except ControlError:
-            return {}
-
-    def events(self, *kinds: str) -> list[dict[str, Any]]:
-        """Return all events of these kinds, as `spare events` does."""
-        return [dict(event) for event in read_events(self.config, (0, 1), EventQuery(1000, kinds or None))]
-
-    # -- processes ---------------------------------------------------------------------------------------------
-
-    def record(self, name: str) -> ProcessRecord:
-        """Return the process of `server 0` and so on."""
-        return next(record for record in ProcessRecords(self.paths.processes).read() if record.name == name)
-
-    def kill(self, *names: str, number: signal.Signals = signal.SIGKILL) -> None:
-        """Send a signal to members."""
-        for name in names:
-            os.kill(self.record(name).identity.pid, number)
 
     # -- waiting -----------------------------------------------------------------------------------------------
 
     def wait(self, what: str, is_so: Callable[[], bool], patience_s: float = TIMEOUT_S) -> None:
         """Wait for a condition; say what was waited for, and how the cell is, if it does not come."""
-        deadline_s = time.monotonic() + patience_s
-        while not is_so():
-            assert time.monotonic() < deadline_s, f"{what} did not come\n{self._story()}"
-            time.sleep(0.1)
+        assert wait_for(is_so, patience_s, poll_s=0.1), f"{what} did not come\n{self._story()}"
 
     def wait_whole(self) -> None:
         """Wait until every server says that the cell serves with full redundancy."""
-        self.wait("a whole cell", lambda: all(self.ask(server).get("state") == "serving" for server in (0, 1)))
+        self.wait("a whole cell", self.serves)
 
     def _story(self) -> str:
         rows = [self.ask(server) for server in (0, 1)]
@@ -211,7 +168,7 @@ class SteadyClient:
     """Repeats a request with the same id and number, at another server if one is gone, until it is answered."""
 
     def __init__(self, cell: LiveCell) -> None:
-        self._addresses = [parse_address(server.public_address) for server in cell.config.server]
+        self._addresses = cell.client_addresses
         self._turn = 0
         self._connection: FramedClient | None = None
         self._client: ClientId | None = None

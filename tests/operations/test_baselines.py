@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.cell import KEY_VALUE, MeasuredPlan, MeasuredService, NullCell, measured_cell
+from benchmarks.harness.cell import KEY_VALUE, MeasuredCell, MeasuredPlan, MeasuredService, measured_cell
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.modes import ModeName, mode_of
 from tests.benchmarks.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
@@ -31,7 +31,7 @@ LYING = MeasuredService(
 
 
 @contextmanager
-def cell_of(directory: Path, mode: ModeName, service: MeasuredService = KEY_VALUE) -> Iterator[NullCell]:
+def cell_of(directory: Path, mode: ModeName, service: MeasuredService = KEY_VALUE) -> Iterator[MeasuredCell]:
     with measured_cell(MeasuredPlan(directory, mode, service=service, name="test"), lambda _: None) as cell:
         yield cell
 
@@ -49,15 +49,15 @@ def wait_for(what: str, is_so: Callable[[], bool]) -> None:
         time.sleep(0.1)
 
 
-def roles(cell: NullCell, server: int = 0) -> dict[str, str]:
+def roles(cell: MeasuredCell, server: int = 0) -> dict[str, str]:
     return {row["domain"]: row["role"] for row in cell.status(server)["domains"]}
 
 
-def kill_server(cell: NullCell) -> None:
+def kill_server(cell: MeasuredCell) -> None:
     os.kill(cell.manager_pid(1), signal.SIGKILL)
 
 
-def kill_domain(cell: NullCell) -> None:
+def kill_domain(cell: MeasuredCell) -> None:
     os.kill(cell.domain_pid("s1.g1"), signal.SIGKILL)
 
 

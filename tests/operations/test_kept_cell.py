@@ -43,7 +43,7 @@ def test_a_manager_killed_under_load_rejoins_and_no_acknowledged_write_is_lost(
         assert await writers.missing() == []
 
     asyncio.run(scenario())
-    status = cell.status()
+    status = cell.spare_status()
     assert status["state"] == "serving"
     assert sum(row["role"] == "active" for row in status["domains"]) == 2
     assert sum(row["role"] == "passive" for row in status["domains"]) == 2
@@ -109,12 +109,12 @@ def test_a_server_whose_certificate_has_run_out_comes_back(make_cell: Callable[.
     then = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=91)
     for server in (0, 1):
         keys.issue(cell.paths.keys, cell.config.cell.name, MemberId.server(server), now=then, always=True)
-    status = cell.status()
+    status = cell.spare_status()
     assert status["state"] == "serving"
     assert sum(".crt has run out" in line for line in status["trouble"]) == 2
     cell.kill("server 1")
     cell.wait("its end", lambda: not cell.record("server 1").is_alive)
     assert cell.spare("cell", "up")[0] == 3
     cell.wait_whole()
-    assert cell.status()["trouble"] == []
+    assert cell.spare_status()["trouble"] == []
     assert cell.put_and_get().endswith(b"1")

@@ -9,36 +9,23 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from benchmarks.chaos.disk_faults import cut_off, fill
 from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
-from replica_manager.admin.control_client import ControlClient
-from replica_manager.config.address_plan import namespace_name
 from replica_manager.config.loader import load
-from replica_manager.config.paths import CellPaths, MemberKind
-from replica_manager.lab.cleanup import find_machines, find_marked
-from replica_manager.lab.down import plan_down, take_down, take_down_whole
-from replica_manager.lab.loopback_ports import free_port
-from replica_manager.lab.member_process import member_command, start_member
-from replica_manager.lab.network import namespaces
-from replica_manager.lab.network.cell_network import network_of
+from replica_manager.config.paths import MemberKind
+from replica_manager.lab.cell import LocalCell, ignore, kill_and_wait, loopback_members, spare_command, wait_for
 from replica_manager.lab.state_disks import attach_state_disks, detach_state_disks, find_state_disks
-from replica_manager.protocol.addresses import Address, parse_address
-from replica_manager.protocol.control_errors import ControlError
-from replica_manager.records.processes import ProcessRecords
-from replica_manager.system.processes import ProcessIdentity, send, wait_until_ended
+from replica_manager.system.processes import send, wait_until_ended
 
 Driver = Literal["subprocess", "libvirt"]
-ResultT = TypeVar("ResultT")
 
 BOOT_S = 600.0
 """Longest start of a cell: emulated machines boot for minutes on a busy machine."""
-ASK_S = 30.0
 POLL_S = 0.05
 SHUTDOWN_SPREADS_S = (0.0, 0.05, 0.5, 3.0)
 """From the first signal to the last one."""
-SPARE = (sys.executable, "-P", "-m", "replica_manager")
 DISK_MIB = {"subprocess": 64, "libvirt": 512}
 
 HEAD = """# Made by the power-loss test.
@@ -97,36 +84,19 @@ def write_cell_file(
         refresh_updates_max=refresh_updates_max,
     )
     text += SUBPROCESS.format(python=sys.executable) if is_local else LIBVIRT.format(images=images)
-    if is_local:
-        for server in range(2):
-            text += f'[[server]]\nid = {server}\npublic_address = "127.0.0.1:{free_port()}"\n'
-            text += f'private_address = "127.0.0.1:{free_port()}"\nadmin_address = "127.0.0.1:{free_port()}"\n'
-        text += f'[[witness]]\nid = 0\nprivate_address = "127.0.0.1:{free_port()}"\n'
-    file.write_text(text)
+    file.write_text(text + (loopback_members() if is_local else ""))
 
 
-class PowerCell:
-    """One cell, known by its file."""
+class PowerCell(LocalCell):
+    """A cell with the ways in which its hosts can lose power or shut down."""
+
+    call_timeout_s = 30.0
 
     def __init__(self, file: Path) -> None:
         """Look at the cell of `file`."""
-        self.file = file
-        self.config = load(file)
-        self.paths = CellPaths.of(self.config)
-        self._network = network_of(self.config)
+        super().__init__(load(file))
         # Whose log is not synced is asked for after every cut.
         self._accepts = () if self.config.cell.durability == "sync" else ("--accept-loss",)
-
-    @property
-    def addresses(self) -> list[Address]:
-        """Where clients connect."""
-        return [parse_address(server.public_address) for server in self.config.server]
-
-    def in_place(self, action: Callable[[], ResultT]) -> ResultT:
-        """Run `action` where clients live."""
-        if self.config.cell.network == "loopback":
-            return action()
-        return namespaces.call_in(namespace_name(self.config.cell.name, "clients"), action)
 
     # -- power ---------------------------------------------------------------------------------------------------
 
@@ -134,7 +104,7 @@ class PowerCell:
         """Begin `spare cell up` beside this process; its outputs are added to `log`."""
         with log.open("ab") as output:
             return subprocess.Popen(
-                [*SPARE, "cell", "up", "-c", str(self.file), *self._accepts],
+                spare_command("cell", "up", "-c", str(self.file), *self._accepts),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -148,29 +118,27 @@ class PowerCell:
         """
         disks = [partial(cut_off, disk) for disk in find_state_disks(self.paths)]
         # Managers before domains: nobody notices a power cut that a neighbour died of.
-        managers = [record.identity for record in ProcessRecords(self.paths.processes).read() if record.is_alive]
-        kills = [partial(send, victim, signal.SIGKILL) for victim in (*managers, *self._processes())]
+        managers = [record.identity for record in self.records() if record.is_alive]
+        kills = [partial(send, victim, signal.SIGKILL) for victim in (*managers, *self.processes())]
         chance.shuffle(disks)
         for step in (*disks, *kills) if chance.random() < 0.5 else (*kills, *disks):
             step()
-        while victims := self._processes():
+        while victims := self.processes():
             # Those that were started in the meantime.
-            for victim in victims:
-                send(victim, signal.SIGKILL)
-            wait_until_ended(victims, patience_s=60.0)
+            kill_and_wait(victims)
         for directory in find_state_disks(self.paths):
             cut_off(directory)  # mounted in the meantime; twice does no harm
-        detach_state_disks(self.paths, lambda _line: None)
+        detach_state_disks(self.paths, ignore)
         self._copy_disks()
 
     def shut_down(self, chance: random.Random) -> None:
         """Send SIGTERM to every process, in random order and spacing, as hosts do that shut down."""
-        victims, spread_s = self._processes(), chance.choice(SHUTDOWN_SPREADS_S)
+        victims, spread_s = self.processes(), chance.choice(SHUTDOWN_SPREADS_S)
         chance.shuffle(victims)
         for victim in victims:
             time.sleep(chance.uniform(0, 2 * spread_s / len(victims)))  # the spacing is what the round is about
             send(victim, signal.SIGTERM)
-        while victims := self._processes():
+        while victims := self.processes():
             for victim in victims:
                 send(victim, signal.SIGTERM)
             wait_until_ended(victims, patience_s=60.0)
@@ -205,58 +173,29 @@ class PowerCell:
         """How many members are on disks that can be cut off."""
         return len(find_state_disks(self.paths))
 
-    def _processes(self) -> list[ProcessIdentity]:
-        members = [record.identity for record in ProcessRecords(self.paths.processes).read() if record.is_alive]
-        found = {one.pid: one for one in (*members, *find_machines(self.paths), *find_marked(self.paths))}
-        return list(found.values())
-
     def start_members(self, members: Sequence[tuple[MemberKind, int]]) -> None:
         """Start some members alone, on their disks."""
-        attach_state_disks(self.config, lambda _line: None)
-        self._network.up(lambda _line: None)
+        attach_state_disks(self.config, ignore)
+        self.network.up(ignore)
         for directory in (self.paths.runtime_dir, *(self.paths.runtime(kind, member) for kind, member in members)):
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         for kind, member in members:
-            start_member(
-                self.paths, self._network, kind, member, (*member_command(kind, member, self.file), *self._accepts)
-            )
+            self.start_member(kind, member, *self._accepts)
 
     def kill_member(self, kind: MemberKind, member: int) -> None:
         """`kill -9` of one member's process."""
-        records = ProcessRecords(self.paths.processes).read()
-        victim = next(record.identity for record in records if (record.kind, record.member) == (kind, member))
-        send(victim, signal.SIGKILL)
-        wait_until_ended([victim], patience_s=60.0)
+        kill_and_wait([self.record(f"{kind} {member}").identity])
 
     def kill_domain(self, domain: str) -> None:
         """`kill -9` of what runs a domain."""
         word = f"{domain}.sock".encode()
-        for process in self._processes():
+        for process in self.processes():
             arguments = Path(f"/proc/{process.pid}/cmdline").read_bytes()
             is_domain = b"exec_wrapper" in arguments or b"qemu-system" in arguments
             if is_domain and (word in arguments or f"guest={domain}".encode() in arguments):
                 send(process, signal.SIGKILL)
 
-    def down(self, *, purge: bool = False) -> None:
-        """End whatever runs, and unmount; with `purge` the state goes too.  Idempotent; for the main thread."""
-        take_down_whole(self.config, self._network, lambda _line: None)
-        if purge:
-            take_down(self.config, self._network, plan_down(self.config, purge=True), lambda _line: None)
-
     # -- looking -------------------------------------------------------------------------------------------------
-
-    def status(self, server: int) -> dict[str, Any]:
-        """Return what a server says of itself; empty before it listens."""
-        try:
-            with ControlClient(self.paths.control_socket(server), ASK_S) as client:
-                answer: dict[str, Any] = client.call("status")
-                return answer
-        except ControlError:
-            return {}
-
-    def states(self) -> list[str]:
-        """Return the state of every server, `-` of one that does not answer."""
-        return [str(self.status(server.id).get("state", "-")) for server in self.config.server]
 
     def wait_for_states(self, is_wanted: Callable[[list[str]], bool], limit_s: float) -> None:
         """Return when the servers' states are as wanted.
@@ -264,15 +203,12 @@ class PowerCell:
         Raises:
             TimeoutError: they are not in time.
         """
-        deadline_s = time.monotonic() + limit_s
-        while not is_wanted(states := self.states()):
-            if time.monotonic() > deadline_s:
-                raise TimeoutError(f"servers are {', '.join(states)} after {limit_s:g} s")
-            time.sleep(POLL_S)
+        if not wait_for(lambda: is_wanted(self.states()), limit_s):
+            raise TimeoutError(f"servers are {', '.join(self.states())} after {limit_s:g} s")
 
     def domains(self, role: str) -> list[str]:
         """Return the domains of a role, in the words of server 0."""
-        return [str(row["domain"]) for row in self.status(0).get("domains", ()) if row["role"] == role]
+        return [str(row["domain"]) for row in self.ask(0).get("domains", ()) if row["role"] == role]
 
     def checkpoint(self) -> Checkpoint:
         """Compare the states of all domains."""

@@ -124,7 +124,7 @@ class PowerLoss:
         chance = random.Random(f"{self._seed}/{number}")
         row = Round(number, moment, round(chance.uniform(*self._pace.load_s), 3))
         users = Users(
-            self._cell.addresses, self.ledger, number, self._pace.client_count, self._seed,
+            self._cell.client_addresses, self.ledger, number, self._pace.client_count, self._seed,
             READING_SHARE.get(moment, READING_SHARE_ELSE), may_be_skipped=moment in COMMON_CAUSES,
         )  # fmt: skip
         try:
@@ -209,7 +209,9 @@ class PowerLoss:
         self._cell.start_members([("witness", 0), ("server", present)])
         self._cell.wait_for_states(lambda states: states[present] in ("serving", "degraded"), BOOT_S)
         again_s = time.monotonic() - started_s
-        self._cell.in_place(partial(repeat_open, self._cell.addresses[present : present + 1], users, BOOT_S))
+        self._cell.among_clients(
+            partial(repeat_open, self._cell.client_addresses[present : present + 1], users, BOOT_S)
+        )
         self._require_right(self._judge(present))
         self._cell.start_members([("server", absent)])
         self._cell.wait_for_states(lambda states: set(states) == {"serving"}, BOOT_S)
@@ -218,8 +220,8 @@ class PowerLoss:
     # -- what must be true -----------------------------------------------------------------------------------------
 
     def _examine(self, row: Round, users: Users) -> None:
-        repeat = partial(repeat_open, self._cell.addresses, users, BOOT_S)
-        row.repeated = self._cell.in_place(repeat)
+        repeat = partial(repeat_open, self._cell.client_addresses, users, BOOT_S)
+        row.repeated = self._cell.among_clients(repeat)
         judgement = self._judge(0)
         row.lost, row.doubled, row.foreign = map(len, (judgement.lost, judgement.doubled, judgement.foreign))
         checkpoint: Checkpoint = self._cell.checkpoint()
@@ -228,7 +230,9 @@ class PowerLoss:
             row.failure = f"{row.domains} domains gave their state: redundancy is not restored"
 
     def _judge(self, server: int) -> Judgement:
-        return judge(self.ledger, self._cell.in_place(partial(read_everything, self._cell.addresses[server], BOOT_S)))
+        return judge(
+            self.ledger, self._cell.among_clients(partial(read_everything, self._cell.client_addresses[server], BOOT_S))
+        )
 
     def _require_right(self, judgement: Judgement) -> None:
         if not judgement.is_right:

@@ -9,9 +9,8 @@ import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
-from typing import Any
 
-from benchmarks.harness.cell import NullCell, null_cell
+from benchmarks.harness.cell import MeasuredCell, null_cell
 from benchmarks.harness.environment import PROJECT
 
 REQUESTS = 400
@@ -38,7 +37,7 @@ def counted(directory: Path) -> dict[str, float]:
     }
 
 
-def _load(cell: NullCell, requests: int) -> None:
+def _load(cell: MeasuredCell, requests: int) -> None:
     address = cell.addresses[cell.leader()]
     command = [
         sys.executable,
@@ -56,11 +55,6 @@ def _load(cell: NullCell, requests: int) -> None:
     assert (result["requests_sent"], result["failed_requests"]) == (requests, 0), result
 
 
-def _counters(cell: NullCell) -> Counter[str]:
+def _counters(cell: MeasuredCell) -> Counter[str]:
     """Sums over the servers."""
-    sums: Counter[str] = Counter()
-    for status in cell.statuses():
-        counters: dict[str, Any] = {**status["counters"], "refreshes": status["refreshes"]}
-        for name in ("answered", "entries", "votes", "syncs", "log_bytes", "refreshes", "agreement_messages"):
-            sums[name] += counters[name]
-    return sums
+    return Counter({**cell.counters(), "refreshes": sum(status["refreshes"] for status in cell.statuses())})

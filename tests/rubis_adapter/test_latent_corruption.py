@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
-from benchmarks.harness.cell import directory_mark
-from benchmarks.harness.fault_cell import FaultCell, running_cell
+from benchmarks.harness.cell import MeasuredCell, directory_mark
 from benchmarks.harness.live_recording import native_cell
 from benchmarks.harness.load.rubis import MixLoad
 from benchmarks.harness.native_rubis import NativeRubis, native_rubis
@@ -40,16 +39,16 @@ def rubis() -> Iterator[NativeRubis]:
 
 
 @pytest.fixture(scope="module")
-def cell(tmp_path_factory: pytest.TempPathFactory, rubis: NativeRubis) -> Iterator[FaultCell]:
+def cell(tmp_path_factory: pytest.TempPathFactory, rubis: NativeRubis) -> Iterator[MeasuredCell]:
     """A cell whose passive domains run, so that somebody can get at their databases."""
     directory: Path = tmp_path_factory.mktemp("corruption")
     name = f"corruption-{directory_mark(directory)}"
     config = native_cell(directory, rubis, name, record="", passive_mode="running", cpu_weight_background=1.0)
-    with running_cell(config, say) as found:
+    with MeasuredCell(config).running(say) as found:
         yield found
 
 
-def serve_some(cell: FaultCell, seed: int) -> None:
+def serve_some(cell: MeasuredCell, seed: int) -> None:
     """Users shop, bid and sell for a while; nobody gets an error."""
     with MixLoad(cell.client_addresses, "", 4, 0.0, seed) as load:
         until(lambda: len(load.result().replied_us) >= REQUESTS)
@@ -73,7 +72,7 @@ def corrupt(rubis: NativeRubis, domain: str) -> None:
     engine.dispose()
 
 
-def renew(cell: FaultCell, *, is_resilient: bool) -> tuple[list[str], set[str]]:
+def renew(cell: MeasuredCell, *, is_resilient: bool) -> tuple[list[str], set[str]]:
     """Renew a domain of every server; return the recoveries that it took, by kind, and who was convicted meanwhile."""
     newest = cell.newest_events()
     recover_and_wait(cell.config, is_resilient=is_resilient, report=say, limit_s=TIMEOUT_S)
@@ -87,7 +86,7 @@ def renew(cell: FaultCell, *, is_resilient: bool) -> tuple[list[str], set[str]]:
     return [kinds[number] for number in sorted(kinds)], named
 
 
-def require_clean(cell: FaultCell, convicted: set[str]) -> None:
+def require_clean(cell: MeasuredCell, convicted: set[str]) -> None:
     """All states are equal, and nothing is left of who was convicted."""
     checkpoint = take_checkpoint(cell.config, TIMEOUT_S)
     assert checkpoint.is_equal
@@ -96,7 +95,7 @@ def require_clean(cell: FaultCell, convicted: set[str]) -> None:
 
 
 def test_a_row_that_changed_in_a_passive_database_is_found_and_named_at_the_next_recovery(
-    cell: FaultCell, rubis: NativeRubis
+    cell: MeasuredCell, rubis: NativeRubis
 ) -> None:
     """Two states that differ cannot say who is wrong: the lightweight recovery aborts, the resilient one names it."""
     serve_some(cell, 1)
@@ -109,7 +108,7 @@ def test_a_row_that_changed_in_a_passive_database_is_found_and_named_at_the_next
 
 
 def test_a_row_that_changed_in_an_active_database_goes_with_its_domain_in_a_lightweight_recovery(
-    cell: FaultCell, rubis: NativeRubis
+    cell: MeasuredCell, rubis: NativeRubis
 ) -> None:
     """Active domains are not asked, unless a passive one was too slow to give its state: then it is named as well."""
     wrong = cell.domain(0, "active")
@@ -123,7 +122,7 @@ def test_a_row_that_changed_in_an_active_database_goes_with_its_domain_in_a_ligh
 
 
 def test_a_row_that_changed_in_an_active_database_is_found_and_named_by_a_resilient_recovery(
-    cell: FaultCell, rubis: NativeRubis
+    cell: MeasuredCell, rubis: NativeRubis
 ) -> None:
     wrong = cell.domain(0, "active")
     corrupt(rubis, wrong)

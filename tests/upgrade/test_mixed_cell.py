@@ -104,13 +104,13 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
             await writes_go_on(writers)
             if kind == "server" and number == 1:
                 assert versions(cell) == [reported, version]
-                trouble = "\n".join(cell.status()["trouble"])
+                trouble = "\n".join(cell.spare_status()["trouble"])
                 assert f"speaks version {version}, not {NEWEST_VERSION}: s0 an older program, or held back" in trouble
         await asyncio.to_thread(cell.wait, "the newest version", lambda: versions(cell) == ALL_NEWEST)
         await writes_go_on(writers)
 
     write_during(cell, upgrade)
-    status = cell.status()
+    status = cell.spare_status()
     assert (status["state"], status["version"]) == ("serving", NEWEST_VERSION)
     assert not [line for line in status["trouble"] if "version" in line]
     raised = [event for event in cell.events("version_raised") if event["data"]["version"] == NEWEST_VERSION]

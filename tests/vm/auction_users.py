@@ -23,7 +23,7 @@ class AuctionUser:
         address = parse_address(own.public_address)
         self._http = HTTPConnection(address.host, address.port)
         self._http.sock = namespaces.call_in(
-            cell.clients_place, lambda: socket.create_connection((address.host, address.port), TIMEOUT_S)
+            cell.clients_namespace, lambda: socket.create_connection((address.host, address.port), TIMEOUT_S)
         )
 
     def send(self, page: str) -> None:

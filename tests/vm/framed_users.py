@@ -27,7 +27,7 @@ class FramedUsers:
         """Connect."""
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(
-            target=lambda: namespaces.call_in(cell.clients_place, self._loop.run_forever), name="framed-users"
+            target=lambda: namespaces.call_in(cell.clients_namespace, self._loop.run_forever), name="framed-users"
         )
         self._thread.start()
         addresses = {server.id: parse_address(server.public_address) for server in cell.config.server}

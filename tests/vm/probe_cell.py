@@ -13,10 +13,11 @@ from pathlib import Path
 
 from benchmarks.linearizability.operation import Operation
 from images.catalog import Catalog
-from replica_manager.admin.event_reader import EventQuery, read_events
 from replica_manager.admin.services.site import open_site
+from replica_manager.lab.cell import ignore, loopback_members, spare_command
 from replica_manager.lab.loopback_ports import free_port
-from tests.power_loss.cell import BOOT_S, SPARE, PowerCell
+from replica_manager.records.processes import Reporter
+from tests.power_loss.cell import BOOT_S, PowerCell
 from tests.vm.waiting import until
 
 PROBE_SITE = Path(__file__).parent / "probe_site"
@@ -44,9 +45,6 @@ cpu_weight_background = 1.0
 dissent_interval_s = {dissent_interval_s}
 [limits]
 log_entries_max = 500
-[[witness]]
-id = 0
-private_address = "127.0.0.1:{port}"
 """
 
 
@@ -55,16 +53,18 @@ class ProbeCell(PowerCell):
         super().__init__(file)
         self.port = free_port()
 
-    def up(self) -> None:
+    def up(self, report: Reporter = ignore) -> None:
         log = self.file.with_name("up.log")
         with self.start_up(log) as process:
             assert process.wait(BOOT_S) == 0, log.read_text()
 
     def spare(self, *words: str) -> None:
-        done = subprocess.run([*SPARE, *words, "-c", str(self.file)], capture_output=True, text=True, timeout=BOOT_S)
+        done = subprocess.run(
+            spare_command(*words, "-c", str(self.file)), capture_output=True, text=True, timeout=BOOT_S
+        )
         assert done.returncode == 0, done.stdout + done.stderr
 
-    def ask(self, target: str, method: str = "GET") -> tuple[int, str]:
+    def fetch(self, target: str, method: str = "GET") -> tuple[int, str]:
         """Return status and body of the proxy's reply."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=BOOT_S)
         try:
@@ -76,15 +76,12 @@ class ProbeCell(PowerCell):
         finally:
             connection.close()
 
-    def events(self, *kinds: str) -> list[dict]:
-        return [dict(event) for event in read_events(self.config, (0, 1), EventQuery(1000, kinds))]
-
     def in_use(self) -> set[str]:
         return {*self.domains("active"), *self.domains("passive")}
 
     def intrude(self, domain: str, script: str) -> None:
         """Run a shell script as root inside a domain."""
-        places = [Path(f"/proc/{process.pid}") for process in self._processes()]
+        places = [Path(f"/proc/{process.pid}") for process in self.processes()]
         (place,) = [one for one in places if f"\0SPARE_DOMAIN={domain}\0" in (one / "cmdline").read_text()]
         enter = ["nsenter", f"--mount={place}/ns/mnt", f"--pid={place}/ns/pid_for_children", f"--net={place}/ns/net"]
         subprocess.run([*enter, "sh", "-ec", script], check=True, timeout=BOOT_S)
@@ -93,11 +90,11 @@ class ProbeCell(PowerCell):
         """All four domains are there and have equal states.  Roles return to normal only while there are requests."""
 
         def is_whole() -> bool:
-            self.ask("/register")
-            status = self.status(0)
+            self.fetch("/register")
+            status = self.ask(0)
             rows = [row for row in status.get("domains", ()) if row["role"] != "retired"]
             is_normal = sorted(row["role"] for row in rows) == ["active", "active", "passive", "passive"]
-            return is_normal and not status["suspected"] and set(self.states()) == {"serving"}
+            return is_normal and not status["suspected"] and self.serves()
 
         until(is_whole, "redundancy is restored", BOOT_S)
         checkpoint = self.checkpoint()
@@ -122,20 +119,17 @@ def probe_cell(
         image=image.directory.name,
         images=catalog.directory,
         dissent_interval_s=dissent_interval_s,
-        port=free_port(),
     )
-    kinds = ("public", "framed", "private", "admin")
-    for server in range(2):
-        text += f"[[server]]\nid = {server}\n"
-        text += "".join(f'{kind}_address = "127.0.0.1:{free_port()}"\n' for kind in kinds)
-    (place / "cell.toml").write_text(text)
+    (place / "cell.toml").write_text(text + loopback_members(is_http=True))
     cell = ProbeCell(place / "cell.toml")
-    command = [*SPARE, "proxy", "-c", str(cell.file), "--listen", f"127.0.0.1:{cell.port}", "--deadline-s", str(BOOT_S)]
+    command = spare_command(
+        "proxy", "-c", str(cell.file), "--listen", f"127.0.0.1:{cell.port}", "--deadline-s", str(BOOT_S)
+    )
     try:
         cell.up()
         with (place / "proxy.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as proxy:
             try:
-                until(lambda: cell.ask("/")[0] != NO_REPLY, "the proxy answers")
+                until(lambda: cell.fetch("/")[0] != NO_REPLY, "the proxy answers")
                 yield cell
             finally:
                 proxy.kill()
@@ -181,7 +175,7 @@ class Writers:
 
     def _work(self, store: str) -> None:
         token = f"t{next(self._numbers)}"
-        status, body = self._cell.ask(f"/add?store={store}&token={token}", "POST")
+        status, body = self._cell.fetch(f"/add?store={store}&token={token}", "POST")
         if status == 200:
             assert body == "added"
             self.acknowledged[store].add(token)
@@ -193,7 +187,7 @@ class Writers:
             self._undecided[store].add(token)
 
     def _read(self, store: str) -> bool:
-        status, body = self._cell.ask(f"/tokens?store={store}")
+        status, body = self._cell.fetch(f"/tokens?store={store}")
         if status != 200:
             self.errors.append((status, body))
             return False
@@ -223,7 +217,7 @@ class RegisterClients:
 
     def flip(self) -> None:
         token, invoked_ns = f"f{next(self._numbers)}", time.monotonic_ns()
-        status, body = self._cell.ask(f"/flip?token={token}", "POST")
+        status, body = self._cell.fetch(f"/flip?token={token}", "POST")
         if status == 200:
             assert body in (f"{token}-0", f"{token}-1")
             value = body.encode()
@@ -233,7 +227,7 @@ class RegisterClients:
 
     def read(self) -> None:
         invoked_ns = time.monotonic_ns()
-        status, body = self._cell.ask("/register")
+        status, body = self._cell.fetch("/register")
         if status == 200:
             self._operations.append(Operation("read", b"get k", invoked_ns, time.monotonic_ns(), body.encode()))
         else:

@@ -14,11 +14,12 @@ import pytest
 
 from images.catalog import Catalog, Image
 from replica_manager.admin.commands import order
+from replica_manager.lab.cell import kill_and_wait
 from replica_manager.lab.cleanup import find_domains
 from replica_manager.system.processes import send
 from tests.vm.framed_users import framed_users
 from tests.vm.ledger import Ledger
-from tests.vm.vm_cell import VmCell, kill, running
+from tests.vm.vm_cell import VmCell, running
 from tests.vm.waiting import BOOT_PATIENCE_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -67,7 +68,7 @@ def _hold_at_the_point(cell: VmCell) -> str:
     """Stop the machine of server 1's sleeper, whose state is awaited; return its name when the point is ordered."""
     sleeper = _of_server(cell, 1, "passive")
     until(lambda: cell.domains("passive")[sleeper]["power"] == "suspended", f"{sleeper} sleeps")
-    send(cell.machine_of(sleeper), signal.SIGSTOP)
+    send(cell.domain_process(sleeper), signal.SIGSTOP)
     until(lambda: _recovery(cell)["point"], "the point is ordered", BOOT_PATIENCE_S)
     return sleeper
 
@@ -75,7 +76,7 @@ def _hold_at_the_point(cell: VmCell) -> str:
 def test_a_sleeper_dies_when_it_is_to_give_its_state(cell: VmCell) -> None:
     """One state alone proves nothing: the lightweight recovery is aborted, and a resilient one follows."""
     with recovering(cell, "lightweight"):
-        kill([cell.machine_of(_hold_at_the_point(cell))])
+        kill_and_wait([cell.domain_process(_hold_at_the_point(cell))])
     assert {event["data"]["recovery"] for event in cell.events("recovery_incomplete")} == {"lightweight"}
     assert cell.status(0)["last_recovery"]["recovery"] == "resilient"
 
@@ -85,15 +86,15 @@ def test_a_next_generation_dies_before_its_hello_and_then_an_active_domain(cell:
     former = {"", *find_domains(cell.paths)}  # a process that is just ending has no name
     with recovering(cell, "lightweight"):
         (fresh,) = until(lambda: set(find_domains(cell.paths)) - former, "a next generation boots")
-        kill([cell.machine_of(fresh)])
+        kill_and_wait([cell.domain_process(fresh)])
         until(lambda: any(row["next"] for row in _recovery(cell)["servers"]), "another one has booted", BOOT_PATIENCE_S)
-        kill([cell.machine_of(_of_server(cell, 1, "active"))])
+        kill_and_wait([cell.domain_process(_of_server(cell, 1, "active"))])
 
 
 def test_a_manager_is_killed_while_states_are_given(cell: VmCell) -> None:
     """To the others its server has crashed.  Started again it ends the machines that it finds, and rejoins."""
     with recovering(cell, "resilient"):
         _hold_at_the_point(cell)
-        kill([cell.members()["server 1"]])
+        kill_and_wait([cell.members()["server 1"]])
         until(lambda: not cell.is_live(1, observer=0), "the cell goes on without server 1")
         cell.spare("server", "join", "1")

@@ -17,8 +17,9 @@ from exec_wrapper.examples.key_value_commands import OK, encode_append, encode_f
 from images.catalog import Catalog, Image
 from images.fault_orders import FaultKind, FaultOrder, key_value_read
 from replica_manager.client.framed_client import ConnectionLost
+from replica_manager.lab.cell import spare_command
 from tests.vm.framed_users import User, framed_users
-from tests.vm.vm_cell import VmCell, running, spare_command
+from tests.vm.vm_cell import VmCell, running
 from tests.vm.waiting import BOOT_PATIENCE_S, TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(5400)]

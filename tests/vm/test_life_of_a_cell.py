@@ -11,11 +11,12 @@ import pytest
 
 from benchmarks.harness.machine_traces import left_behind
 from images.catalog import Catalog, Image
+from replica_manager.lab.cell import kill_and_wait
 from replica_manager.system.processes import is_alive
 from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
 from tests.vm.framed_users import FramedUsers, framed_users
 from tests.vm.ledger import Ledger
-from tests.vm.vm_cell import VmCell, kill, press_ctrl_c, start_spare
+from tests.vm.vm_cell import VmCell, press_ctrl_c, start_spare
 from tests.vm.waiting import BOOT_PATIENCE_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -144,7 +145,7 @@ def test_a_killed_machine_is_replaced(cell: VmCell, role: str) -> None:
     victim, ledger = next(iter(cell.domains(role))), Ledger(cell)
     with framed_users(cell) as users:
         ledger.write(users, WRITES)
-        kill([cell.machine_of(victim)])
+        kill_and_wait([cell.domain_process(victim)])
         ledger.write(users, WRITES)
         until(lambda: victim in cell.domains("retired"), f"{victim} is retired", BOOT_PATIENCE_S)
         until(cell.is_whole, "redundancy is restored", BOOT_PATIENCE_S)

@@ -10,7 +10,7 @@ from benchmarks.sites.flows import FLOWS, STEPS
 from images.catalog import Catalog
 from replica_manager.admin.services.instance import Instance
 from replica_manager.admin.services.site import open_site
-from tests.vm.vm_cell import spare_command
+from replica_manager.lab.cell import spare_command
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 

@@ -101,7 +101,7 @@ def _in_use(cell: OperatedCell) -> set[str]:
 
 def _falsify(cell: OperatedCell, domain: str, statement: str) -> None:
     """Change a row in a container's database, unseen by capture, as an intruder would."""
-    enter = ["nsenter", "--all", "--root", "--wd", "--target", str(cell.machine_of(domain).pid)]
+    enter = ["nsenter", "--all", "--root", "--wd", "--target", str(cell.domain_process(domain).pid)]
     script = f"SET sql_log_bin = 0; {statement}; SELECT ROW_COUNT()"
     assert subprocess.check_output([*enter, "mariadb", "-N", "wordpress", "-e", script], text=True).split() == ["1"]
 

@@ -59,7 +59,7 @@ def test_hostile_pages_and_power_cuts_lose_nothing(directory, catalog, requests,
         writers, first_domains = Writers(cell), cell.in_use()
         with repeating(*writers.actions):
             for page, text in HOSTILE_PAGES.items():
-                replies = Counter(cell.ask(page) for _ in range(requests))
+                replies = Counter(cell.fetch(page) for _ in range(requests))
                 assert all(status == 502 and text in body for status, body in replies), (page, replies)
             writers.wait_for_more()
         assert writers.errors == []
@@ -86,7 +86,7 @@ def test_a_request_that_hangs_is_undone_and_a_server_crash_is_invisible(director
     with probe_cell(directory, catalog) as cell:
         writers = Writers(cell)
         with repeating(*writers.actions):
-            assert cell.ask("/hang")[0] == 504
+            assert cell.fetch("/hang")[0] == 504
             for server in (0, 1):
                 writers.wait_for_more()
                 crash_server(cell, server, writers.wait_for_more)
@@ -154,8 +154,8 @@ def test_a_random_bit_stays_linearizable_under_each_fault(directory, catalog):
 def test_wordpress_sorts_by_rand_alike_on_all_replicas(directory, catalog):
     with probe_cell(directory, catalog, site="wordpress") as cell:
         first_domains, others = cell.in_use(), Counter()
-        with repeating(lambda: others.update([cell.ask("/hello-world/")[0]])):
-            statuses = Counter(cell.ask("/?orderby=rand")[0] for _ in range(200))
+        with repeating(lambda: others.update([cell.fetch("/hello-world/")[0]])):
+            statuses = Counter(cell.fetch("/?orderby=rand")[0] for _ in range(200))
         assert (statuses, set(others)) == ({200: 200}, {200})
         assert (cell.events("request_disputed"), cell.in_use()) == ([], first_domains)
         cell.require_whole_and_equal()

@@ -10,7 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from benchmarks.harness.fault_cell import FaultCell
+from benchmarks.harness.cell import MeasuredCell
 
 READY_TIMEOUT_S = 120.0
 """For clients to get their ids; whoever waits for a reply that is lost waits for ever."""
@@ -56,7 +56,7 @@ class LoadResult(NamedTuple):
 class LoadProcess:
     """Clients at work; a context manager that leaves nothing behind."""
 
-    def __init__(self, cell: FaultCell, clients: int, rate_rps: float, session_s: float) -> None:
+    def __init__(self, cell: MeasuredCell, clients: int, rate_rps: float, session_s: float) -> None:
         """See `benchmarks.harness.load.paced`."""
         self._command = [sys.executable, "-m", "benchmarks.harness.load.paced", *cell.addresses]
         self._command += ["--clients", str(clients), "--rate-rps", str(rate_rps), "--session-s", str(session_s)]

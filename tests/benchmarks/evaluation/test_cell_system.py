@@ -6,13 +6,12 @@ from typing import Any
 
 from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.matrix import SystemKey
-from benchmarks.harness.cell import MeasuredPlan, cell_text
-from benchmarks.harness.fault_cell import FaultCell
+from benchmarks.harness.cell import MeasuredCell, MeasuredPlan, cell_text
 from replica_manager.config.loader import load
 from replica_manager.system.processes import ProcessIdentity, identify
 
 
-class CellInDisorder(FaultCell):
+class CellInDisorder(MeasuredCell):
     """One of its domains has ended a moment ago, and another one is retired."""
 
     def rows(self) -> dict[str, dict[str, Any]]:

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks.harness.cell import NullCell
+from benchmarks.harness.cell import MeasuredCell
 from benchmarks.linearizability.checker import Linearizable, check
 from benchmarks.linearizability.load import RecordingSettings, record
 from benchmarks.linearizability.model import KeyValueModel
@@ -19,7 +19,9 @@ TIMEOUT_S = 180.0
 KEYS = 5
 
 
-def load_and_hurt(cell: NullCell, path: Path, hurt: Callable[[NullCell], None], clients: int = 6) -> Counter[str]:
+def load_and_hurt(
+    cell: MeasuredCell, path: Path, hurt: Callable[[MeasuredCell], None], clients: int = 6
+) -> Counter[str]:
     """Load the cell, do something to it in the middle, load it on; return the counts of the load.
 
     Args:
@@ -31,7 +33,9 @@ def load_and_hurt(cell: NullCell, path: Path, hurt: Callable[[NullCell], None], 
     return asyncio.run(_load_and_hurt(cell, path, hurt, clients))
 
 
-async def _load_and_hurt(cell: NullCell, path: Path, hurt: Callable[[NullCell], None], clients: int) -> Counter[str]:
+async def _load_and_hurt(
+    cell: MeasuredCell, path: Path, hurt: Callable[[MeasuredCell], None], clients: int
+) -> Counter[str]:
     settings = RecordingSettings(
         [(address.host, address.port) for address in map(parse_address, cell.addresses)],
         clients=clients,

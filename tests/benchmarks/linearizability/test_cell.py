@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.cell import NullCell, null_cell
+from benchmarks.harness.cell import MeasuredCell, null_cell
 from tests.benchmarks.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,7 @@ CLIENTS = 10
     ],
 )
 def test_a_process_is_killed_under_load_and_the_history_is_linearizable(
-    tmp_path: Path, victim_of: Callable[[NullCell], int], has_lost_connections: bool
+    tmp_path: Path, victim_of: Callable[[MeasuredCell], int], has_lost_connections: bool
 ) -> None:
     """And with one fault of `f = 1` every request is answered in the end.
 

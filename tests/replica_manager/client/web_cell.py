@@ -12,13 +12,8 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
-from benchmarks.harness.cell import NullCell
-from replica_manager.config.loader import load
-from replica_manager.config.schema import Config
-from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.cell import LocalCell, loopback_members, spare_command, write_config
 from replica_manager.lab.loopback_ports import free_port
-from replica_manager.lab.network.cell_network import network_of
-from replica_manager.lab.up import bring_up
 from replica_manager.protocol.addresses import Address, parse_address
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -48,17 +43,12 @@ command = ["env", "PYTHONPATH={root}", "{python}", "-P", "-m", "exec_wrapper", "
 """
 
 
-class WebCell(NullCell):
+class WebCell(LocalCell):
     """A running cell."""
-
-    def __init__(self, config: Config, file: Path) -> None:
-        """Look at the cell of `config`, which is in `file`."""
-        super().__init__(config)
-        self.config, self.file = config, file
 
     def http_address(self, server: int) -> Address:
         """Return where a server speaks HTTP."""
-        return parse_address(self.config.server[server].public_address)
+        return self.client_addresses[server]
 
     def framed_address(self, server: int) -> Address:
         """Return where a server speaks the framed protocol."""
@@ -68,7 +58,7 @@ class WebCell(NullCell):
 @contextmanager
 def restarted_server(cell: "WebCell", server: int) -> Iterator[int]:
     """Run a server that was killed again, as its unit would, until the end of the block; yield its process id."""
-    words = [sys.executable, "-P", "-m", "replica_manager", "server", "run", "--id", str(server), "-c", str(cell.file)]
+    words = spare_command("server", "run", "--id", str(server), "-c", str(cell.file))
     with (cell.file.parent / f"again-{server}.log").open("w") as output:
         process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=ROOT)
     try:
@@ -98,7 +88,6 @@ def web_cell(
     """
     with tempfile.TemporaryDirectory(prefix="spare-web-") as name:
         directory = Path(name)
-        file = directory / "cell.toml"
         text = TEMPLATE.format(
             directory=directory,
             root=ROOT,
@@ -110,24 +99,9 @@ def web_cell(
             limits=limits,
             rest=rest,
         )
-        file.write_text(text + (_loopback_members() if network_kind == "loopback" else ""))
-        config = load(file)
-        network = network_of(config)
-        try:
-            bring_up(config, network, lambda _: None)
-            yield WebCell(config, file)
-        finally:
-            take_down(config, network, plan_down(config, purge=True), lambda _: None)
-
-
-def _loopback_members() -> str:
-    """Return sections with ports that nobody uses."""
-    text = ""
-    for server in range(2):
-        text += f"\n[[server]]\nid = {server}\n"
-        for key in ("public_address", "framed_address", "private_address", "admin_address"):
-            text += f'{key} = "127.0.0.1:{free_port()}"\n'
-    return f'{text}\n[[witness]]\nid = 0\nprivate_address = "127.0.0.1:{free_port()}"\n'
+        members = loopback_members(is_http=True) if network_kind == "loopback" else ""
+        with WebCell(write_config(directory / "cell.toml", text + members)).running() as cell:
+            yield cell
 
 
 class Proxy:
@@ -152,7 +126,7 @@ class Proxy:
 def spare_proxy(file: Path, *options: str, host: str = "127.0.0.1") -> Iterator[Proxy]:
     """Run `spare proxy` for the cell in `file`, and wait until it listens."""
     port = free_port()
-    words = [sys.executable, "-P", "-m", "replica_manager", "proxy", "-c", str(file), "--listen", f"{host}:{port}"]
+    words = spare_command("proxy", "-c", str(file), "--listen", f"{host}:{port}")
     log = file.parent / f"proxy-{port}.log"
     with log.open("w") as output:
         process = subprocess.Popen(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.cell import NullCell, null_cell
+from benchmarks.harness.cell import MeasuredCell, null_cell
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.client.framed_client import FramedClient
 from replica_manager.protocol.addresses import parse_address
@@ -21,12 +21,12 @@ TIMEOUT_S = 60.0
 
 
 @pytest.fixture
-def cell(tmp_path: Path) -> Iterator[NullCell]:
+def cell(tmp_path: Path) -> Iterator[MeasuredCell]:
     with null_cell(tmp_path, lambda _: None) as running:
         yield running
 
 
-async def write_values(cell: NullCell, server: int, count: int, prefix: bytes) -> list[bytes]:
+async def write_values(cell: MeasuredCell, server: int, count: int, prefix: bytes) -> list[bytes]:
     """Set and read back `count` keys over one connection; return the replies to the reads."""
     connection = await FramedClient.connect(*parse_address(cell.addresses[server]))
     client = await connection.open_client()
@@ -49,11 +49,11 @@ def until(condition: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-def role_of(cell: NullCell, asked: int, domain: str) -> str:
+def role_of(cell: MeasuredCell, asked: int, domain: str) -> str:
     return next(row["role"] for row in cell.status(asked)["domains"] if row["domain"] == domain)
 
 
-def test_requests_are_answered_and_passive_domains_sleep_and_end_equal(cell: NullCell) -> None:
+def test_requests_are_answered_and_passive_domains_sleep_and_end_equal(cell: MeasuredCell) -> None:
     replies = asyncio.run(write_values(cell, 0, 130, b"k"))
     assert all(reply.endswith(b"value %d" % number) for number, reply in enumerate(replies))
     until(lambda: all(status["refreshes"] >= 1 for status in cell.statuses()))
@@ -67,7 +67,7 @@ def test_requests_are_answered_and_passive_domains_sleep_and_end_equal(cell: Nul
     assert sum(status["counters"]["witness_messages"] for status in cell.statuses()) == 0
 
 
-def test_the_system_asks_after_clients_that_say_nothing(cell: NullCell) -> None:
+def test_the_system_asks_after_clients_that_say_nothing(cell: MeasuredCell) -> None:
     """Else the places of those that lost their power are never free again.  Source: proc_net_tcp, `tr`."""
 
     def has_timer(client: socket.socket) -> bool:
@@ -80,7 +80,7 @@ def test_the_system_asks_after_clients_that_say_nothing(cell: NullCell) -> None:
         until(lambda: has_timer(client))
 
 
-def passive_rows(cell: NullCell) -> list[dict[str, object]]:
+def passive_rows(cell: MeasuredCell) -> list[dict[str, object]]:
     return [
         row
         for status in cell.statuses()
@@ -89,7 +89,7 @@ def passive_rows(cell: NullCell) -> list[dict[str, object]]:
     ]
 
 
-def test_a_server_that_is_killed_leaves_and_the_other_goes_on_with_its_passive_domain(cell: NullCell) -> None:
+def test_a_server_that_is_killed_leaves_and_the_other_goes_on_with_its_passive_domain(cell: MeasuredCell) -> None:
     asyncio.run(write_values(cell, 0, 20, b"before"))
     os.kill(cell.manager_pid(1), signal.SIGKILL)
     until(lambda: cell.status(0)["f_prime"] == 0)
@@ -101,7 +101,7 @@ def test_a_server_that_is_killed_leaves_and_the_other_goes_on_with_its_passive_d
     assert len(set(cell.checkpoint()["digests"].values())) == 1
 
 
-def test_a_domain_that_is_killed_is_retired_and_replaced(cell: NullCell) -> None:
+def test_a_domain_that_is_killed_is_retired_and_replaced(cell: MeasuredCell) -> None:
     asyncio.run(write_values(cell, 0, 20, b"before"))
     os.kill(cell.domain_pid("s0.g1"), signal.SIGKILL)
     until(lambda: role_of(cell, 1, "s0.g1") == "retired")

@@ -3,21 +3,16 @@
 import asyncio
 import itertools
 import json
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.cell import NullCell
 from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get, encode_set
 from images.fault_orders import FaultKind, FaultOrder, key_value_read, key_value_write, treacherous_command
 from replica_manager.client.framed_client import FramedClient
-from replica_manager.config.loader import load
-from replica_manager.lab.down import plan_down, take_down
+from replica_manager.lab.cell import LocalCell, loopback_members, wait_until, write_config
 from replica_manager.lab.loopback_ports import free_port
-from replica_manager.lab.network.cell_network import LoopbackNetwork
-from replica_manager.lab.up import bring_up
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.requests import Outcome
 
@@ -47,26 +42,17 @@ command = {json.dumps(list(COMMAND))}
 
 
 @pytest.fixture
-def cell(tmp_path: Path) -> Iterator[NullCell]:
+def cell(tmp_path: Path) -> Iterator[LocalCell]:
     """A cell all of whose domains would obey."""
     text = TEXT.replace('"treacherous"', f'"treacherous-{free_port()}"')
-    for server in range(2):
-        text += f'[[server]]\nid = {server}\npublic_address = "127.0.0.1:{free_port()}"\n'
-        text += f'private_address = "127.0.0.1:{free_port()}"\nadmin_address = "127.0.0.1:{free_port()}"\n'
-    text += f'[[witness]]\nid = 0\nprivate_address = "127.0.0.1:{free_port()}"\n'
-    (tmp_path / "cell.toml").write_text(text)
-    config, network = load(tmp_path / "cell.toml"), LoopbackNetwork()
-    try:
-        bring_up(config, network, lambda _: None)
-        yield NullCell(config)
-    finally:
-        take_down(config, network, plan_down(config, purge=True), lambda _: None)
+    with LocalCell(write_config(tmp_path / "cell.toml", text + loopback_members())).running() as running:
+        yield running
 
 
 class User:
     """A client of server 0 that asks one thing after another."""
 
-    def __init__(self, cell: NullCell) -> None:
+    def __init__(self, cell: LocalCell) -> None:
         self._address = parse_address(cell.addresses[0])
 
     def ask(self, requests: Sequence[bytes]) -> list[bytes]:
@@ -93,15 +79,7 @@ def writes_and_reads(count: int) -> tuple[list[bytes], list[bytes]]:
     return list(requests), list(replies)
 
 
-def until(condition: Callable[[], bool], what: str) -> None:
-    """Wait for `condition`."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not in time: {what}"
-        time.sleep(0.05)
-
-
-def role_of(cell: NullCell, domain: str) -> str:
+def role_of(cell: LocalCell, domain: str) -> str:
     """Return the role of a domain as server 0 knows it."""
     return next(row["role"] for row in cell.status(0)["domains"] if row["domain"] == domain)
 
@@ -120,22 +98,22 @@ def role_of(cell: NullCell, domain: str) -> str:
     ],
     ids=lambda kind: kind.value,
 )
-def test_clients_notice_nothing_of_an_active_domain_that_turns_treacherous(cell: NullCell, kind: FaultKind) -> None:
+def test_clients_notice_nothing_of_an_active_domain_that_turns_treacherous(cell: LocalCell, kind: FaultKind) -> None:
     """From the fifth occasion on; the domain loses its role, and those that stay have equal states."""
     user = User(cell)
     requests, replies = writes_and_reads(40)
     order = key_value_read(FaultOrder(1, ACTIVE, kind, first=5, amount=1000))
     answers = user.ask([order, *requests])
     assert answers[1:] == replies
-    until(lambda: role_of(cell, ACTIVE) != "active", f"{ACTIVE} is replaced")
+    wait_until(lambda: role_of(cell, ACTIVE) != "active", f"{ACTIVE} is replaced", TIMEOUT_S)
     assert user.ask(requests) == replies
 
 
-def test_a_passive_domain_that_crashes_in_a_refresh_is_noticed(cell: NullCell) -> None:
+def test_a_passive_domain_that_crashes_in_a_refresh_is_noticed(cell: LocalCell) -> None:
     """The order reaches it with an update; clients notice nothing."""
     user = User(cell)
     requests, replies = writes_and_reads(4 * REFRESH_UPDATES)
     answers = user.ask([key_value_write(FaultOrder(1, PASSIVE, FaultKind.CRASH)), *requests])
     assert answers[1:] == replies
-    until(lambda: role_of(cell, PASSIVE) == "retired", f"{PASSIVE} is retired")
+    wait_until(lambda: role_of(cell, PASSIVE) == "retired", f"{PASSIVE} is retired", TIMEOUT_S)
     assert user.ask(requests) == replies

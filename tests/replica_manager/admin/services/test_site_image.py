@@ -18,7 +18,8 @@ from replica_manager.admin.services.site import Site, open_site
 from replica_manager.admin.services.wrapper_client import WrapperClient
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
-from tests.vm.vm_cell import OperatedCell, spare_command
+from replica_manager.lab.cell import spare_command
+from tests.vm.vm_cell import OperatedCell
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -226,7 +227,7 @@ def test_a_new_site_works_as_it_is(tmp_path: Path, template: str) -> None:
     url = f"http://{cell.config.server[0].public_address}/"
     try:
         cell.up()
-        client = ["ip", "netns", "exec", cell.clients_place, sys.executable, "-c", POST_NOTE, url]
+        client = ["ip", "netns", "exec", cell.clients_namespace, sys.executable, "-c", POST_NOTE, url]
         page = subprocess.run(client, capture_output=True, text=True, check=True).stdout
         assert ": &lt;b&gt;</li>" in page
         assert "Your address is 10." in page

@@ -22,10 +22,10 @@ from replica_manager.admin.services.rehearsal.runner import InitialState, Rehear
 from replica_manager.admin.services.rehearsal.traffic import Traffic
 from replica_manager.admin.services.site import open_site
 from replica_manager.admin.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
+from replica_manager.lab.cell import spare_command
 from replica_manager.records.recording.format import RecordedRequest, RecordingHead, encode_head, encode_request
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
 from replica_manager.records.state_files.state_file import StateHead
-from tests.vm.vm_cell import spare_command
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(3600)]
 
