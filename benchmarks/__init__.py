@@ -1,11 +1,12 @@
-"""Measurements: each command has a module or a room of its own, and writes a report with the command that made it.
+"""Demonstrations, fault campaigns and measurements of SPARE: `spare demo`, `spare chaos` and `spare bench`.
 
-In:     a configuration, a duration.
-Out:    JSON reports under `var/bench/`; ratios are taken side by side within one run, for machines are noisy.
-Owns:   load generation for the null service, the bare service to compare with; `linearizability`, which judges a load;
-        `chaos`, faults on a schedule; `evaluation`, the figures of the thesis; `replicated_logs`, agreement beside
-        others; `request_profile`, where CPU time goes.
-Never:  is imported by the product, but for the `bench` command.
+In:     command-line options. An installed package is enough: no checkout, git or test file is needed.
+Out:    a JSON report for each run, which names the command, the code and the machine. Ratios compare systems that ran
+        side by side, because machines are noisy.
+Owns:   `commands`, the command line; `harness`, what all benchmarks share; a package for each command: `demo`,
+        `chaos`, `null`, `faults`, `recovery`, `evaluation`, `replicated_logs`, `request_profile` and `sites`;
+        `linearizability`, which checks recorded histories. The top-level modules are tools for `python -m`.
+Never:  is imported by the product, except when the operator runs one of these commands.
 """
 
 from agreement.import_aliases import install

@@ -22,10 +22,12 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.evaluation.meter import Component
-from benchmarks.harness.environment import PROJECT, checkout_of, environment, labelled_checkout
+from benchmarks.harness.environment import checkout_of, environment, labelled_checkout, python_command
 from benchmarks.harness.ledger import Process
+from benchmarks.harness.load.process import FRAMED, RUBIS, LoadProcess, Start, load_command
 from benchmarks.harness.native_rubis import DATA_SET
 from benchmarks.harness.process_kinds import Sums, added, cpu_by_kind, difference
+from benchmarks.harness.report import json_text
 from benchmarks.harness.statistics import median_interval
 from benchmarks.harness.usage import look_at_processes
 from replica_manager.lab.network import namespaces
@@ -69,18 +71,17 @@ class HeldCell:
     def measure(self, plan: LoadPlan, seed: int) -> Round:
         """Send the load once."""
         before, carried = self._cpu_s(), self._carried()
-        command = _load_command(self._addresses, plan, seed)
-
-        def start() -> "subprocess.Popen[str]":
-            return subprocess.Popen(command, cwd=PROJECT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-
-        process = namespaces.call_in(self._namespace, start) if self._namespace else start()
-        output, _ = process.communicate("go\n")
+        with LoadProcess(
+            _load_command(self._addresses, plan, seed), self._among_clients, tells_ready=plan.service == "rubis"
+        ) as load:
+            result = load.run()
         time.sleep(0.1)
-        result = json.loads(output.rpartition("ready\n")[2])
         requests = result["all_phases"]["requests"] if plan.service == "rubis" else result["requests_sent"]
         used, sent = difference(self._cpu_s(), before), difference(self._carried(), carried)
         return Round(requests, result["throughput_rps"], result["latency_ms"]["p50"], used, sent)
+
+    def _among_clients(self, start: Start) -> "subprocess.Popen[str]":
+        return namespaces.call_in(self._namespace, start) if self._namespace else start()
 
     def _cpu_s(self) -> Sums:
         processes = look_at_processes()
@@ -107,30 +108,20 @@ class HeldCell:
 
 
 def _load_command(addresses: Sequence[str], plan: LoadPlan, seed: int) -> list[str]:
-    clients = ["--clients", str(plan.clients), "--session-s", str(plan.session_s)]
-    if plan.service == "rubis":
-        module = [sys.executable, "-m", "benchmarks.evaluation.auction_load", *addresses, *clients]
-        pace = ["--think-time-scale", str(plan.think_time_scale), "--up-ramp-s", str(UP_RAMP_S)]
-        return [*module, *pace, "--data-set", DATA_SET, "--seed", str(seed)]
-    return [
-        sys.executable,
-        "-m",
-        "benchmarks.harness.load.framed",
-        *addresses,
-        *clients,
-        "--warm-up-s",
-        str(UP_RAMP_S),
-    ]
+    options = {"clients": plan.clients, "session_s": plan.session_s}
+    if plan.service != "rubis":
+        return load_command(FRAMED, addresses, **options, warm_up_s=UP_RAMP_S)
+    options |= {"think_time_scale": plan.think_time_scale, "up_ramp_s": UP_RAMP_S}
+    return load_command(RUBIS, addresses, **options, data_set=DATA_SET, seed=seed)
 
 
 @contextmanager
 def held_cell(label: str, service: str, directory: Path) -> Iterator[HeldCell]:
     """Run a cell as `label` says, `MODE` or `MODE@CHECKOUT`."""
     mode, root = label.partition("@")[0], checkout_of(label)
-    command = [sys.executable, "-m", "benchmarks.evaluation.held_cell", mode, service, str(directory)]
+    command = python_command("benchmarks.evaluation.held_cell", mode, service, str(directory))
     process = subprocess.Popen(
         command,
-        cwd=root,
         env={**os.environ, "PYTHONPATH": str(root)},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -205,7 +196,7 @@ def main() -> None:
         ]
         found = measure(cells, plan, options.rounds, options.seed)
     end = environment()["load_average"]
-    json.dump({**begin, "load_average_after": end, "cells": report(found)}, sys.stdout, indent=1)
+    sys.stdout.write(json_text({**begin, "load_average_after": end, "cells": report(found)}))
 
 
 if __name__ == "__main__":

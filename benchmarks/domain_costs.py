@@ -9,7 +9,6 @@ CPU time is what the kernel counts; statements are those that MariaDB counts, an
 """
 
 import argparse
-import json
 import os
 import subprocess
 import sys
@@ -24,9 +23,10 @@ from typing import Any
 import pymysql
 
 from benchmarks.harness.environment import checkout_of, environment, labelled_checkout
-from benchmarks.harness.load.mix_users import MixUsers
+from benchmarks.harness.load.rubis import MixUsers
 from benchmarks.harness.native_rubis import DATA_SET, START_TIME_US, NativeRubis, native_rubis
 from benchmarks.harness.process_kinds import Sums, added, cpu_by_kind, difference
+from benchmarks.harness.report import json_text
 from benchmarks.harness.statistics import median_interval
 from benchmarks.harness.usage import look_at_processes
 from exec_wrapper.links import Channel, open_link
@@ -110,7 +110,7 @@ def running_domain(label: str, rubis: NativeRubis, number: int) -> Iterator[Meas
     command = [*rubis.command()[:-3], f"d{number}", str(socket)]  # without the size: older checkouts take none
     with (rubis.directory / f"d{number}.log").open("wb") as log:
         process = subprocess.Popen(
-            command, cwd=checkout, env={**os.environ, "PYTHONPATH": str(checkout)}, stderr=log, start_new_session=True
+            command, env={**os.environ, "PYTHONPATH": str(checkout)}, stderr=log, start_new_session=True
         )
     try:
         wait_until(socket.exists, f"{label} has booted", BOOT_TIMEOUT_S)
@@ -190,7 +190,7 @@ def main() -> None:
             stack.enter_context(running_domain(label, rubis, number)) for number, label in enumerate(options.domains)
         ]
         rounds = measure(domains, options.rounds, options.requests, options.seed)
-    json.dump({**begin, "domains": report(rounds, options.requests)}, sys.stdout, indent=1)
+    sys.stdout.write(json_text({**begin, "domains": report(rounds, options.requests)}))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ machines.  Writes `report.json`; the recordings stay beside it.
 """
 
 import argparse
-import json
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -19,6 +18,7 @@ from typing import Any
 
 from benchmarks.harness.environment import environment
 from benchmarks.harness.live_recording import LiveSession, LiveSettings, machine_cell, record_live
+from benchmarks.harness.report import print_line, write_report
 from images.build import build
 from images.catalog import Catalog, Image
 from replica_manager.admin.cell_view import look
@@ -68,7 +68,7 @@ def run_heterogeneous(settings: HeterogeneousSettings) -> dict[str, Any]:
     images = settings.images.resolve()
     config = machine_cell(settings.directory, server_images, images, settings.cell_name, driver=settings.driver)
     swap = _Swap([image.image_id for image in reversed(built)])
-    session = record_live(config, settings.live, _say, swap.run if settings.swaps else None)
+    session = record_live(config, settings.live, print_line, swap.run if settings.swaps else None)
     report = {
         **before,
         **_document(settings, built, session),
@@ -76,7 +76,7 @@ def run_heterogeneous(settings: HeterogeneousSettings) -> dict[str, Any]:
         "load_average_after": environment()["load_average"],
     }
     report["problems"] = problems_of(report)
-    (settings.directory / "report.json").write_text(json.dumps(report, indent=2, default=str) + "\n")
+    write_report(settings.directory, report)
     return report
 
 
@@ -93,7 +93,7 @@ class _Swap:
         """Swap them in the running cell, and wait for the end."""
         began_s = time.monotonic()
         try:
-            ended = roll_and_wait(config, self.images, _say, SWAP_S_MAX)
+            ended = roll_and_wait(config, self.images, print_line, SWAP_S_MAX)
         except ControlError as error:
             # What the users did before is worth its report.
             self.outcome = {"outcome": f"not ended: {error}", "seconds": round(time.monotonic() - began_s, 1)}
@@ -110,7 +110,7 @@ class _Swap:
 
 
 def _build(name: str, images: Path) -> Image:
-    _say(f"image {name}: building what is missing")
+    print_line(f"image {name}: building what is missing")
     return build(name, Catalog(images), lambda progress: None)
 
 
@@ -184,19 +184,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     report = run_heterogeneous(settings)
     states = ", ".join(f"equal at {one['point']}" for one in report["checkpoints"] if one["is_equal"])
     swap = report["swap"]
-    _say(f"images swapped in {swap['seconds']:.0f} s: {swap['outcome']}" if swap else "images not swapped")
-    _say(
+    print_line(f"images swapped in {swap['seconds']:.0f} s: {swap['outcome']}" if swap else "images not swapped")
+    print_line(
         f"{report['interactions']} interactions in {report['session_s']:.0f} s, "
         f"{report['modifying_requests']} with an update; {report['failed_interactions']} failed, "
         f"{sum(report['disagreements'].values())} disagreements; states of all domains: {states or 'DIFFERENT'}"
     )
     for problem in report["problems"]:
-        _say(problem)
+        print_line(problem)
     return 1 if report["problems"] else 0
-
-
-def _say(line: str) -> None:
-    print(line, flush=True)  # noqa: T201 - the command's output
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -5,7 +5,6 @@ Writes `report.json`; the recordings stay beside it.
 """
 
 import argparse
-import json
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -14,6 +13,7 @@ from typing import Any
 
 from benchmarks.harness.environment import environment
 from benchmarks.harness.live_recording import LiveSession, LiveSettings, machine_cell, record_live
+from benchmarks.harness.report import print_line, write_report
 from benchmarks.harness.single_domain import MachineSource
 from benchmarks.replay import ReplayReport, replay, summary_line
 from images.build import build
@@ -31,17 +31,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     settings = LiveSettings(clients=options.clients, requests=options.requests, seed=options.seed)
     preload_libvirt()  # the replay starts no machine if libvirt is loaded after an event loop has run
     before = environment()
-    _say(f"image {IMAGE}: building what is missing")
+    print_line(f"image {IMAGE}: building what is missing")
     image = build(IMAGE, Catalog(options.images), lambda progress: None)
     config = machine_cell(options.directory, [image.image_id] * 2, options.images.resolve(), "replay")
-    session = record_live(config, settings, _say)
-    _say(f"recorded {session.requests} requests in {session.session_s:.0f} s, {session.failed_requests} failed")
+    session = record_live(config, settings, print_line)
+    print_line(f"recorded {session.requests} requests in {session.session_s:.0f} s, {session.failed_requests} failed")
     result = _replay(options.directory, session, image, options.images)
     report = {**before, **_document(settings, session, result)}
-    (options.directory / "report.json").write_text(json.dumps(report, indent=2, default=str) + "\n")
+    write_report(options.directory, report)
     for difference in result.differences:
-        _say(f"{difference.what} of {difference.sequence} differs: {difference.text}")
-    _say(summary_line(result))
+        print_line(f"{difference.what} of {difference.sequence} differs: {difference.text}")
+    print_line(summary_line(result))
     is_good = result.is_equal and not session.failed_requests and result.requests >= settings.requests
     return 0 if is_good else 1
 
@@ -49,7 +49,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _replay(directory: Path, session: LiveSession, image: Image, images: Path) -> ReplayReport:
     recording = Recording(session.recordings[0])
     source = MachineSource(image.image_id, images)
-    return run_event_loop(replay(recording, source, directory / "replay", _say))
+    return run_event_loop(replay(recording, source, directory / "replay", print_line))
 
 
 def _document(settings: LiveSettings, session: LiveSession, result: ReplayReport) -> dict[str, Any]:
@@ -60,10 +60,6 @@ def _document(settings: LiveSettings, session: LiveSession, result: ReplayReport
         "recording_bytes": [path.stat().st_size for path in session.recordings],
     }
     return {"live": live, "replay": result.to_json()}
-
-
-def _say(line: str) -> None:
-    print(line, flush=True)  # noqa: T201 - the command's output
 
 
 def _parser() -> argparse.ArgumentParser:

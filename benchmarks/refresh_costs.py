@@ -6,7 +6,6 @@ Pages and bytes are MariaDB's own counts, and do not depend on the machine.
 """
 
 import argparse
-import json
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,9 +19,12 @@ from sqlalchemy import Connection, func, select
 from benchmarks.evaluation.part_figures import GOAL_BATCH
 from benchmarks.evaluation.update_cost import execute_next, running_replica
 from benchmarks.harness.environment import environment
-from benchmarks.harness.load.mix_users import MixUsers
+from benchmarks.harness.load.rubis import MixUsers
 from benchmarks.harness.native_rubis import CACHE_MIB, SEED, NativeRubis, native_rubis
-from benchmarks.harness.report import Report
+from benchmarks.harness.report import (
+    Report,
+    json_text,
+)
 from benchmarks.harness.statistics import median_interval
 from exec_wrapper.service_adapter import SequencedUpdate
 from rubis_adapter.adapter import RubisAdapter
@@ -128,7 +130,7 @@ def main() -> None:
     report(f"making the data set {options.data_set}")
     with native_rubis(DatabaseKind.MARIADB, options.data_set) as rubis:
         rounds = measure(rubis, options.rounds, GOAL_BATCH, report)
-    json.dump({**begin, "batch": GOAL_BATCH, "sleepers": figures(rounds)}, sys.stdout, indent=1)
+    sys.stdout.write(json_text({**begin, "batch": GOAL_BATCH, "sleepers": figures(rounds)}))
 
 
 if __name__ == "__main__":

@@ -8,7 +8,6 @@ Replies and updates are compared with the recorded stable ones, states with the 
 """
 
 import argparse
-import json
 import sys
 import tempfile
 import time
@@ -22,7 +21,11 @@ from typing import Any
 
 from benchmarks.harness.environment import environment
 from benchmarks.harness.native_rubis import native_rubis
-from benchmarks.harness.report import Report
+from benchmarks.harness.report import (
+    Report,
+    json_text,
+    print_line,
+)
 from benchmarks.harness.single_domain import (
     DomainFailed,
     DomainSource,
@@ -238,19 +241,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return 0 if everything is equal, otherwise 1."""
     options = _parser().parse_args(arguments)
     recording = Recording(options.recording)
-    _say(f"{recording.request_count} requests, {len(recording.checkpoints)} checkpoints")
+    print_line(f"{recording.request_count} requests, {len(recording.checkpoints)} checkpoints")
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-replay-")))
         source = _source(options, stack)
         if isinstance(source, MachineSource):
             preload_libvirt()  # it starts no machine if it is loaded when the event loop runs
-        result = run_event_loop(replay(recording, source, directory, _say, options.until))
+        result = run_event_loop(replay(recording, source, directory, print_line, options.until))
     document = {**environment(), **result.to_json(), "torn_bytes": recording.torn_bytes}
     if options.report:
-        options.report.write_text(json.dumps(document, indent=2) + "\n")
+        options.report.write_text(json_text(document))
     for difference in result.differences:
-        _say(f"{difference.what} of {difference.sequence} differs: {difference.text}")
-    _say(summary_line(result))
+        print_line(f"{difference.what} of {difference.sequence} differs: {difference.text}")
+    print_line(summary_line(result))
     return 0 if result.is_equal else 1
 
 
@@ -269,10 +272,6 @@ def _source(options: argparse.Namespace, stack: ExitStack) -> DomainSource:
     if options.database:
         return ProcessSource(tuple(stack.enter_context(native_rubis(options.database)).command()))
     return ProcessSource(tuple(options.command))
-
-
-def _say(line: str) -> None:
-    print(line, flush=True)  # noqa: T201 - the command's output
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -6,5 +6,5 @@ Owns: when which fault happens, its evidence, the verdict.
 Never: decides by itself what is faulty: it reads the servers' named events and the databases on the domains' disks.
 Source: design sections 3 (promises), 8 and 9 (fault handling, repair, rejoining).
 
-Pure: `fault_kinds`, `schedule`, `schedule_check` (but for reading the file), `evidence`, `tokens`, `verdict`.
+Pure: `fault_kinds`, `schedule`, `schedule_check` (but for reading the file), `evidence`, `accounts`, `verdict`.
 """

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
-from benchmarks.chaos.accounts import Ledger
+from benchmarks.chaos.accounts import Ledger, Tally
 from benchmarks.chaos.auction_tokens import DATA_SET, Marker
-from benchmarks.harness.load.tally import Tally
-from benchmarks.harness.load.thread import LoadFailed, LoadThread, Phases
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.harness.load.thread import LoadThread, Phases
 from images.fault_orders import FaultOrder, http_form, http_read
 from replica_manager.lab.cell import spare_command
 from rubis_adapter.client_emulator.emulated_client import EmulatedClient

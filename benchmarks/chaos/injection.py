@@ -9,12 +9,13 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
+from benchmarks.chaos.accounts import Load
 from benchmarks.chaos.cell_under_test import CellUnderTest
 from benchmarks.chaos.disk_faults import fill
 from benchmarks.chaos.event_tail import EventTail
 from benchmarks.chaos.fault_kinds import KINDS, Means
 from benchmarks.chaos.schedule import FaultPart, Target
-from benchmarks.harness.load.thread import Load
+from benchmarks.harness.environment import now_us
 from images.fault_orders import FaultKind as OrderedKind
 from images.fault_orders import FaultOrder
 from replica_manager.admin.cell_view import CellView
@@ -68,7 +69,7 @@ class Injector:
         """
         kind = KINDS[part.kind]
         self._tail.read()
-        injected = Injected(part, target, time.time_ns() // 1000, time.monotonic(), len(self._tail.events))
+        injected = Injected(part, target, now_us(), time.monotonic(), len(self._tail.events))
         self._tail.record("fault_began", fault=part.kind, target=target.name)
         if kind.is_replaced and target.domain:
             injected.to_be_replaced = frozenset((target.domain,))

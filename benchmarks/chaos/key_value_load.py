@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.chaos.accounts import Ledger
-from benchmarks.harness.load.tally import Tally
-from benchmarks.harness.load.thread import LoadFailed, LoadThread, Phases
+from benchmarks.chaos.accounts import Ledger, Tally
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.harness.load.thread import LoadThread, Phases
 from benchmarks.linearizability.recorded import HistoryWriter
 from exec_wrapper.examples.key_value_commands import encode_append, encode_echo, encode_get, encode_set
 from images.fault_orders import FaultOrder, key_value_read, key_value_write

@@ -1,21 +1,11 @@
-"""Draws the throughput over time with the faults marked; matplotlib is optional (`pip install spare[bench]`)."""
+"""Draws the throughput of a chaos run over time, with the faults marked; needs the extra `bench` (matplotlib)."""
 
-import importlib.util
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-
-class PlotUnavailable(Exception):
-    """Raised when a plot was asked for and matplotlib is not installed: the operator's environment."""
-
-    hint = "pip install 'spare[bench]'"
-
-
-def is_plot_possible() -> bool:
-    """Say whether matplotlib is installed."""
-    return importlib.util.find_spec("matplotlib") is not None
+from benchmarks.harness.report import pyplot, save_figure
 
 
 def draw(document: Mapping[str, Any], path: Path) -> None:
@@ -25,14 +15,7 @@ def draw(document: Mapping[str, Any], path: Path) -> None:
         PlotUnavailable: matplotlib is not installed.
         OSError: the file cannot be written.
     """
-    if not is_plot_possible():
-        raise PlotUnavailable("the plot needs matplotlib")
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(12, 5), layout="constrained")
-    FigureCanvasAgg(figure)
-    axes = figure.add_subplot()
+    figure, axes = pyplot().subplots(figsize=(12, 5), layout="constrained")
     axes.step(range(len(document["throughput_rps"])), document["throughput_rps"], where="post", linewidth=0.8)
     top = max(document["throughput_rps"], default=1) or 1
     for fault in document["faults"]:
@@ -44,7 +27,7 @@ def draw(document: Mapping[str, Any], path: Path) -> None:
         axes.text(at_s, top, f" {label}", rotation=90, va="top", fontsize=7)
     axes.set(xlabel="seconds", ylabel="replies per second", ylim=(0, top * 1.05))
     axes.set_title(f"{document['schedule']}: from a fault (line) to full redundancy (end of the band)")
-    figure.savefig(path, dpi=120)
+    save_figure(figure, path)
 
 
 def _labels(faults: Sequence[Mapping[str, Any]]) -> Iterator[tuple[float, str]]:

@@ -1,6 +1,5 @@
 """A run: start the cell, load it, go through the steps, settle the accounts, write the report."""
 
-import json
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -8,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.chaos.accounts import Accounts
+from benchmarks.chaos.accounts import Accounts, Load
 from benchmarks.chaos.cell_under_test import FAULTY_VARIANT, ROUNDING, CellUnderTest, cell_text, rounding_servers
 from benchmarks.chaos.databases import count_key_value
 from benchmarks.chaos.earlier_run import passed_report, schedule_digest
@@ -17,13 +16,13 @@ from benchmarks.chaos.evidence import observe, wrong_convictions
 from benchmarks.chaos.fault_kinds import KINDS, Means
 from benchmarks.chaos.injection import Injected, Injector
 from benchmarks.chaos.key_value_load import KeyValueLoad, KeyValueSettings
-from benchmarks.chaos.plot import draw, is_plot_possible
+from benchmarks.chaos.plot import draw
 from benchmarks.chaos.schedule import Schedule, StepPart
 from benchmarks.chaos.verdict import Outcome, report_of, summary_lines
 from benchmarks.harness.environment import commit, environment
 from benchmarks.harness.image_building import build_image
-from benchmarks.harness.load.thread import Load, LoadFailed
-from benchmarks.harness.report import Report
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.harness.report import Report, can_plot, write_report
 from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.model import KeyValueModel
@@ -118,8 +117,8 @@ def _build_images(settings: ChaosSettings, report: Report) -> None:
 def _conclude(settings: ChaosSettings, document: dict[str, Any]) -> dict[str, Any]:
     document["summary"] = "\n".join(summary_lines(document)) + "\n"
     path = settings.report_file
-    path.write_text(json.dumps(document, indent=2, default=str) + "\n")
-    if settings.plot if settings.plot is not None else is_plot_possible():
+    write_report(settings.directory, document)
+    if settings.plot if settings.plot is not None else can_plot():
         draw(document, settings.directory / "throughput.png")
     if document["problems"]:
         raise ChaosFailed(f"{document['summary']}\nreport: {path}\nthe run failed: {'; '.join(document['problems'])}")

@@ -7,7 +7,6 @@ stops everything, and writes `report.json` and `summary.txt`.
 The site is RUBiS, or one of the example services, whose users are in `benchmarks.sites`.
 """
 
-import json
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -19,7 +18,7 @@ from benchmarks.harness.cell import DATA_SET_START_US
 from benchmarks.harness.environment import environment
 from benchmarks.harness.image_building import build_image
 from benchmarks.harness.machine_traces import left_behind, machine_traces
-from benchmarks.harness.report import Report
+from benchmarks.harness.report import Report, write_report
 from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.sites import demo_site
 from benchmarks.sites.users import UserSettings, run_users
@@ -287,7 +286,7 @@ def _look_after(event: threading.Event, cell: LocalCell) -> Moment:
 def _conclude(settings: DemoSettings, document: dict[str, Any]) -> dict[str, Any]:
     problems = list(_problems(document))
     document["problems"] = problems
-    (settings.directory / "report.json").write_text(json.dumps(document, indent=2, default=str) + "\n")
+    write_report(settings.directory, document)
     summary = "\n".join(_summary_lines(document)) + "\n"
     (settings.directory / "summary.txt").write_text(summary)
     document["summary"] = summary

@@ -15,7 +15,6 @@ from benchmarks.evaluation.samples import Refresh
 from benchmarks.evaluation.services import Service
 from benchmarks.evaluation.system import Bytes
 from benchmarks.harness.cell import directory_mark
-from benchmarks.harness.environment import PROJECT
 from benchmarks.harness.usage import traffic_beside
 from replica_manager.hypervisor.console import last_words
 from replica_manager.lab.cell import NotInTime
@@ -109,7 +108,6 @@ def _start(service: Service, directory: Path, namespace: str) -> "subprocess.Pop
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
-                cwd=PROJECT,
                 start_new_session=True,
             )
 

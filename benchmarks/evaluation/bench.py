@@ -28,7 +28,7 @@ from benchmarks.evaluation.services import Service, prepared
 from benchmarks.evaluation.system import System
 from benchmarks.evaluation.systems import Place, remove_all_systems, remove_system, running
 from benchmarks.evaluation.update_cost import UpdateCost, update_cost
-from benchmarks.harness.load.process import LoadFailed
+from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.native_rubis import native_rubis
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import databases_of

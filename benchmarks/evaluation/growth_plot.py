@@ -13,6 +13,7 @@ from benchmarks.evaluation.growth_figures import (
     state_points,
     value_of,
 )
+from benchmarks.harness.report import PRINT_DOTS_PER_INCH, pyplot, save_figure
 
 Axes = Any
 KIB = 1 << 10
@@ -31,10 +32,8 @@ LOG = {"log": {"xscale": "log"}, "both": {"xscale": "log", "yscale": "log"}, "":
 
 def draw_growth(samples: Mapping[str, Any], file: Path) -> None:
     """Write the picture: rows are kinds of cost, columns what they grow with."""
-    from matplotlib import pyplot
-
     points, states = growth_points(samples), state_points(samples)
-    figure, panels = pyplot.subplots(4, 4, figsize=(14, 11.5), layout="constrained")
+    figure, panels = pyplot().subplots(4, 4, figsize=(14, 11.5), layout="constrained")
     for column, (title, scale, chosen, place) in enumerate(_series(points)):
         _draw_requests([row[column] for row in panels], title, scale, chosen, place, cpu_constants(points))
     _draw_states([row[3] for row in panels], states)
@@ -43,8 +42,7 @@ def draw_growth(samples: Mapping[str, Any], file: Path) -> None:
         handles, labels = axes.get_legend_handles_labels()
         shown |= dict(zip(labels, handles, strict=True))
     figure.legend(shown.values(), shown.keys(), loc="outside lower center", ncols=len(shown))
-    figure.savefig(file)
-    pyplot.close(figure)
+    save_figure(figure, file, dots_per_inch=PRINT_DOTS_PER_INCH)
 
 
 Series = tuple[str, str, Sequence[GrowthPoint], Callable[[GrowthPoint], float]]

@@ -1,14 +1,15 @@
 """One point of how cost grows: requests or updates of a size, or a recovery with a state of a size."""
 
-import sys
+import os
 import time
 from collections.abc import Sequence
 
 from benchmarks.evaluation.cell_system import CellSystem
-from benchmarks.evaluation.load_run import MARGIN_S, LoadProcess
+from benchmarks.evaluation.load_run import MARGIN_S
 from benchmarks.evaluation.matrix import GROWTH_RAMP_S, GrowthWork
 from benchmarks.evaluation.meter import Component, Meter, load_average
 from benchmarks.evaluation.samples import GrowthSample, StateSample
+from benchmarks.harness.load.process import FRAMED, LoadProcess, load_command
 from benchmarks.harness.report import Report
 from benchmarks.recovery.large_state import fill
 from benchmarks.recovery.single import run_recovery, wait_until_at_rest
@@ -28,12 +29,20 @@ def measure_growth(system: CellSystem, work: GrowthWork) -> GrowthSample:
     """
     system.wait_until_ready()
     before_load = load_average()
-    command = [sys.executable, "-m", "benchmarks.harness.load.framed"]
-    # Not only to the leader: most clients of a cell are connected to another server.
-    command += [f"{address.host}:{address.port}" for address in system.addresses]
-    command += ["--clients", str(work.clients), "--warm-up-s", str(GROWTH_RAMP_S), "--session-s", str(work.session_s)]
-    command += ["--payload-bytes", str(work.payload_bytes), "--update-bytes", str(work.update_bytes), "--wait"]
-    with LoadProcess(system, command, GROWTH_RAMP_S + work.session_s + MARGIN_S, tells_ready=True) as load:
+    command = load_command(
+        FRAMED,
+        # Not only the leader: most clients of a cell are connected to another server.
+        system.cell.addresses,
+        clients=work.clients,
+        warm_up_s=GROWTH_RAMP_S,
+        session_s=work.session_s,
+        payload_bytes=work.payload_bytes,
+        update_bytes=work.update_bytes,
+        wait=True,
+    )
+    limit_s = GROWTH_RAMP_S + work.session_s + MARGIN_S
+    os.sync()  # or this session would pay for what the previous system left unwritten
+    with LoadProcess(command, system.among_clients, tells_ready=True, timeout_s=limit_s) as load:
         counted = system.cell.counters()
         with Meter(managing(system)) as meter:
             clients = load.run()

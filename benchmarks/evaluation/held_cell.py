@@ -17,6 +17,7 @@ from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.services import prepared
 from benchmarks.evaluation.systems import Place, may_make_networks, running
 from benchmarks.harness.native_rubis import DATA_SET
+from benchmarks.harness.report import print_line
 from replica_manager.config.address_plan import namespace_name
 from replica_manager.config.loader import load
 
@@ -55,8 +56,7 @@ def main() -> None:
 
 
 def _say(**what: Any) -> None:
-    sys.stdout.write(json.dumps(what) + "\n")
-    sys.stdout.flush()
+    print_line(json.dumps(what))
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from benchmarks.evaluation.profile import LatencySeries, Load, Mode, Profile, ServiceName
-from benchmarks.harness.turns import balanced_orders
+from benchmarks.harness.statistics import balanced_orders
 
 POINT_OVERHEAD_S = 2.0
 """Clients start, and end with their last replies."""

@@ -12,10 +12,8 @@ from typing import Any, Protocol
 
 from benchmarks.evaluation.matrix import Point, Stage
 from benchmarks.evaluation.samples import FAILURE, Failure
-from benchmarks.faults.clients import RequestFailed
 from benchmarks.harness.journal import Journal
-from benchmarks.harness.load import thread as load_thread
-from benchmarks.harness.load.process import LoadFailed
+from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report
 from benchmarks.harness.single_domain import DomainFailed
 from replica_manager.hypervisor.interface import HypervisorError
@@ -25,9 +23,7 @@ from rubis_adapter.errors import ServiceFailed
 
 ATTEMPTS = 3
 """Of what is measured as a whole, in one run of the command."""
-CLIENTS_FAILED = (RequestFailed, LoadFailed, load_thread.LoadFailed)
-"""Clients were not served, or wrongly."""
-PASSING = (*CLIENTS_FAILED, NotInTime, ControlError, DomainFailed, HypervisorError, ServiceFailed)
+PASSING = (LoadFailed, NotInTime, ControlError, DomainFailed, HypervisorError, ServiceFailed)
 """What the next attempt may be spared.  What it would surely meet again, as a program that is missing, ends the run."""
 
 
@@ -123,7 +119,7 @@ class Measurement:
 
     def _fail(self, what: str, groups: Collection[str], error: Exception) -> None:
         reason = f"{what}: {error}"
-        self._journal.record_next(FAILURE, Failure(reason, isinstance(error, CLIENTS_FAILED))._asdict())
+        self._journal.record_next(FAILURE, Failure(reason, isinstance(error, LoadFailed))._asdict())
         self._failures.update(groups)
         given_up = [group for group in groups if self._failures[group] >= ATTEMPTS]
         self._given_up |= dict.fromkeys(given_up, reason)

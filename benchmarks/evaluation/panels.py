@@ -7,6 +7,7 @@ from typing import Any
 
 from benchmarks.evaluation.profile import MODES, Mode
 from benchmarks.evaluation.samples import LoadSample
+from benchmarks.harness.report import PRINT_DOTS_PER_INCH, pyplot, save_figure
 
 Axes = Any
 KIB = 1 << 10
@@ -18,12 +19,9 @@ MARKERS = {"alone": "v", "crash": "s", "appbft": "^", "spare": "o"}
 @contextmanager
 def panels(file: Path, count: int, width: float = 3.4) -> Iterator[Sequence[Axes]]:
     """Give so many empty panels side by side; they are written to `file` afterwards."""
-    from matplotlib import pyplot
-
-    figure, axes = pyplot.subplots(1, count, figsize=(width * count, 2.9), squeeze=False, layout="constrained")
+    figure, axes = pyplot().subplots(1, count, figsize=(width * count, 2.9), squeeze=False, layout="constrained")
     yield list(axes[0])
-    figure.savefig(file)
-    pyplot.close(figure)
+    save_figure(figure, file, dots_per_inch=PRINT_DOTS_PER_INCH)
 
 
 def modes_in(samples: Sequence[LoadSample]) -> list[Mode]:

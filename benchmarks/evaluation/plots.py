@@ -16,6 +16,7 @@ from benchmarks.evaluation.part_figures import fault_document, recovery_loads
 from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import LoadSample
 from benchmarks.faults import plots as fault_plots
+from benchmarks.harness.report import pyplot
 from benchmarks.harness.statistics import median_interval
 from benchmarks.recovery import plots as recovery_plots
 
@@ -33,7 +34,6 @@ STYLE: dict[Any, Any] = {
     "axes.spines.top": False,
     "axes.spines.right": False,
     "legend.frameon": False,
-    "savefig.dpi": 200,
 }
 
 
@@ -45,9 +45,6 @@ def remove_pictures(directory: Path) -> None:
 
 def plot_all(profile: Profile, samples: Mapping[str, Any], directory: Path) -> list[Path]:
     """Write a picture of everything that was measured; return the files."""
-    import matplotlib
-
-    matplotlib.use("Agg")
     directory.mkdir(parents=True, exist_ok=True)
     every = load_samples(samples)
     keys = {reference_key(profile, mode).key for mode in profile.modes}
@@ -64,7 +61,7 @@ def plot_all(profile: Profile, samples: Mapping[str, Any], directory: Path) -> l
         ("growth", growth_points(samples) or state_points(samples), lambda _, file: draw_growth(samples, file)),
     )
     files = []
-    with matplotlib.rc_context(STYLE):
+    with pyplot().rc_context(STYLE):
         for name, found, draw in drawn:
             if found:
                 draw(found, directory / f"{name}.png")

@@ -1,6 +1,5 @@
 """`spare bench run`: measures what the journal does not have yet, and says what it all comes to."""
 
-import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -15,10 +14,9 @@ from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import RUN
 from benchmarks.evaluation.systems import Place, may_make_networks, remove_all_systems
 from benchmarks.evaluation.tables import report_text
-from benchmarks.faults.plots import can_plot
 from benchmarks.harness.environment import commit, environment, require_real_disk
 from benchmarks.harness.journal import Journal
-from benchmarks.harness.report import Report
+from benchmarks.harness.report import Report, can_plot, write_report
 from benchmarks.harness.run_directory import DATABASES
 
 
@@ -109,22 +107,15 @@ class Evaluation:
             "figures": [asdict(figure) for figure in found],
         }
         text = report_text(document, found, journal.samples)
-        _write_json(directory / "results.json", document["figures"])
+        write_report(directory, document["figures"], "results.json")
         (directory / "table.txt").write_text(text)
         document["plots"] = self._plot(journal)
-        _write_json(directory / "report.json", document)
+        write_report(directory, document)
         return Outcome(document, found, text)
 
     def _plot(self, journal: Journal) -> list[str]:
         directory = self._settings.directory / "plots"
         remove_pictures(directory)
-        if not can_plot():
-            self._report("no pictures: matplotlib is not installed (pip install 'spare[bench]')")
+        if not can_plot(self._report):
             return []
         return [str(file) for file in plot_all(self._settings.profile, journal.samples, directory)]
-
-
-def _write_json(file: Path, value: Any) -> None:
-    temporary = file.with_suffix(".tmp")
-    temporary.write_text(json.dumps(value, indent=2, default=str) + "\n")
-    temporary.replace(file)

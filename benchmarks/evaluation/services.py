@@ -1,6 +1,5 @@
 """The services that are measured: how a domain runs one, and how one runs alone."""
 
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -8,12 +7,13 @@ from pathlib import Path
 from typing import Protocol
 
 from benchmarks.harness.cell import KEY_VALUE, Driver, MeasuredService
+from benchmarks.harness.environment import python_command
 from benchmarks.harness.image_building import build_image
 from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis, native_rubis
 from benchmarks.harness.report import Report
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
-BARE = (sys.executable, "-m", "benchmarks.harness.bare_service", "--until-stdin-closes")
+BARE = (*python_command("benchmarks.harness.bare_service", "--until-stdin-closes"),)
 RUBIS = MeasuredService("http", image="rubis-mariadb", settings=f"clock_start_us = {START_TIME_US}\n")
 
 

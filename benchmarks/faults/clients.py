@@ -2,13 +2,14 @@
 
 import asyncio
 import threading
-import time
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self, TypeVar
 
 from benchmarks.harness.cell import MeasuredCell
+from benchmarks.harness.environment import now_us
+from benchmarks.harness.load.results import RequestFailed
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.identifiers import ClientId
@@ -30,10 +31,6 @@ class Answer(NamedTuple):
     def latency_ms(self) -> float:
         """From sending to the reply."""
         return (self.replied_us - self.sent_us) / 1000
-
-
-class RequestFailed(Exception):
-    """Raised when a request was not answered, or wrongly: no measurement is worth anything then."""
 
 
 @dataclass(slots=True)
@@ -127,16 +124,12 @@ async def _open(address: Address) -> _Line:
 
 
 async def _ask(line: _Line, number: int, payload: bytes) -> Answer:
-    sent_us = _now_us()
+    sent_us = now_us()
     try:
         outcome, reply = await line.connection.request(line.client, number, payload)
     except ConnectionLost as error:
         raise RequestFailed(f"request {number} was not answered: {error}") from error
-    replied_us = _now_us()
+    replied_us = now_us()
     if outcome is not Outcome.ANSWERED:
         raise RequestFailed(f"request {number} was not answered: {outcome.name.lower()}")
     return Answer(reply, sent_us, replied_us)
-
-
-def _now_us() -> int:
-    return time.time_ns() // 1000

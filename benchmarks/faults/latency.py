@@ -13,11 +13,13 @@ from dataclasses import asdict, dataclass, field
 from statistics import median
 from typing import Any, Literal
 
-from benchmarks.faults.clients import Answer, CellClients, RequestFailed
+from benchmarks.faults.clients import Answer, CellClients
 from benchmarks.faults.services import SERVICES, ServiceName
-from benchmarks.faults.timeline import Request, Timeline, breakdown, percentile, timeline_of
+from benchmarks.faults.timeline import Request, Timeline, breakdown, timeline_of
 from benchmarks.harness.cell import MeasuredCell
+from benchmarks.harness.load.results import RequestFailed
 from benchmarks.harness.report import Report
+from benchmarks.harness.statistics import percentile
 from images.fault_orders import FaultKind, FaultOrder
 from replica_manager.lab.cell import NotInTime, wait_until
 from replica_manager.lab.cleanup import kill_at_once

@@ -13,7 +13,9 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from benchmarks.harness.cell import MeasuredCell
-from benchmarks.harness.load.process import LoadProcess, LoadResult, longest_gap_ms
+from benchmarks.harness.environment import now_us
+from benchmarks.harness.load.process import failover_load
+from benchmarks.harness.load.results import LoadResult, longest_gap_ms
 from benchmarks.harness.report import Report
 from replica_manager.config.address_plan import namespace_name
 from replica_manager.lab.cell import NotInTime
@@ -44,9 +46,9 @@ def measure_outage(cell: MeasuredCell, kind: Outage, server: int, report: Report
 def _strike(cell: MeasuredCell, kind: Outage, server: int, report: Report) -> dict[str, Any]:
     strike, heal_partitions = _means(cell, kind, server)
     was_leader = cell.leader() == server
-    with LoadProcess(cell, CLIENTS, RATE_RPS, BEFORE_S + AFTER_S) as load:
+    with failover_load(cell.addresses, cell.among_clients, CLIENTS, RATE_RPS, BEFORE_S + AFTER_S) as load:
         time.sleep(BEFORE_S)  # a length of time is what is measured here
-        struck_us = time.time_ns() // 1000
+        struck_us = now_us()
         try:
             strike()
             result = load.result()

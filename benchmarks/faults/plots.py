@@ -1,24 +1,16 @@
 """Pictures of a fault report, beside it; needs the extra `bench` (matplotlib)."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-DOTS_PER_INCH = 120
+from benchmarks.harness.report import pyplot, save_figure
+
 WORDS = {"lie": "an active domain lies", "kill": "an active domain is killed"}
-
-
-def can_plot() -> bool:
-    """Whether matplotlib is installed."""
-    return find_spec("matplotlib") is not None
 
 
 def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
     """Write the pictures of what the report has; return their files."""
-    import matplotlib
-
-    matplotlib.use("Agg")
     files = []
     if document.get("latency"):
         files.append(_plot_latency(document["latency"], document.get("alone", ()), directory / "latency.png"))
@@ -40,10 +32,8 @@ def latency_lines(rows: Iterable[Mapping[str, Any]]) -> dict[str, list[tuple[int
 
 
 def _plot_latency(rows: Sequence[Mapping[str, Any]], alone: Sequence[Mapping[str, Any]], file: Path) -> Path:
-    from matplotlib import pyplot
-
     services = sorted({str(row["service"]) for row in rows})
-    figure, panels = pyplot.subplots(1, len(services), figsize=(8 * len(services), 5), squeeze=False)
+    figure, panels = pyplot().subplots(1, len(services), figsize=(8 * len(services), 5), squeeze=False)
     for service, axes in zip(services, panels[0], strict=True):
         for title, points in latency_lines(row for row in rows if row["service"] == service).items():
             (line,) = axes.plot([x for x, _, _ in points], [median for _, median, _ in points], marker="o", label=title)
@@ -56,15 +46,12 @@ def _plot_latency(rows: Sequence[Mapping[str, Any]], alone: Sequence[Mapping[str
         axes.set(xlabel="updates per refresh (U_max)", ylabel="from detection to the reply, ms", ylim=(0, None))
         axes.set_title(f"Fault handling, {service}, worst case: median and all samples")
         axes.legend()
-    figure.savefig(file, dpi=DOTS_PER_INCH)
-    pyplot.close(figure)
+    save_figure(figure, file)
     return file
 
 
 def _plot_throughput(throughput: Mapping[str, Any], file: Path) -> Path:
-    from matplotlib import pyplot
-
-    figure, axes = pyplot.subplots(figsize=(8, 5))
+    figure, axes = pyplot().subplots(figsize=(8, 5))
     colors = {"half": "tab:blue", "saturated": "tab:orange"}
     named = set()
     for run in throughput["runs"]:
@@ -77,6 +64,5 @@ def _plot_throughput(throughput: Mapping[str, Any], file: Path) -> Path:
     axes.axvline(0, color="black", linestyle=":")
     axes.set(xlabel="seconds after an active domain was killed", ylabel="replies per second", ylim=(0, None))
     axes.legend()
-    figure.savefig(file, dpi=DOTS_PER_INCH)
-    pyplot.close(figure)
+    save_figure(figure, file)
     return file

@@ -7,7 +7,6 @@ with, without a cell: how long a domain takes to wake up.
 Source: SPARE §4.11.5; design "Numbers to reach".
 """
 
-import json
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -20,14 +19,14 @@ from benchmarks.faults.batch_alone import measure_batches
 from benchmarks.faults.clients import CellClients
 from benchmarks.faults.latency import Fault, LatencyRun, worst_medians
 from benchmarks.faults.outage import Outage, measure_outage
-from benchmarks.faults.plots import can_plot, plot_report
+from benchmarks.faults.plots import plot_report
 from benchmarks.faults.services import FAULTY_COMMAND, SERVICES, ServiceName
 from benchmarks.faults.throughput import SHARE_WANTED, ThroughputSettings, measure_throughput
 from benchmarks.faults.wake_up import measure_wake_up
 from benchmarks.harness.cell import Driver, MeasuredCell, MeasuredPlan, PassiveMode, measured_cell
 from benchmarks.harness.environment import environment
 from benchmarks.harness.image_building import build_image
-from benchmarks.harness.report import Report
+from benchmarks.harness.report import Report, can_plot, write_report
 from benchmarks.harness.single_domain import DomainSource, MachineSource, ProcessSource
 
 Part = Literal["wake-up", "latency", "throughput", "outage"]
@@ -165,12 +164,10 @@ class FaultBenchmark:
         self.document |= {"load_average_after": after["load_average"], "steal_percent_after": after["steal_percent"]}
         timed = bars(self.document) if self._settings.driver != "subprocess" else []
         self.document["bars"] = [*timed, *client_bars(self.document)]
-        text = json.dumps(self.document, indent=2, default=str)
-        (self._settings.directory / "report.json").write_text(text + "\n")
+        write_report(self._settings.directory, self.document)
 
     def _plot(self) -> None:
-        if not can_plot():
-            self._report("no pictures: matplotlib is not installed (pip install 'spare[bench]')")
+        if not can_plot(self._report):
             return
         self.document["plots"] = [str(file) for file in plot_report(self.document, self._settings.directory)]
         self._write()

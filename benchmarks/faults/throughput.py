@@ -10,14 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.harness.cell import MeasuredCell
-from benchmarks.harness.load.process import (
-    LoadProcess,
-    LoadResult,
-    count_between,
-    longest_gap_ms,
-    per_second,
-    recovered_ms,
-)
+from benchmarks.harness.environment import now_us
+from benchmarks.harness.load.process import failover_load
+from benchmarks.harness.load.results import LoadResult, count_between, longest_gap_ms, per_second, recovered_ms
 from benchmarks.harness.report import Report
 from replica_manager.lab.cleanup import kill_at_once
 
@@ -62,7 +57,7 @@ def measure_throughput(cell: MeasuredCell, settings: ThroughputSettings, report:
 
 
 def _saturation_rps(cell: MeasuredCell, settings: ThroughputSettings) -> float:
-    with LoadProcess(cell, settings.clients, 0, settings.saturation_s + EDGE_S) as load:
+    with failover_load(cell.addresses, cell.among_clients, settings.clients, 0, settings.saturation_s + EDGE_S) as load:
         replied_us = load.result().replied_us
     if not replied_us:
         return 0.0
@@ -75,9 +70,11 @@ def _crash_run(cell: MeasuredCell, settings: ThroughputSettings, rate_rps: float
     victim = cell.domain(server, "active")
     process = cell.domain_process(victim)
     before_s = settings.before_s + EDGE_S
-    with LoadProcess(cell, settings.clients, rate_rps, before_s + settings.after_s) as load:
+    with failover_load(
+        cell.addresses, cell.among_clients, settings.clients, rate_rps, before_s + settings.after_s
+    ) as load:
         time.sleep(before_s)  # a length of time is what is measured here
-        crash_us = time.time_ns() // 1000
+        crash_us = now_us()
         kill_at_once([process])
         result = load.result()
     return {"victim": victim, **crash_figures(result, crash_us, settings.before_s, settings.after_s)}

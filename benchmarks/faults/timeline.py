@@ -94,15 +94,3 @@ def breakdown(timelines: Sequence[Timeline]) -> dict[str, float]:
         if values:
             found[step] = round(median(values), 2)
     return found
-
-
-def percentile(values: Sequence[float], quantile: float) -> float:
-    """Return the smallest value that so large a share of the values does not exceed (nearest rank).
-
-    Args:
-        values: at least one.
-        quantile: 0 to 1.
-    """
-    ascending = sorted(values)
-    rank = max(1, -(-int(quantile * 1000) * len(ascending) // 1000))
-    return ascending[rank - 1]

@@ -8,9 +8,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from benchmarks.faults.timeline import percentile
 from benchmarks.harness.single_domain import DomainSource, FreshDomain, fresh_domain
-from benchmarks.harness.statistics import median_interval
+from benchmarks.harness.statistics import median_interval, percentile
 from replica_manager.core.execution.feed import PowerAction
 
 ROUNDS = 50

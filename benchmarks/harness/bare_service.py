@@ -10,13 +10,14 @@ import asyncio
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from benchmarks.harness.environment import now_us
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.service_adapter import RequestContext, ServiceAdapter
+from replica_manager.client.failover_client import monotonic_ms
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.protocol.identifiers import ClientId
@@ -34,7 +35,7 @@ class BareService:
         """Serve with `adapter`; its clock shows `clock_start_us` now, or the present."""
         self._adapter = adapter
         self._sequence = 0
-        self._clock_offset_us = clock_start_us - _now_us() if clock_start_us else 0
+        self._clock_offset_us = clock_start_us - now_us() if clock_start_us else 0
 
     def open_client(self, sink: ReplySink, token: int) -> None:
         """Issue an id."""
@@ -47,7 +48,7 @@ class BareService:
     def execute(self, payload: bytes) -> bytes:
         """Execute the next request."""
         self._sequence += 1
-        context = RequestContext(self._sequence, _now_us() + self._clock_offset_us, bytes(32))
+        context = RequestContext(self._sequence, now_us() + self._clock_offset_us, bytes(32))
         return self._adapter.execute(payload, context).reply
 
     def answer(self, sink: ReplySink, submission: Submission, reply: bytes) -> None:
@@ -72,16 +73,8 @@ class BareSite(BareService):
         future.add_done_callback(lambda done: self.answer(sink, submission, done.result()))
 
 
-def _now_us() -> int:
-    return time.time_ns() // 1000
-
-
 def _complain(reason: str) -> None:
     sys.stderr.write(f"{reason}\n")
-
-
-def _now_ms() -> float:
-    return time.monotonic() * 1000
 
 
 async def serve(protocol: Callable[[], asyncio.Protocol], options: argparse.Namespace) -> None:
@@ -101,7 +94,7 @@ async def serve(protocol: Callable[[], asyncio.Protocol], options: argparse.Name
 
 def _serve_store(options: argparse.Namespace) -> None:
     service = BareService(KeyValueAdapter())
-    listener = FramedListener(service, REQUEST_BYTES_MAX, CONNECTIONS_MAX, _complain, _now_ms)
+    listener = FramedListener(service, REQUEST_BYTES_MAX, CONNECTIONS_MAX, _complain, monotonic_ms)
     run(serve(listener.connection, options))
 
 
@@ -116,7 +109,7 @@ def _serve_site(options: argparse.Namespace) -> None:
     try:
         replica.start()
         site = BareSite(replica.adapter, START_TIME_US)
-        listener = HttpListener(site, REQUEST_BYTES_MAX, CONNECTIONS_MAX, _complain, _now_ms)
+        listener = HttpListener(site, REQUEST_BYTES_MAX, CONNECTIONS_MAX, _complain, monotonic_ms)
         run(serve(listener.connection, options))
     finally:
         replica.stop()

@@ -10,6 +10,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple, Self
 
+from benchmarks.harness.environment import now_us
 from benchmarks.harness.load.results import Window
 
 INTERVAL_S = 0.25
@@ -55,4 +56,4 @@ class MachineSpeed:
             # The thread's own time: waiting for a processor that the cell uses is not the machine's slowness.
             begin_s = time.thread_time()
             sum(range(ADDITIONS))
-            self.probes.append(Probe(time.time_ns() // 1000, time.thread_time() - begin_s))
+            self.probes.append(Probe(now_us(), time.thread_time() - begin_s))

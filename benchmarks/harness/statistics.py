@@ -1,7 +1,8 @@
-"""Medians and how sure they are.  Pure.
+"""The statistics of every benchmark: percentiles, confidence intervals, and a balanced order of measurements. Pure.
 
-Of few rounds a bootstrap of the median says too much: of seven it leaves out the outermost two, and holds the truth in
-87 of 100 cases.  So an interval is never narrower than the one between order statistics that covers 95 %.
+With few rounds, a bootstrap interval of the median is too narrow. With seven values it leaves out the two extremes and
+contains the true median in only 87 of 100 cases. An interval is therefore never narrower than the one between order
+statistics that covers 95 %.
 """
 
 import random
@@ -21,6 +22,23 @@ class Interval(NamedTuple):
     value: float
     low: float
     high: float
+
+
+def percentile(values: Sequence[float], quantile: float) -> float:
+    """Return the smallest value that so large a share of the values does not exceed (nearest rank).
+
+    Args:
+        values: at least one.
+        quantile: 0 to 1.
+    """
+    ascending = sorted(values)
+    rank = max(1, -(-int(quantile * 1000) * len(ascending) // 1000))
+    return ascending[rank - 1]
+
+
+def paired_ratios(numerators: Sequence[float], denominators: Sequence[float]) -> list[float]:
+    """Return one ratio per round; the sequences have the same rounds in the same order."""
+    return [above / below for above, below in zip(numerators, denominators, strict=True)]
 
 
 def ratio_interval(pairs: Sequence[tuple[float, float]]) -> Interval:
@@ -70,3 +88,17 @@ def _left_out(count: int) -> int:
     while (outside := outside + 2 * comb(count, left_out + 1) / 2**count) <= 1 - CONFIDENCE:
         left_out += 1
     return left_out
+
+
+def balanced_orders(count: int) -> Sequence[Sequence[int]]:
+    """Return orders of `count` systems in which each is first, and follows each other one, equally often.
+
+    What a system leaves behind (unwritten pages, warm caches, a refresh in progress) affects the next measurement, so
+    no system may always have the same predecessor. There are `count` orders, or twice as many if `count` is odd.
+
+    Source: E. J. Williams, "Experimental Designs Balanced for the Estimation of Residual Effects of Treatments" (1949).
+    """
+    # 0, 1, -1, 2, -2, …: no two neighbours have the same distance.
+    zigzag = [(place + 1) // 2 * (1 if place % 2 else -1) for place in range(count)]
+    orders = [[(number + shift) % count for number in zigzag] for shift in range(count)]
+    return orders + [order[::-1] for order in orders] if count % 2 else orders

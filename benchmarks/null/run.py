@@ -6,10 +6,8 @@ run and interleaved: the same client against the bare service, and if asked for 
 as one of the baselines.
 """
 
-import json
 import statistics
 import subprocess
-import sys
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -17,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness.cell import Durability, MeasuredCell, null_cell
-from benchmarks.harness.environment import environment, require_real_disk
-from benchmarks.harness.report import Report
+from benchmarks.harness.environment import environment, python_command, require_real_disk
+from benchmarks.harness.load.process import FRAMED, load_command, run_load
+from benchmarks.harness.report import Report, write_report
 from benchmarks.harness.usage import process_cpu_seconds
 from replica_manager.protocol.modes import ModeName
 
@@ -78,7 +77,7 @@ def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]
     figures = {system: _replication_figures(samples[system, CLIENT_COUNTS[-1]]) for system in cells}
     document |= next(iter(figures.values())) | {"replication": figures}
     document["load_average_after"] = environment()["load_average"]
-    (settings.directory / "report.json").write_text(json.dumps(document, indent=2) + "\n")
+    write_report(settings.directory, document)
     return document
 
 
@@ -91,7 +90,7 @@ class _BareService:
 
     def __enter__(self) -> "_BareService":
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "benchmarks.harness.bare_service"], stdout=subprocess.PIPE, text=True, cwd=_project()
+            python_command("benchmarks.harness.bare_service"), stdout=subprocess.PIPE, text=True
         )
         assert self._process.stdout is not None
         self.address = f"127.0.0.1:{int(self._process.stdout.readline())}"
@@ -132,7 +131,7 @@ def _tell(report: Report, samples: dict[tuple[str, int], list[Sample]], total: i
 
 def _spare_sample(settings: NullSettings, cell: MeasuredCell, address: str, clients: int) -> Sample:
     cpu, counters = cell.cpu_seconds(), cell.counters()
-    load = _load([address], clients, settings.warm_up_s, settings.session_s)
+    load = _load(address, clients, settings.warm_up_s, settings.session_s)
     time.sleep(1.1)  # the hypervisor is asked for CPU times once a second
     after_cpu, after = cell.cpu_seconds(), cell.counters()
     requests = load["requests_sent"]
@@ -143,7 +142,7 @@ def _spare_sample(settings: NullSettings, cell: MeasuredCell, address: str, clie
 
 def _bare_sample(settings: NullSettings, bare: _BareService, clients: int) -> Sample:
     before = bare.cpu_seconds()
-    load = _load([bare.address], clients, settings.warm_up_s, settings.session_s)
+    load = _load(bare.address, clients, settings.warm_up_s, settings.session_s)
     cpu = {name: _us(after - before[name], load["requests_sent"]) for name, after in bare.cpu_seconds().items()}
     return Sample(load, {**cpu, "client": load["client_cpu_us_per_request"]})
 
@@ -152,12 +151,10 @@ def _us(seconds: float, requests: int) -> float:
     return round(1e6 * seconds / max(1, requests), 2)
 
 
-def _load(addresses: list[str], clients: int, warm_up_s: float, session_s: float, *more: str) -> dict[str, Any]:
-    command = [sys.executable, "-m", "benchmarks.harness.load.framed", *addresses, "--clients", str(clients)]
-    command += ["--warm-up-s", str(warm_up_s), "--session-s", str(session_s), *more]
-    done = subprocess.run(command, cwd=_project(), capture_output=True, text=True, check=True)
-    result: dict[str, Any] = json.loads(done.stdout)
-    return result
+def _load(address: str, clients: int, warm_up_s: float, session_s: float, **options: int) -> dict[str, Any]:
+    return run_load(
+        load_command(FRAMED, [address], clients=clients, warm_up_s=warm_up_s, session_s=session_s, **options)
+    )
 
 
 def _memory_run(settings: NullSettings, cell: MeasuredCell, report: Report) -> dict[str, Any]:
@@ -166,10 +163,7 @@ def _memory_run(settings: NullSettings, cell: MeasuredCell, report: Report) -> d
     share = settings.memory_requests // MEMORY_SAMPLES
     sent = 0
     for _ in range(MEMORY_SAMPLES):
-        load = _load(
-            [cell.addresses[cell.leader()]], 64, 0, 600, "--requests-max", str(share),
-            "--client-ids", str(MEMORY_CLIENT_IDS),
-        )  # fmt: skip
+        load = _load(cell.addresses[cell.leader()], 64, 0, 600, requests_max=share, client_ids=MEMORY_CLIENT_IDS)
         sent += load["requests_sent"]
         samples.append({"requests": sent, "manager_mib": _mib(cell)})
         report(f"memory after {sent} requests: {samples[-1]['manager_mib']} MiB")
@@ -232,7 +226,3 @@ def _plain(settings: NullSettings) -> dict[str, Any]:
         "durability": list(settings.durabilities),
         "domains": "subprocess",
     }
-
-
-def _project() -> Path:
-    return Path(__file__).resolve().parents[2]

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from benchmarks.harness.cell import MeasuredCell
-from benchmarks.harness.load.process import LoadResult
-from benchmarks.harness.load.results import Window, recovery_figures
+from benchmarks.harness.environment import now_us
+from benchmarks.harness.load.results import LoadResult, Window, recovery_figures
 from benchmarks.harness.load.rubis import MixLoad
 from benchmarks.harness.report import Report
 from benchmarks.recovery.phases import RecoverySteps
-from benchmarks.recovery.session import AFTER_S, CHECKPOINT_TIMEOUT_S, go_on, now_us, series
+from benchmarks.recovery.session import AFTER_S, CHECKPOINT_TIMEOUT_S, go_on, series
 from benchmarks.recovery.single import run_recovery, serving_domains, wait_until_at_rest
 from benchmarks.recovery.targets import DATA_SET_KINDS
 from replica_manager.admin.checkpoint import take_checkpoint

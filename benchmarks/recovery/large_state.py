@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.faults.clients import RequestFailed
 from benchmarks.harness.cell import MeasuredCell
+from benchmarks.harness.load.results import RequestFailed
 from benchmarks.harness.load.thread import LoadThread, Phases
 from benchmarks.harness.report import Report
 from benchmarks.recovery.single import run_recovery, wait_until_at_rest

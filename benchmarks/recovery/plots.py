@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.faults.plots import DOTS_PER_INCH
-from benchmarks.harness.load.process import SECOND_US
+from benchmarks.harness.load.results import SECOND_US
+from benchmarks.harness.report import pyplot, save_figure
 from benchmarks.recovery.phases import PHASES, boundaries_us
 
 COLORS = dict(zip(PHASES, ("tab:blue", "tab:purple", "tab:green", "tab:orange", "tab:red"), strict=True))
@@ -15,9 +15,6 @@ MARGIN_S = 30
 
 def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
     """Write the pictures of what the report has; return their files."""
-    import matplotlib
-
-    matplotlib.use("Agg")
     files = []
     load = document.get("load", {})
     if "half" in load:
@@ -46,10 +43,9 @@ def _span(series: Mapping[str, Any], row: Mapping[str, Any]) -> tuple[int, int]:
 
 
 def _draw(series: Mapping[str, Any], first: int, last: int, title: str, file: Path) -> Path:
-    from matplotlib import pyplot
     from matplotlib.ticker import FormatStrFormatter
 
-    figure, (above, below) = pyplot.subplots(2, 1, figsize=(12, 7), sharex=True, layout="constrained")
+    figure, (above, below) = pyplot().subplots(2, 1, figsize=(12, 7), sharex=True, layout="constrained")
     rows = series["by_second"][first:last]
     seconds = range(first, first + len(rows))
     above.step(seconds, [replies for replies, _, _ in rows], where="post", color="black", linewidth=0.8)
@@ -65,8 +61,7 @@ def _draw(series: Mapping[str, Any], first: int, last: int, title: str, file: Pa
     # Below the axes: inside them it would hide what it explains.
     handles, labels = (mine + theirs for mine, theirs in zip(*map(_legend, (above, below)), strict=True))
     figure.legend(handles, labels, loc="outside lower center", ncols=len(labels), fontsize=8)
-    figure.savefig(file, dpi=DOTS_PER_INCH)
-    pyplot.close(figure)
+    save_figure(figure, file)
     return file
 
 

@@ -7,14 +7,12 @@ begins again: what it shows is that one cell lives through all of it.
 Source: SPARE §4.5; design "Proactive recovery".
 """
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.faults.plots import can_plot
 from benchmarks.harness.cell import (
     KEY_VALUE_PROGRAM,
     Driver,
@@ -29,7 +27,7 @@ from benchmarks.harness.image_building import build_image
 from benchmarks.harness.journal import Journal
 from benchmarks.harness.live_recording import CPU_WEIGHT_BACKGROUND, machine_cell, native_cell
 from benchmarks.harness.native_rubis import native_rubis
-from benchmarks.harness.report import Report
+from benchmarks.harness.report import Report, can_plot, write_report
 from benchmarks.harness.run_directory import databases_of, remove_cell
 from benchmarks.recovery.data_set import DataSetSettings, measure_data_set
 from benchmarks.recovery.large_state import StateSettings, measure_large_state
@@ -193,12 +191,10 @@ class RecoveryBenchmark:
         after = environment()
         self.document |= {"load_average_after": after["load_average"], "steal_percent_after": after["steal_percent"]}
         self.document["bars"] = bars(self.document, self._settings.driver)
-        text = json.dumps(self._with_headline(), indent=2, default=str)
-        (self._settings.directory / "report.json").write_text(text + "\n")
+        write_report(self._settings.directory, self._with_headline())
 
     def _plot(self) -> None:
-        if not can_plot():
-            self._report("no pictures: matplotlib is not installed (pip install 'spare[bench]')")
+        if not can_plot(self._report):
             return
         self.document["plots"] = [str(file) for file in plot_report(self.document, self._settings.directory)]
         self._write()

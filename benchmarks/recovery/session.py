@@ -11,10 +11,9 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from benchmarks.harness.cell import MeasuredCell
-from benchmarks.harness.load.process import LoadResult
-from benchmarks.harness.load.results import Window, by_second, rate_rps, recovery_figures
+from benchmarks.harness.environment import now_us
+from benchmarks.harness.load.results import LoadFailed, LoadResult, Window, by_second, rate_rps, recovery_figures
 from benchmarks.harness.load.rubis import MixLoad
-from benchmarks.harness.load.thread import LoadFailed
 from benchmarks.harness.machine_speed import MachineSpeed, slowdown
 from benchmarks.harness.report import Report
 from benchmarks.recovery.phases import RecoverySteps
@@ -167,11 +166,6 @@ def go_on(load: MixLoad, duration_s: float) -> None:
     while (left_s := end_s - time.monotonic()) > 0:
         load.require_running()
         time.sleep(min(POLL_S, left_s))
-
-
-def now_us() -> int:
-    """Return the wall clock, which all servers of the benchmark share, microseconds since 1970."""
-    return time.time_ns() // 1000
 
 
 def series(load: LoadResult, window: Window, rows: list[dict[str, Any]]) -> dict[str, Any]:

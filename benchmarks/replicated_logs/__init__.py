@@ -11,5 +11,5 @@ that leads has it agreed and, with durability `sync`, durable at a quorum.  What
 report: etcd also puts the value into its key-value store, PySyncObj encrypts nothing and cannot sync, and of SPARE's
 three members the witness only votes while a server is silent.
 
-Pure: `plan`, `ratios`, `etcd_messages`, `member_protocol`, `rows`.
+Pure: `plan`, `etcd_messages`, `member_protocol`, `rows`.
 """

@@ -6,11 +6,8 @@ Every round has new clusters with empty logs.  Before a session everything that 
 (`sync(2)`).
 """
 
-import json
 import os
 import shutil
-import subprocess
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -21,11 +18,13 @@ from typing import Any
 
 from benchmarks.harness.environment import commit, environment, require_real_disk
 from benchmarks.harness.journal import Journal
-from benchmarks.harness.report import Report
-from benchmarks.replicated_logs.errors import LoadFailed, SystemMissing
-from benchmarks.replicated_logs.member_processes import PROJECT
+from benchmarks.harness.load.process import load_command, run_load
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.harness.report import Report, can_plot, write_report
+from benchmarks.harness.usage import stolen_share, stolen_ticks
+from benchmarks.replicated_logs.errors import SystemMissing
 from benchmarks.replicated_logs.plan import Comparison, Plan, Sample, complete_samples, left_to_do, seconds_left
-from benchmarks.replicated_logs.plots import can_plot, plot_report
+from benchmarks.replicated_logs.plots import plot_report
 from benchmarks.replicated_logs.rows import REFERENCE, ratio_rows, system_rows
 from benchmarks.replicated_logs.systems import SYSTEMS, Durability, RunningLog, SystemName
 
@@ -125,11 +124,9 @@ def run_log_benchmark(settings: LogSettings, report: Report) -> dict[str, Any]:
         "samples": [sample._asdict() for sample in samples],
         "load_average_after": environment()["load_average"],
     }
-    (settings.directory / "report.json").write_text(json.dumps(document, indent=2) + "\n")
-    if can_plot():
+    write_report(settings.directory, document)
+    if can_plot(report):
         plot_report(document, settings.directory)
-    else:
-        report("no figures: matplotlib is not installed (pip install 'spare[bench]')")
     return document
 
 
@@ -203,7 +200,7 @@ class _Measurement:
 
 def _session(settings: LogSettings, comparison: Comparison, system: SystemName, running: RunningLog) -> Sample:
     os.sync()
-    ticks, cpu_s, counters = _cpu_ticks(), running.processes.cpu_seconds(), running.counters()
+    ticks, cpu_s, counters = stolen_ticks(), running.processes.cpu_seconds(), running.counters()
     load_average = os.getloadavg()[0]
     figures = _load(settings, comparison, running)
     running.processes.check()
@@ -219,38 +216,26 @@ def _session(settings: LogSettings, comparison: Comparison, system: SystemName, 
         figures["throughput_rps"],
         figures["latency_ms"]["p50"],
         figures["latency_ms"]["p99"],
-        figures["client_cpu_us"],
+        figures["client_cpu_us_per_request"],
         round(1e6 * cpu_s / sent, 1),
         spent.get("syncs"),
         spent.get("peer_bytes"),
         load_average,
-        _steal_since(ticks),
+        stolen_share(ticks, stolen_ticks()),
     )
 
 
 def _load(settings: LogSettings, comparison: Comparison, running: RunningLog) -> dict[str, Any]:
-    point = comparison.point
-    command = [sys.executable, "-m", "benchmarks.replicated_logs.load", running.protocol, running.find_leader()]
-    command += ["--outstanding", str(point.outstanding), "--payload-bytes", str(point.payload_bytes)]
-    command += ["--warm-up-s", str(settings.warm_up_s), "--session-s", str(settings.session_s)]
-    limit_s = settings.warm_up_s + settings.session_s + LOAD_SLACK_S
+    command = load_command(
+        "benchmarks.replicated_logs.load",
+        [running.protocol, running.find_leader()],
+        outstanding=comparison.point.outstanding,
+        payload_bytes=comparison.point.payload_bytes,
+        warm_up_s=settings.warm_up_s,
+        session_s=settings.session_s,
+    )
     try:
-        done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=False, timeout=limit_s)
-    except subprocess.TimeoutExpired as error:
-        raise LoadFailed(f"the clients did not end within {limit_s:.0f} s") from error
-    if done.returncode:
-        running.processes.check()
-        raise LoadFailed(f"the clients failed: {done.stderr.strip().rpartition(chr(10))[2]}")
-    figures: dict[str, Any] = json.loads(done.stdout)
-    return figures
-
-
-def _cpu_ticks() -> tuple[int, int]:
-    """Return stolen and all ticks.  Source: proc(5), /proc/stat."""
-    fields = [int(word) for word in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
-    return fields[7], sum(fields)
-
-
-def _steal_since(ticks: tuple[int, int]) -> float:
-    stolen, total = _cpu_ticks()
-    return round(100 * (stolen - ticks[0]) / max(1, total - ticks[1]), 2)
+        return run_load(command, settings.warm_up_s + settings.session_s + LOAD_SLACK_S)
+    except LoadFailed:
+        running.processes.check()  # a member that has exited is the more useful error
+        raise

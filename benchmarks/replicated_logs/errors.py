@@ -23,7 +23,3 @@ class MemberFailed(LogBenchmarkError):
     """Raised when members of a system do not start, or end: an operating error, or a mistake of theirs."""
 
     hint = "its log says why"
-
-
-class LoadFailed(LogBenchmarkError):
-    """Raised when the clients end without a result, or a request is not acknowledged: a member failed under load."""

@@ -11,13 +11,13 @@ What the clients themselves need is in the result, because all share the process
 import argparse
 import asyncio
 import json
-import resource
 import sys
-import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Protocol, Self, cast
 
-from benchmarks.replicated_logs.errors import LoadFailed
+from benchmarks.harness.load.pacing import ClosedLoop
+from benchmarks.harness.load.results import LoadFailed
 from benchmarks.replicated_logs.etcd_messages import PUT, put_request
 from benchmarks.replicated_logs.member_protocol import MessageReader, encode
 from replica_manager.system import event_loop
@@ -113,80 +113,19 @@ class EtcdClient:
         await self._channel.close()
 
 
-class ClosedLoop:
-    """One run."""
-
-    def __init__(self, client: LogClient, outstanding: int, payload: bytes) -> None:
-        """Prepare."""
-        self._client, self._outstanding, self._payload = client, outstanding, payload
-        self._latencies_us: list[int] = []
-        self._is_measuring = self._is_over = False
-        self._sent = 0
-
-    async def run(self, warm_up_s: float, session_s: float) -> dict[str, Any]:
-        """Run; return the figures of the session behind the warm-up.
-
-        Raises:
-            LoadFailed: a request was not acknowledged.
-        """
-        tasks = [asyncio.create_task(self._keep_asking(slot)) for slot in range(self._outstanding)]
-        await _sleep_or_fail(warm_up_s, tasks)
-        cpu_s, began_s = _cpu_seconds(), time.monotonic()
-        self._is_measuring = True
-        await _sleep_or_fail(session_s, tasks)
-        self._is_measuring, self._is_over = False, True
-        lasted_s, cpu_s = time.monotonic() - began_s, _cpu_seconds() - cpu_s
-        await asyncio.gather(*tasks)
-        return self._figures(lasted_s, cpu_s)
-
-    async def _keep_asking(self, slot: int) -> None:
-        while not self._is_over:
-            self._sent += 1
-            began_ns = time.monotonic_ns()
-            await self._client.append(slot, self._payload)
-            if self._is_measuring:
-                self._latencies_us.append((time.monotonic_ns() - began_ns) // 1000)
-
-    def _figures(self, lasted_s: float, cpu_s: float) -> dict[str, Any]:
-        latencies = sorted(self._latencies_us)
-        if not latencies:
-            raise LoadFailed("no request was acknowledged in the whole session")
-        return {
-            "requests": len(latencies),
-            "requests_sent": self._sent,
-            "session_s": round(lasted_s, 3),
-            "throughput_rps": round(len(latencies) / lasted_s, 1),
-            "latency_ms": {
-                f"p{q}": latencies[min(len(latencies) - 1, len(latencies) * q // 100)] / 1000 for q in (50, 99)
-            },
-            "client_cpu_us": round(1e6 * cpu_s / len(latencies), 1),
-        }
-
-
-async def _sleep_or_fail(seconds: float, tasks: "list[asyncio.Task[None]]") -> None:
-    done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_EXCEPTION)
-    for task in done:
-        task.result()
-
-
-def _percentile_ms(ascending_us: list[int], percent: int) -> float:
-    return ascending_us[min(len(ascending_us) - 1, len(ascending_us) * percent // 100)] / 1000
-
-
-def _cpu_seconds() -> float:
-    usage = resource.getrusage(resource.RUSAGE_SELF)
-    return usage.ru_utime + usage.ru_stime
-
-
 async def run_load(options: argparse.Namespace) -> dict[str, Any]:
     """Connect, run, leave."""
     host, _, port = options.address.rpartition(":")
     is_etcd = options.protocol == "etcd"
     client: LogClient = EtcdClient(host, int(port)) if is_etcd else await MemberClient.connect(host, int(port))
     try:
-        loop = ClosedLoop(client, options.outstanding, b"x" * options.payload_bytes)
+        loop, payload = ClosedLoop(), b"x" * options.payload_bytes
+        slots = (loop.drive(partial(client.append, slot, payload)) for slot in range(options.outstanding))
         whole_s = options.warm_up_s + options.session_s + REQUEST_TIMEOUT_S
-        return await asyncio.wait_for(loop.run(options.warm_up_s, options.session_s), whole_s)
+        figures = await asyncio.wait_for(loop.measure(slots, options.warm_up_s, options.session_s), whole_s)
+        if not figures["requests"]:
+            raise LoadFailed("no request was acknowledged in the whole session")
+        return figures
     finally:
         await client.close()
 

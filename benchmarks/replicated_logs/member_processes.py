@@ -9,7 +9,6 @@ from typing import Self, TypeVar
 from benchmarks.harness.usage import process_cpu_seconds
 from benchmarks.replicated_logs.errors import MemberFailed
 
-PROJECT = Path(__file__).resolve().parent.parent.parent
 START_TIMEOUT_S = 120.0
 END_TIMEOUT_S = 10.0
 POLL_S = 0.05
@@ -32,9 +31,7 @@ class MemberProcesses:
         try:
             for number, command in enumerate(self._commands):
                 with self._log(number).open("wb") as log:
-                    self._processes.append(
-                        subprocess.Popen([*_DIE_WITH_US, *command], cwd=PROJECT, stdout=log, stderr=log)
-                    )
+                    self._processes.append(subprocess.Popen([*_DIE_WITH_US, *command], stdout=log, stderr=log))
         except BaseException:
             self.__exit__()
             raise

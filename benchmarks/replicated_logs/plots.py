@@ -1,9 +1,10 @@
 """Figures of the report, as a paper would print them: readable in black and white, one column per payload size."""
 
 from collections.abc import Mapping, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+
+from benchmarks.harness.report import PRINT_DOTS_PER_INCH, pyplot, save_figure
 
 STYLES: Mapping[str, Mapping[str, Any]] = {
     "spare": {"label": "SPARE", "color": "#1f4e9c", "marker": "o", "linestyle": "-"},
@@ -29,18 +30,10 @@ PAPER: Any = {
 }
 
 
-def can_plot() -> bool:
-    """Whether matplotlib is installed."""
-    return find_spec("matplotlib") is not None
-
-
 def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
     """Write `agreement-DURABILITY.pdf` and `.png` for every durability measured; return the files."""
-    import matplotlib
-
-    matplotlib.use("Agg")
     files = []
-    with matplotlib.rc_context(PAPER):
+    with pyplot().rc_context(PAPER):
         for durability, title in TITLES.items():
             rows = [row for row in document["systems"] if row["durability"] == durability]
             if rows:
@@ -49,10 +42,8 @@ def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
 
 
 def _plot(rows: Sequence[Mapping[str, Any]], title: str, stem: Path) -> list[Path]:
-    from matplotlib import pyplot
-
     sizes = sorted({row["payload_bytes"] for row in rows})
-    figure, panels = pyplot.subplots(
+    figure, panels = pyplot().subplots(
         len(ROWS), len(sizes), figsize=(1.2 + 2.0 * len(sizes), 3.6), sharex=True, sharey="row", squeeze=False,
         layout="constrained",
     )  # fmt: skip
@@ -71,9 +62,7 @@ def _plot(rows: Sequence[Mapping[str, Any]], title: str, stem: Path) -> list[Pat
     handles, labels = panels[0][0].get_legend_handles_labels()
     figure.legend(handles, labels, loc="outside lower center", ncols=len(labels), frameon=False)
     files = [stem.with_suffix(suffix) for suffix in (".pdf", ".png")]
-    for file in files:
-        figure.savefig(file, dpi=200)
-    pyplot.close(figure)
+    save_figure(figure, *files, dots_per_inch=PRINT_DOTS_PER_INCH)
     return files
 
 

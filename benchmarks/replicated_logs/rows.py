@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from benchmarks.harness.statistics import Interval, median_interval, paired_ratios
 from benchmarks.replicated_logs.plan import Plan, Point, Sample
-from benchmarks.replicated_logs.ratios import Interval, median_interval, paired_ratios
 from benchmarks.replicated_logs.systems import Durability, SystemName
 
 REFERENCE: SystemName = "spare"
@@ -71,7 +71,7 @@ def _ratios(ours: Sequence[Sample], theirs: Sequence[Sample]) -> dict[str, Any]:
 
 def rounded(interval: Interval) -> dict[str, float]:
     """Return it as the report has it."""
-    return {name: round(value, 4) for name, value in interval._asdict().items()}
+    return {name: round(value, 4) for name, value in zip(("median", "low", "high"), interval, strict=True)}
 
 
 def interval_text(found: Mapping[str, float], digits: int = 2) -> str:

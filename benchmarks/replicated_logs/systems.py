@@ -13,7 +13,6 @@ import re
 import shutil
 import socket
 import subprocess
-import sys
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -25,7 +24,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from agreement.identifiers import MemberId
-from benchmarks.harness.environment import commit
+from benchmarks.harness.environment import commit, python_command
 from benchmarks.replicated_logs.member_processes import MemberProcesses
 from benchmarks.replicated_logs.member_protocol import STATUS, MessageReader, encode
 from benchmarks.replicated_logs.spare_member import CELL
@@ -35,7 +34,7 @@ from replica_manager.lab.loopback_ports import free_port
 Durability = Literal["sync", "none"]
 SystemName = Literal["spare", "etcd", "pysyncobj"]
 ASK_TIMEOUT_S = 5.0
-EXTRA_HINT = "pip install 'spare[agreement-bench]'"
+EXTRA_HINT = "pip install 'spare-replication[agreement-bench]'"
 
 
 @dataclass(frozen=True)
@@ -288,7 +287,7 @@ def _sums(several: Any) -> dict[str, float]:
 
 
 def _python(module: str, *words: str) -> list[str]:
-    return [sys.executable, "-m", f"benchmarks.replicated_logs.{module}", *words]
+    return python_command(f"benchmarks.replicated_logs.{module}", *words)
 
 
 def _made(directory: Path) -> str:

@@ -9,7 +9,6 @@ late all the same, because the machine has other work, it takes samples right af
 just woken itself: the report then has a warning.
 """
 
-import json
 import os
 import shutil
 import signal
@@ -24,7 +23,7 @@ from typing import Any, Literal
 
 from benchmarks.evaluation.profile import ServiceName
 from benchmarks.harness.environment import environment
-from benchmarks.harness.report import Report
+from benchmarks.harness.report import Report, write_report
 from benchmarks.harness.run_directory import alone_in
 from benchmarks.request_profile.components import parse, shares
 from benchmarks.request_profile.profiled_cell import ProfiledCell, Target, profiled_cell
@@ -38,7 +37,7 @@ SLOWDOWN_MAX = 0.25
 class ProfilerMissing(Exception):
     """Raised when there is no py-spy: the operator's environment."""
 
-    hint = "pip install 'spare[profile]'"
+    hint = "pip install 'spare-replication[profile]'"
 
 
 class ProfilerFailed(Exception):
@@ -122,7 +121,7 @@ def run_profile(settings: ProfileSettings, report: Report) -> dict[str, Any]:
         "flame_graphs": [file.name for file in graphs.values()],
         "load_average_after": environment()["load_average"],
     }
-    (settings.directory / "report.json").write_text(json.dumps(document, indent=2) + "\n")
+    write_report(settings.directory, document)
     return document
 
 

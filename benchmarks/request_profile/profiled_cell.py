@@ -15,7 +15,7 @@ from benchmarks.evaluation.system import System
 from benchmarks.evaluation.systems import Place, running
 from benchmarks.harness.environment import PROJECT
 from benchmarks.harness.ledger import family_of
-from benchmarks.harness.load.process import LoadFailed
+from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.process_kinds import APPLICATION_SERVER, WRAPPER, Sums, cpu_by_kind, difference, kind_of
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import databases_of

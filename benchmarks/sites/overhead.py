@@ -7,7 +7,6 @@ The adapter replies when the worker is idle and the changes are captured.  Alone
 finished, so its time is given twice: until its reply, and until it could begin the next request.
 """
 
-import json
 import queue
 import statistics
 import time
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from benchmarks.harness.environment import environment
+from benchmarks.harness.report import write_report
 from benchmarks.sites import alone
 from benchmarks.sites.article import UPLOAD_BYTES
 from benchmarks.sites.client import FlowFailed
@@ -75,7 +75,7 @@ def run_overhead(
         pairs = measure(site, catalog, image, rounds, UPLOAD_BYTES)
         document["services"][name] = {"image": image.image_id, **summarize(pairs)}
         document["pairs"][name] = [pair._asdict() for pair in pairs]
-        (directory / "report.json").write_text(json.dumps(document, indent=1) + "\n")
+        write_report(directory, document)
     return dict(document["services"])
 
 

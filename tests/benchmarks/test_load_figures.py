@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.faults.outage import outage_figures
 from benchmarks.faults.throughput import crash_figures
-from benchmarks.harness.load.process import LoadResult, count_between, longest_gap_ms, per_second, recovered_ms
+from benchmarks.harness.load.results import LoadResult, count_between, longest_gap_ms, per_second, recovered_ms
 
 CRASH_US = 10_000_000
 

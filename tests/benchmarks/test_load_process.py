@@ -5,7 +5,8 @@ import sys
 
 import pytest
 
-from benchmarks.harness.load.process import LoadFailed, require_ready
+from benchmarks.harness.load.process import require_ready
+from benchmarks.harness.load.results import LoadFailed
 
 
 def clients(code: str) -> "subprocess.Popen[str]":

@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner, Result
 from pysyncobj import SyncObjConf, syncobj
 
+from benchmarks.harness.load.results import LoadFailed
 from benchmarks.replicated_logs import benchmark
-from benchmarks.replicated_logs.errors import LoadFailed
 from benchmarks.replicated_logs.etcd_messages import PUT, put_request
 from benchmarks.replicated_logs.systems import SYSTEMS, Durability
 from replica_manager.cli.root import spare

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.harness.statistics import median_interval, paired_ratios
 from benchmarks.replicated_logs.etcd_messages import put_request, varint
 from benchmarks.replicated_logs.member_protocol import MESSAGE_BYTES_MAX, MessageReader, encode
 from benchmarks.replicated_logs.plan import Plan, Sample, complete_samples, left_to_do, seconds_left
-from benchmarks.replicated_logs.ratios import median_interval, paired_ratios
 from benchmarks.replicated_logs.rows import TABLE_COLUMNS, ratio_rows, system_rows, table_rows
 from benchmarks.replicated_logs.systems import Durability, SystemName
 
@@ -71,8 +71,8 @@ def test_the_time_left_is_a_guess_until_something_is_measured() -> None:
 @given(st.lists(st.floats(0.1, 10), min_size=1, max_size=9))
 def test_the_median_lies_in_its_interval_and_the_interval_within_the_values(values: list[float]) -> None:
     found = median_interval(values)
-    assert min(values) <= found.low <= found.median <= found.high <= max(values)
-    assert found.median == statistics.median(values)
+    assert min(values) <= found.low <= found.value <= found.high <= max(values)
+    assert found.value == statistics.median(values)
 
 
 def test_nineteen_of_twenty_intervals_hold_the_true_median_also_of_seven_values() -> None:

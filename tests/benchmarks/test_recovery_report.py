@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.load.process import LoadResult
-from benchmarks.harness.load.results import Window
+from benchmarks.harness.load.results import LoadResult, Window
 from benchmarks.recovery.phases import PHASES
 from benchmarks.recovery.plots import plot_report
 from benchmarks.recovery.run import summary_lines

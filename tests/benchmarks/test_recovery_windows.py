@@ -1,7 +1,14 @@
 """What the times of replies say about a recovery."""
 
-from benchmarks.harness.load.process import LoadResult
-from benchmarks.harness.load.results import Window, by_second, latencies_ms, rate_rps, recovery_figures, window_before
+from benchmarks.harness.load.results import (
+    LoadResult,
+    Window,
+    by_second,
+    latencies_ms,
+    rate_rps,
+    recovery_figures,
+    window_before,
+)
 
 SECOND = 1_000_000
 DURING = Window(100 * SECOND, 110 * SECOND)

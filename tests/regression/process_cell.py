@@ -4,14 +4,11 @@ Only figures that do not depend on how fast the machine is: a slow one sends mor
 so syncs and bytes are told per agreed entry, and messages are left to the simulator.
 """
 
-import json
-import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
 from benchmarks.harness.cell import MeasuredCell, null_cell
-from benchmarks.harness.environment import PROJECT
+from benchmarks.harness.load.process import FRAMED, load_command, run_load
 
 REQUESTS = 400
 """One client, echoes of 128 bytes."""
@@ -39,19 +36,8 @@ def counted(directory: Path) -> dict[str, float]:
 
 def _load(cell: MeasuredCell, requests: int) -> None:
     address = cell.addresses[cell.leader()]
-    command = [
-        sys.executable,
-        "-m",
-        "benchmarks.harness.load.framed",
-        address,
-        "--clients",
-        "1",
-        "--warm-up-s",
-        "0",
-    ]
-    command += ["--session-s", str(SESSION_LIMIT_S), "--requests-max", str(requests)]
-    done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=True)
-    result = json.loads(done.stdout)
+    options = {"clients": 1, "warm_up_s": 0, "session_s": SESSION_LIMIT_S, "requests_max": requests}
+    result = run_load(load_command(FRAMED, [address], **options))
     assert (result["requests_sent"], result["failed_requests"]) == (requests, 0), result
 
 

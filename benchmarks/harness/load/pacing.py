@@ -1,12 +1,23 @@
-"""When requests are due: at a given rate, whether or not earlier ones are answered, or as soon as somebody is free."""
+"""Decides when clients send their requests.
+
+`Pace` makes requests due at a fixed rate whether or not earlier ones are answered (an open loop), or whenever a client
+is free. `ClosedLoop` sends each client's next request as soon as its reply arrives, and summarizes a timed session.
+"""
 
 import asyncio
+import resource
 import time
 from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, TypeVar
+
+from benchmarks.harness.statistics import percentile
 
 TIMEOUT_S = 1.0
 """For what is due at the end: a service that goes on takes it in far less, however busy the machine is."""
 POLL_S = 0.01
+
+ResultT = TypeVar("ResultT")
 
 
 class Pace:
@@ -61,3 +72,64 @@ class Pace:
         unsent = len(self._due)
         self._due.clear()
         return unsent
+
+
+class ClosedLoop:
+    """One measurement: a warm-up, then a session whose latencies count."""
+
+    def __init__(self, requests_max: int = 0) -> None:
+        """Stop after `requests_max` requests of all clients together; 0: only when the session ends."""
+        self._requests_max = requests_max
+        self._latencies_us: list[int] = []
+        self._is_measuring = self._is_over = False
+        self._sent = self._failed = 0
+
+    async def drive(
+        self, send: Callable[[], Awaitable[ResultT]], is_answered: Callable[[ResultT], bool] = lambda _: True
+    ) -> None:
+        """Be one client: call `send` again and again until the measurement ends."""
+        while not self._is_over and (not self._requests_max or self._sent < self._requests_max):
+            self._sent += 1
+            began_ns = time.monotonic_ns()
+            if not is_answered(await send()):
+                self._failed += 1
+            elif self._is_measuring:
+                self._latencies_us.append((time.monotonic_ns() - began_ns) // 1000)
+
+    async def measure(
+        self, clients: Iterable[Coroutine[Any, Any, None]], warm_up_s: float, session_s: float
+    ) -> dict[str, Any]:
+        """Run `clients`, each of which calls `drive`, and return the figures of the session.
+
+        `requests_sent` and `failed_requests` include the warm-up. An exception in a client ends the measurement.
+        """
+        tasks = [asyncio.create_task(client) for client in clients]
+        await _run_for(warm_up_s, tasks)
+        began_cpu_s, began_s = _cpu_seconds(), time.monotonic()
+        self._is_measuring = True
+        await _run_for(session_s, tasks)
+        self._is_measuring, self._is_over = False, True
+        elapsed_s, cpu_s = time.monotonic() - began_s, _cpu_seconds() - began_cpu_s
+        await asyncio.gather(*tasks)
+        latencies_us = sorted(self._latencies_us)
+        return {
+            "requests": len(latencies_us),
+            "requests_sent": self._sent,
+            "failed_requests": self._failed,
+            "session_s": round(elapsed_s, 3),
+            "throughput_rps": round(len(latencies_us) / elapsed_s, 1),
+            "latency_ms": {f"p{rank}": percentile(latencies_us or [0], rank / 100) / 1000 for rank in (50, 99)},
+            "client_cpu_us_per_request": round(1e6 * cpu_s / max(1, len(latencies_us)), 1),
+        }
+
+
+async def _run_for(seconds: float, tasks: "list[asyncio.Task[None]]") -> None:
+    if seconds > 0:
+        done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_EXCEPTION)
+        for task in done:
+            task.result()
+
+
+def _cpu_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    return usage.ru_utime + usage.ru_stime

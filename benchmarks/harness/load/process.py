@@ -1,92 +1,112 @@
-"""A running `benchmarks.harness.load.paced`, and what its replies say.  The second half is pure."""
+"""Runs a load generator as a child process, so that it does not share an interpreter with the benchmark.
+
+A generator prints one JSON document when it ends. Before it begins, it may print `ready` and wait for a line.
+"""
 
 import json
 import select
 import subprocess
 import sys
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
-from itertools import pairwise
-from pathlib import Path
-from typing import Any, NamedTuple, Self
+from collections.abc import Callable, Sequence
+from typing import Any, Self
 
-from benchmarks.harness.cell import MeasuredCell
+from benchmarks.harness.environment import python_command
+from benchmarks.harness.load.results import LoadFailed, LoadResult
 
+FRAMED = "benchmarks.harness.load.framed"
+RUBIS = "benchmarks.harness.load.rubis"
 READY_TIMEOUT_S = 120.0
-"""For clients to get their ids; whoever waits for a reply that is lost waits for ever."""
-SECOND_US = 1_000_000
-WINDOW_STEP_US = 100_000
-SILENCE_MAX_MS = 200.0
-PROJECT = Path(__file__).resolve().parents[3]
+"""Time for the clients to get their ids. Without a limit, one lost reply would block the run forever."""
+
+Start = Callable[[], "subprocess.Popen[str]"]
+Network = Callable[[Start], "subprocess.Popen[str]"]
+"""Starts a process in the network of the clients; for example `LocalCell.among_clients`."""
 
 
-class LoadFailed(Exception):
-    """Raised when the clients ended without a result; their own words say why."""
+def load_command(module: str, arguments: Sequence[object], **options: object) -> list[str]:
+    """Return the command line of a generator; `session_s=5` becomes `--session-s 5`, and `wait=True` `--wait`."""
+    command = python_command(module, *map(str, arguments))
+    for name, value in options.items():
+        command += ["--" + name.replace("_", "-"), *([] if value is True else [str(value)])]
+    return command
 
 
-class LoadResult(NamedTuple):
-    """What the clients saw."""
-
-    replied_us: list[int]
-    """When replies came, ascending; wall clock, microseconds since 1970."""
-    latencies_ms: list[float]
-    """In the same order."""
-    failed: list[str]
-    """What became of requests that were not answered."""
-    unsent: int = 0
-    """Requests that were due and that no client was free to send before the end."""
-
-    @property
-    def unanswered(self) -> dict[str, int]:
-        """Requests that were due and got no reply, by the names that reports have for them.
-
-        Apart: the ones were tried; the others could not even be, for the service stood still at the end.
-        """
-        return {"failed_requests": len(self.failed), "unsent_requests": self.unsent}
-
-    @classmethod
-    def of(cls, replies: Iterable[Sequence[Any]], failed: Iterable[Sequence[Any]], unsent: int = 0) -> Self:
-        """Return what `benchmarks.harness.load.record.Record` holds, in the order of time."""
-        ordered = sorted(map(tuple, replies))
-        return cls(
-            [int(at) for at, _ in ordered], [ms for _, ms in ordered], [str(reason) for _, reason in failed], unsent
-        )
+def announce_ready(*, waits: bool) -> bool:
+    """In a generator: print `ready` and, if it `waits`, read a line. Return false if the benchmark has exited."""
+    sys.stdout.write("ready\n")
+    sys.stdout.flush()
+    return not waits or bool(sys.stdin.readline())
 
 
 class LoadProcess:
-    """Clients at work; a context manager that leaves nothing behind."""
+    """A running generator. Leaving the `with` block kills it if it has not ended."""
 
-    def __init__(self, cell: MeasuredCell, clients: int, rate_rps: float, session_s: float) -> None:
-        """See `benchmarks.harness.load.paced`."""
-        self._command = [sys.executable, "-m", "benchmarks.harness.load.paced", *cell.addresses]
-        self._command += ["--clients", str(clients), "--rate-rps", str(rate_rps), "--session-s", str(session_s)]
-        self._cell = cell
+    def __init__(
+        self,
+        command: Sequence[str],
+        network: Network = lambda start: start(),
+        *,
+        tells_ready: bool = False,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Prepare; entering the `with` block starts the process.
+
+        Args:
+            command: see `load_command`.
+            network: where the clients run.
+            tells_ready: whether the generator prints `ready`; entering the block then waits for that.
+            timeout_s: how long it may take to get ready, and again to finish. None: `READY_TIMEOUT_S`, and no limit.
+        """
+        self._command = command
+        self._network = network
+        self._tells_ready = tells_ready
+        self._timeout_s = timeout_s
 
     def __enter__(self) -> Self:
-        self._process = self._cell.among_clients(
-            lambda: subprocess.Popen(
-                self._command, cwd=PROJECT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-            )
+        pipe = subprocess.PIPE
+        self._process = self._network(
+            lambda: subprocess.Popen(self._command, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
         )
-        require_ready(self._process, READY_TIMEOUT_S)
+        if self._tells_ready:
+            require_ready(self._process, self._timeout_s or READY_TIMEOUT_S)
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._process.poll() is None:
             self._process.kill()
-        self._process.communicate()
+        self._process.__exit__(None, None, None)  # closes the pipes and waits
 
-    def result(self) -> LoadResult:
-        """Wait for the end.
+    def run(self) -> dict[str, Any]:
+        """Let the generator begin if it waits, and return its document when it ends.
 
         Raises:
-            LoadFailed: there is no result.
+            LoadFailed: it failed, or did not end in time.
         """
-        output, complaints = self._process.communicate()
+        try:
+            output, errors = self._process.communicate("go\n", self._timeout_s)
+        except subprocess.TimeoutExpired as error:
+            raise LoadFailed(f"the clients did not end within {self._timeout_s:.0f} s") from error
         if self._process.returncode:
-            raise LoadFailed(last_line(complaints))
-        document = json.loads(output)
-        return LoadResult.of(document["replies"], document["failed"], document["unsent"])
+            raise LoadFailed(f"the clients failed: {last_line(errors)}")
+        return dict(json.loads(output))
+
+    def result(self) -> LoadResult:
+        """Like `run`, for a generator that lists every reply."""
+        return LoadResult.of(**self.run())
+
+
+def run_load(command: Sequence[str], timeout_s: float | None = None) -> dict[str, Any]:
+    """Run a generator to its end in this network and return its document; see `LoadProcess.run`."""
+    with LoadProcess(command, timeout_s=timeout_s) as load:
+        return load.run()
+
+
+def failover_load(
+    addresses: Sequence[str], network: Network, clients: int, rate_rps: float, session_s: float
+) -> LoadProcess:
+    """Return key-value clients with failover that write at `rate_rps` in total (0: closed loop) once entered."""
+    command = load_command(FRAMED, addresses, failover=True, clients=clients, rate_rps=rate_rps, session_s=session_s)
+    return LoadProcess(command, network, tells_ready=True)
 
 
 def require_ready(clients: "subprocess.Popen[str]", limit_s: float) -> None:
@@ -108,41 +128,3 @@ def require_ready(clients: "subprocess.Popen[str]", limit_s: float) -> None:
 def last_line(text: str) -> str:
     """Return what a process said last: of an error, what it was."""
     return text.strip().rpartition("\n")[2]
-
-
-# -- what the replies say --------------------------------------------------------------------------------------
-
-
-def count_between(ascending_us: Sequence[int], begin_us: int, end_us: int) -> int:
-    """Return how many of the moments are in `[begin_us, end_us)`."""
-    return bisect_left(ascending_us, end_us) - bisect_left(ascending_us, begin_us)
-
-
-def per_second(ascending_us: Sequence[int], origin_us: int, first_s: int, last_s: int) -> list[tuple[int, int]]:
-    """Return `(second, replies)` for whole seconds from `first_s` (negative: before) to `last_s`, without the last."""
-    return [
-        (second, count_between(ascending_us, origin_us + second * SECOND_US, origin_us + (second + 1) * SECOND_US))
-        for second in range(first_s, last_s)
-    ]
-
-
-def recovered_ms(ascending_us: Sequence[int], crash_us: int, wanted: float) -> int | None:
-    """Return when the first good second begins, in ms after the crash; None: never.
-
-    A second is good if there are `wanted` replies in it, and no silence that is longer than `SILENCE_MAX_MS`: a burst
-    of late replies behind a silence is not service.
-    """
-    last_us = ascending_us[-1] if ascending_us else crash_us
-    for begin_us in range(crash_us, last_us - SECOND_US + 1, WINDOW_STEP_US):
-        end_us = begin_us + SECOND_US
-        is_enough = count_between(ascending_us, begin_us, end_us) >= wanted
-        if is_enough and longest_gap_ms(ascending_us, begin_us, end_us) <= SILENCE_MAX_MS:
-            return (begin_us - crash_us) // 1000
-    return None
-
-
-def longest_gap_ms(ascending_us: Sequence[int], from_us: int, to_us: int) -> float:
-    """Return the longest time without any reply between two moments."""
-    inside = ascending_us[bisect_left(ascending_us, from_us) : bisect_right(ascending_us, to_us)]
-    edges = [from_us, *inside, to_us]
-    return max(later - earlier for earlier, later in pairwise(edges)) / 1000

@@ -1,11 +1,113 @@
-"""What clients saw during a recovery and in an equal time before it.  Pure."""
+"""What the clients of a load observed, and the figures derived from it. Pure, except for `Record`."""
 
-from bisect import bisect_left
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+import time
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, NamedTuple, Self
 
-from benchmarks.faults.timeline import percentile
-from benchmarks.harness.load.process import SECOND_US, LoadResult, count_between
+from benchmarks.harness.environment import now_us
+from benchmarks.harness.statistics import percentile
+
+SECOND_US = 1_000_000
+WINDOW_STEP_US = 100_000
+SILENCE_MAX_MS = 200.0
+
+
+class LoadFailed(Exception):
+    """Raised when a load ends without a result, or its clients were not served: the measurement is invalid."""
+
+
+class RequestFailed(LoadFailed):
+    """Raised when a request that a measurement depends on gets no reply, or a wrong one."""
+
+
+@dataclass
+class Record:
+    """Written by clients while they are at work."""
+
+    replies: list[tuple[int, float]] = field(default_factory=list)
+    """Wall clock in microseconds since 1970, latency in ms."""
+    failed: list[tuple[int, str]] = field(default_factory=list)
+    """Wall clock, and what became of the request."""
+    unsent: int = 0
+    """Requests that were still due when the time was over."""
+
+    def reply(self, due_s: float) -> None:
+        """A request that was due at `due_s`, on the monotonic clock, is answered now."""
+        self.replies.append((now_us(), round(1000 * (time.monotonic() - due_s), 3)))
+
+    def fail(self, reason: str) -> None:
+        """A request has failed now."""
+        self.failed.append((now_us(), reason))
+
+
+class LoadResult(NamedTuple):
+    """What the clients saw."""
+
+    replied_us: list[int]
+    """When replies came, ascending; wall clock, microseconds since 1970."""
+    latencies_ms: list[float]
+    """In the same order."""
+    failed: list[str]
+    """What became of requests that were not answered."""
+    unsent: int = 0
+    """Requests that were due and that no client was free to send before the end."""
+
+    @property
+    def unanswered(self) -> dict[str, int]:
+        """Requests that were due and got no reply, by the names that reports have for them.
+
+        Apart: the ones were tried; the others could not even be, for the service stood still at the end.
+        """
+        return {"failed_requests": len(self.failed), "unsent_requests": self.unsent}
+
+    @classmethod
+    def of(cls, replies: Iterable[Sequence[Any]], failed: Iterable[Sequence[Any]], unsent: int = 0) -> Self:
+        """Return what `Record` holds, in the order of time."""
+        ordered = sorted(map(tuple, replies))
+        return cls(
+            [int(at) for at, _ in ordered], [ms for _, ms in ordered], [str(reason) for _, reason in failed], unsent
+        )
+
+
+def count_between(ascending_us: Sequence[int], begin_us: int, end_us: int) -> int:
+    """Return how many of the moments are in `[begin_us, end_us)`."""
+    return bisect_left(ascending_us, end_us) - bisect_left(ascending_us, begin_us)
+
+
+def per_second(ascending_us: Sequence[int], origin_us: int, first_s: int, last_s: int) -> list[tuple[int, int]]:
+    """Return `(second, replies)` for whole seconds from `first_s` (negative: before) to `last_s`, without the last."""
+    return [
+        (second, count_between(ascending_us, origin_us + second * SECOND_US, origin_us + (second + 1) * SECOND_US))
+        for second in range(first_s, last_s)
+    ]
+
+
+def recovered_ms(ascending_us: Sequence[int], crash_us: int, wanted: float) -> int | None:
+    """Return when the first good second begins, in ms after the crash; None: never.
+
+    A second is good if there are `wanted` replies in it, and no silence that is longer than `SILENCE_MAX_MS`: a burst
+    of late replies behind a silence is not service.
+    """
+    last_us = ascending_us[-1] if ascending_us else crash_us
+    for begin_us in range(crash_us, last_us - SECOND_US + 1, WINDOW_STEP_US):
+        end_us = begin_us + SECOND_US
+        is_enough = count_between(ascending_us, begin_us, end_us) >= wanted
+        if is_enough and longest_gap_ms(ascending_us, begin_us, end_us) <= SILENCE_MAX_MS:
+            return (begin_us - crash_us) // 1000
+    return None
+
+
+def longest_gap_ms(ascending_us: Sequence[int], from_us: int, to_us: int) -> float:
+    """Return the longest time without any reply between two moments."""
+    inside = ascending_us[bisect_left(ascending_us, from_us) : bisect_right(ascending_us, to_us)]
+    edges = [from_us, *inside, to_us]
+    return max(later - earlier for earlier, later in pairwise(edges)) / 1000
+
+
+# -- windows of time -------------------------------------------------------------------------------------------
 
 
 class Window(NamedTuple):

@@ -1,22 +1,32 @@
-"""Emulated users of the auction site, at a given rate or each as fast as replies come; every reply is kept.
+"""The load generator for RUBiS: emulated users who browse, bid and sell according to the bidding mix.
 
-Users shop, bid and sell as the bidding mix has them.  At a given rate their think times are left out: whoever is free
-makes the next request when it is due.
+Run as a module, the users pause for their think times, as in the thesis. The process prints `ready`, begins when it
+reads a line, and prints the client emulator's report as JSON.
+
+`MixLoad` runs in a thread of the benchmark, without think times, at a fixed rate or in a closed loop, and keeps the
+time and latency of every reply. `MixUsers` produces a reproducible sequence of requests for one replica without a cell.
 """
 
+import argparse
 import asyncio
-from collections.abc import Sequence
+import json
+import random
+import sys
+from collections.abc import Callable, Sequence
 from typing import Self
 
 from benchmarks.harness.load.pacing import Pace
-from benchmarks.harness.load.process import LoadResult
-from benchmarks.harness.load.record import Record
+from benchmarks.harness.load.process import announce_ready
+from benchmarks.harness.load.results import LoadResult, Record
 from benchmarks.harness.load.thread import LoadThread, Phases
-from rubis_adapter.client_emulator.emulation import require_descriptors
+from exec_wrapper.protocol.wire import Executed
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.system import event_loop
+from rubis_adapter.client_emulator.emulation import require_descriptors, run_emulation
 from rubis_adapter.client_emulator.http_client import HttpClient
 from rubis_adapter.client_emulator.replies import FailedRequest, Reply, judge
 from rubis_adapter.client_emulator.requests import HttpRequest
-from rubis_adapter.client_emulator.settings import DEFAULT_TIMEOUT_S
+from rubis_adapter.client_emulator.settings import DEFAULT_TIMEOUT_S, EmulatorSettings
 from rubis_adapter.client_emulator.transitions import load_mix
 from rubis_adapter.client_emulator.visitor import Visitor
 from rubis_adapter.population.data_sets import data_set as data_set_of
@@ -25,6 +35,8 @@ TIMEOUT_S = DEFAULT_TIMEOUT_S + 5.0
 """For the last replies."""
 PAUSE_AFTER_FAILURE_S = 0.2
 """Users without think time must not storm a server that is gone."""
+VISITORS = 20
+"""The number of users in `MixUsers`."""
 
 
 class MixLoad:
@@ -106,3 +118,54 @@ async def _ask(client: HttpClient, request: HttpRequest) -> Reply | FailedReques
     done: asyncio.Future[Reply | FailedRequest] = asyncio.get_running_loop().create_future()
     client.request(request, done.set_result)
     return await done
+
+
+class MixUsers:
+    """Visitors who take turns at random."""
+
+    def __init__(self, size: str, seed: int) -> None:
+        """All are at the home page of a site with the data set `size`."""
+        table, users = load_mix("bidding"), data_set_of(size).users
+        self._visitors = [Visitor(table, users, seed, number) for number in range(VISITORS)]
+        self._random = random.Random(seed)
+
+    def serve(self, count: int, execute: Callable[[bytes], Executed]) -> tuple[list[bytes], list[Executed]]:
+        """Have the next requests executed, each made from the reply to the one before; return them and the answers."""
+        payloads, answers = [], []
+        for _ in range(count):
+            visitor = self._random.choice(self._visitors)
+            payloads.append(visitor.next_request()[1].encode("auctions.example"))
+            answers.append(execute(payloads[-1]))
+            head, _, body = answers[-1].reply.partition(b"\r\n\r\n")
+            visitor.record_page(Reply(int(head.split(b" ", 2)[1]), body, closes=False))
+            visitor.advance()
+        return payloads, answers
+
+
+def main() -> None:
+    """Run from the command line."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("addresses", nargs="+", help="HOST:PORT of every server")
+    parser.add_argument("--clients", type=int, required=True)
+    parser.add_argument("--think-time-scale", type=float, required=True)
+    parser.add_argument("--up-ramp-s", type=float, required=True)
+    parser.add_argument("--session-s", type=float, required=True)
+    parser.add_argument("--data-set", required=True)
+    parser.add_argument("--seed", type=int, required=True, help="another one for every load of the same site")
+    options = parser.parse_args()
+    settings = EmulatorSettings(
+        addresses=tuple(parse_address(address) for address in options.addresses),
+        clients=options.clients,
+        users=data_set_of(options.data_set).users,
+        think_time_scale=options.think_time_scale,
+        up_ramp_s=options.up_ramp_s,
+        session_s=options.session_s,
+        down_ramp_s=0.0,
+        seed=options.seed,
+    )
+    if announce_ready(waits=True):
+        json.dump(event_loop.run(run_emulation(settings, lambda _: None)).to_json(), sys.stdout)
+
+
+if __name__ == "__main__":
+    main()

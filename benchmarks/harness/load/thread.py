@@ -5,60 +5,15 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
-from benchmarks.chaos.accounts import Ledger
-from benchmarks.harness.load.tally import Tally
-from images.fault_orders import FaultOrder
+from benchmarks.harness.load.results import LoadFailed
 from replica_manager.lab.network import namespaces
 
 ResultT = TypeVar("ResultT")
 
 CALL_TIMEOUT_S = 120.0
 POLL_S = 0.1
-
-
-class LoadFailed(Exception):
-    """Raised when the load itself ended, which it never does by itself: our own mistake."""
-
-
-class Load(Protocol):
-    """Clients of the cell that go on whatever happens to it."""
-
-    tally: Tally
-    ledger: Ledger
-
-    def start(self) -> None:
-        """Begin; returns when requests are about to be sent."""
-        ...
-
-    def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
-        """Have a request of a client order a domain to misbehave; return when it is answered.
-
-        Raises:
-            LoadFailed: it is not answered.
-        """
-        ...
-
-    def require_running(self) -> None:
-        """Raise `LoadFailed` if the load has ended."""
-        ...
-
-    def write_once(self) -> None:
-        """Change something that carries no token, in the place of clients that have become quiet.
-
-        Raises:
-            LoadFailed: it is not answered.
-        """
-        ...
-
-    def become_quiet(self) -> None:
-        """Have all clients send nothing new, and wait for what is under way; idempotent."""
-        ...
-
-    def stop(self, patience_s: float) -> None:
-        """Become quiet and end; what takes longer than `patience_s` is given up.  Idempotent."""
-        ...
 
 
 class Phases:

@@ -6,12 +6,11 @@ from urllib.parse import parse_qs
 
 import pytest
 
-from benchmarks.chaos.accounts import Ledger
+from benchmarks.chaos.accounts import Ledger, Tally
 from benchmarks.chaos.auction_load import own_write
 from benchmarks.chaos.auction_tokens import Marker, comment_token, item_token
 from benchmarks.chaos.key_value_load import JOURNAL, tokens_in
 from benchmarks.chaos.verdict import Outcome, report_of, summary_lines
-from benchmarks.harness.load.tally import Tally
 from rubis_adapter.client_emulator.requests import SERVLETS, HttpRequest
 
 FAULT = {

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.evaluation.matrix import LoadWork, Point, SystemKey, UpdateWork, interleaved, plan, reference_key
 from benchmarks.evaluation.profile import FULL, MODES, PROFILES, QUICK, Load, Profile, adjusted
-from benchmarks.harness.turns import balanced_orders
+from benchmarks.harness.statistics import balanced_orders
 
 MINUTE_S = 60.0
 

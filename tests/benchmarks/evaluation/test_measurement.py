@@ -14,8 +14,8 @@ from benchmarks.evaluation.figures import figures
 from benchmarks.evaluation.matrix import LoadWork, Point, Stage, plan
 from benchmarks.evaluation.measurement import ATTEMPTS, Measurement
 from benchmarks.evaluation.profile import QUICK
-from benchmarks.faults.clients import RequestFailed
 from benchmarks.harness.journal import Journal
+from benchmarks.harness.load.results import RequestFailed
 from replica_manager.lab.cell import NotInTime
 from rubis_adapter.errors import MissingProgram
 from tests.benchmarks.evaluation.made_samples import sample_of
