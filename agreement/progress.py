@@ -1,22 +1,27 @@
-"""How members notice that one of them was restored from an older copy of its storage.
+"""Detects that a member's storage was restored from an older copy.
 
-An older copy is consistent, so its owner cannot tell that it lacks promises and votes:
-1. {s0, s1} choose X.  2. s1 is restored from a copy without X.  3. s0 is down; s1 and a witness choose Y for the slot.
-So a storage numbers its writes, each member tells the others how far it is, and they remember it.  A member whose
-storage does not contain what another one remembers must not take part under its identity.
+An older copy is consistent, so its owner cannot tell that promises and votes are missing. That breaks Paxos:
 
-A number alone is not enough: the copy goes on counting, and would reach the remembered number with other writes.  Each
-opening of a storage therefore begins a *run* with a random id.
+1. s0 and s1 decide X for a slot.
+2. s1 is restored from a copy that lacks its vote for X.
+3. While s0 is down, s1 and a witness decide Y for the same slot.
+
+To detect this, each storage numbers its writes. Members report their latest serial number to each other and store what
+they receive. A member whose storage lacks a write that another member has recorded must not take part under its current
+identity.
+
+The serial number alone is not enough, because a restored copy keeps counting and would reach the recorded number with
+different writes. Each opening of a storage therefore starts a *run* with a random id.
 """
 
 from typing import NamedTuple
 
 RUNS_MAX = 64
-"""Runs that a storage keeps; about older ones it cannot be contradicted."""
+"""How many runs a storage keeps. A record about an older run can no longer be checked."""
 
 
 class Run(NamedTuple):
-    """One opening of a storage."""
+    """The period from one opening of a storage to the next."""
 
     id: int
     first: int
@@ -24,7 +29,7 @@ class Run(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """What one member remembers of another one's storage."""
+    """The latest write that one member has recorded of another member's storage."""
 
     incarnation: int
     run: int
@@ -32,18 +37,18 @@ class Seen(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """How far a member's storage is, and by which runs it came there."""
+    """The latest write of a member's storage, and the runs that led to it."""
 
     incarnation: int
     serial: int
-    """Of the last durable write."""
+    """The serial number of the last durable write."""
     runs: tuple[Run, ...]
-    """Ascending; the last one is the present one."""
+    """Oldest first. The last one is the current run."""
 
     def lacks(self, seen: Seen | None) -> bool:
-        """Whether this storage is an older copy of the one that `seen` remembers.
+        """Return whether this storage lacks the write that `seen` records, which means that it is an older copy.
 
-        Another incarnation is another acceptor: configurations deal with that.
+        A different incarnation is a different acceptor and is not compared. Reconfiguration handles that case.
         """
         if seen is None or seen.incarnation != self.incarnation:
             return False
@@ -52,12 +57,12 @@ class Progress(NamedTuple):
         return next((run.id for run in reversed(self.runs) if run.first <= seen.serial), seen.run) != seen.run
 
     def after(self, seen: Seen | None) -> Seen | None:
-        """What to remember from now on; an older copy never replaces what is known."""
+        """Return the record that replaces `seen`. A report from an older copy never replaces it."""
         if not self.runs or self.lacks(seen):
             return seen
         return Seen(self.incarnation, self.runs[-1].id, self.serial)
 
 
 def with_run(runs: tuple[Run, ...], run: Run) -> tuple[Run, ...]:
-    """The runs of a storage that is opened once more."""
+    """Return `runs` with `run` appended, limited to the latest `RUNS_MAX`."""
     return (*runs, run)[-RUNS_MAX:]

@@ -1,7 +1,13 @@
-"""The acceptor of one configuration: what it promised, what it voted for.
+"""The acceptor's state in one configuration: its promised ballot and its votes. Used by servers and witnesses.
+
+Safety: an acceptor never votes below the ballot that it has promised, and its promise reports its newest vote for each
+slot. Suppose that a quorum has voted for a batch in ballot `b`. A candidate with a higher ballot needs promises from a
+quorum, and the two quorums share an acceptor. That acceptor voted before it promised, because afterwards it would have
+refused `b`. So the candidate learns of the vote, or that the slot is decided, and cannot propose a different batch (see
+`proposer.Campaign.proposals`).
 
 Source: Lamport, "Paxos Made Simple" (2001), section 2.2, P1a: "An acceptor can accept a proposal numbered n iff it has
-not responded to a prepare request having a number greater than n."
+        not responded to a prepare request having a number greater than n."
 """
 
 from collections.abc import Iterable
@@ -14,7 +20,7 @@ from agreement.paxos.quorum import Run
 from agreement.paxos.records import StoredConfiguration
 
 SLOW_LINK_BYTES_PER_MS = 500
-"""4 Mbit/s: over a slower link a long answer is said again before it has arrived."""
+"""The slowest link that is assumed (4 Mbit/s). On a slower one, a large promise is resent before it has arrived."""
 
 
 class Vote(NamedTuple):
@@ -26,14 +32,14 @@ class Vote(NamedTuple):
 
 
 class Acceptor:
-    """Promises and votes in one configuration, above the slots that are decided.
+    """The promise and the votes of one configuration, for the slots above the decided prefix.
 
-    It holds no reference to storage: whoever calls `promise` or `vote` writes the record, and answers only when the
-    record is durable.
+    This class does not write to storage. The caller of `promise` or `vote` must write the record, and must not reply
+    before the record is durable. Otherwise a restart could revoke a promise or vote that a leader has counted.
     """
 
     def __init__(self, configuration: int, stored: StoredConfiguration | None = None, decided: int = -1) -> None:
-        """Start empty, or as `stored`; `decided` is the slot up to which the owner knows everything decided."""
+        """Start empty or from `stored`. The owner knows that all slots up to `decided` are decided."""
         self.configuration = configuration
         self.promised = NO_BALLOT
         self.votes: dict[int, Vote] = {}
@@ -49,16 +55,17 @@ class Acceptor:
         ballots = [record.ballot for record in stored.slots.values() if record.ballot is not None]
         self.promised = max([stored.promised, *ballots])
         for slot, record in stored.slots.items():
-            # A batch that was learned to be decided, above a gap, is no vote; those who chose it have theirs.
+            # A record without a ballot is a decided batch that was learned from another server, here above a gap. It is
+            # not a vote. The quorum that chose the batch holds the votes for it.
             if slot > decided and record.ballot is not None:
                 self.votes[slot] = Vote(record.ballot, record.batch, decode_batch(record.batch))
 
     def run_after(self, decided: int) -> Run:
-        """The newest slots voted for in `run_ballot` without a hole, given that everything up to `decided` is decided.
+        """Return the latest range of consecutive slots with votes in `run_ballot`.
 
-        A hole that is decided, left by a message lost or a restart, never closes, since nobody proposes a decided slot
-        again; the run then begins anew above it.  The hole itself must not count as voted for: it may have been
-        decided, otherwise, in a higher ballot than this one.
+        All slots up to `decided` are decided. A lost message or a restart can leave a hole among them. The hole never
+        fills, because a decided slot is not proposed again, so the range restarts above it. The hole must not be
+        reported as voted for: a higher ballot may have decided a different batch there.
         """
         if self._run_through < decided:
             self._run_first, self._run_through = decided + 1, decided
@@ -70,21 +77,21 @@ class Acceptor:
         return Run(self._run_first, self._run_through)
 
     def can_promise(self, ballot: Ballot) -> bool:
-        """Whether a `Prepare` for `ballot` may be answered."""
+        """Return whether the acceptor may answer a `Prepare` for `ballot` with a promise."""
         return ballot >= self.promised
 
     def promise(self, ballot: Ballot) -> bool:
-        """Promise never again to vote below `ballot`; whether that is news and must be written."""
+        """Promise never to vote below `ballot`. Return whether the promise is new and must be written to storage."""
         assert self.can_promise(ballot), f"promised {self.promised}, asked for {ballot}"
         is_new = ballot > self.promised
         self.promised = ballot
         return is_new
 
     def answer(self, ballot: Ballot, first_slot: int, now_ms: int) -> list[VoteReport] | None:
-        """What a promise reports, as `report`; None while a slow link may still carry the same answer.
+        """Return the votes for a promise, like `report`, or None if the same promise may still be in transit.
 
-        A candidate asks again several times a second.  If it was given a long answer each time, none would ever arrive:
-        the queue of what waits for the link would always drop the same part of it.
+        A candidate repeats its `Prepare` several times a second. If each repetition were answered with a large promise,
+        none would arrive in full on a slow link: the send queue would overflow and drop the same part every time.
         """
         if ballot == self._answered and now_ms < self._answers_until_ms:
             return None
@@ -94,13 +101,13 @@ class Acceptor:
         return votes
 
     def can_vote(self, ballot: Ballot) -> bool:
-        """Whether an `Accept` of `ballot` may be voted for."""
+        """Return whether the acceptor may vote for an `Accept` in `ballot`."""
         return ballot >= self.promised
 
     def vote(self, ballot: Ballot, first: int, slot: int, raw: bytes, batch: Batch) -> None:
-        """Vote for `raw` in `slot`; `first` as in `begin_run`.
+        """Vote for the batch `raw` in `slot`. See `begin_run` for `first`.
 
-        Invariant: a leader proposes one batch per slot and ballot, so a repeated vote changes nothing.
+        Invariant: a leader proposes only one batch per slot and ballot, so repeating a vote changes nothing.
         """
         assert self.can_vote(ballot), f"promised {self.promised}, asked for a vote in {ballot}"
         self.promised = ballot
@@ -108,19 +115,19 @@ class Acceptor:
         self.begin_run(ballot, first)
 
     def begin_run(self, ballot: Ballot, first: int) -> None:
-        """The leader of `ballot` asks for votes from `first` on."""
+        """Record that the leader of `ballot` requests votes from slot `first` on."""
         if ballot != self.run_ballot:
             self.run_ballot, self._run_first, self._run_through = ballot, first, first - 1
         elif first > self._run_through + 1:
-            # A witness that was not asked for a while: the slots between are none of its business.
+            # The leader did not use this witness for a while, and does not need its votes for the slots in between.
             self._run_first, self._run_through = first, first - 1
 
     def forget_through(self, slots: Iterable[int]) -> None:
-        """Drop the votes for `slots`, which are decided and kept elsewhere."""
+        """Drop the votes for `slots`, which are decided and stored elsewhere."""
         for slot in slots:
             self.votes.pop(slot, None)
 
     def report(self, first_slot: int) -> list[VoteReport]:
-        """The votes from `first_slot` on, ascending."""
+        """Return the votes from `first_slot` on, in slot order."""
         slots = sorted(slot for slot in self.votes if slot >= first_slot)
         return [VoteReport(slot, self.votes[slot].ballot, self.votes[slot].raw) for slot in slots]

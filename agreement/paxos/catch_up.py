@@ -1,7 +1,4 @@
-"""What a server does for those who lag, and when it forgets the log itself.
-
-Source: design "Agreement stage", Log and checkpoints.
-"""
+"""Sends the log or a snapshot to lagging servers, and truncates this server's own log."""
 
 from agreement.identifiers import MemberId
 from agreement.paxos.context import Context
@@ -11,32 +8,32 @@ from agreement.paxos.snapshot_transfer import SnapshotSender
 
 
 class Serving:
-    """Answers with the log, a snapshot, or the word that a configuration has ended."""
+    """Answers a lagging server with decided batches, a snapshot, or a notice that its configuration has ended."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._giving = SnapshotSender(context)
+        self._snapshot_sender = SnapshotSender(context)
         self._helped_ms: int | None = None
-        """When somebody was last given less than everything that it lacks."""
+        """When a lagging server last received an answer that did not bring it fully up to date."""
 
     def answer_superseded(self, sender: MemberId) -> None:
-        """`sender` spoke about a configuration that has ended."""
+        """Tell `sender` that its configuration has ended, and send it the current one."""
         context = self._context
         context.outbox.send(sender, Superseded(context.number, context.identity.incarnation, context.configuration))
 
     def on_catch_up(self, sender: MemberId, message: CatchUp) -> None:
-        """Give what follows the sender's position."""
+        """Send the decided batches that follow the sender's position."""
         self.send_log(sender, message.configuration, message.slot)
 
     def send_log(self, member: MemberId, number: int, first_slot: int) -> None:
-        """Send decided batches of configuration `number`, or see to a snapshot if they are not kept any more."""
+        """Send decided batches of configuration `number`, or start a snapshot transfer if they are no longer kept."""
         context = self._context
         batches = context.log.read_from((number, first_slot), context.settings.part_bytes_max)
         if batches is None:
             self._helped_ms = context.now_ms
-            self._giving.want(member)
+            self._snapshot_sender.want(member)
             return
-        self._giving.forget(member)
+        self._snapshot_sender.forget(member)
         is_last = (number, first_slot + len(batches)) >= context.log.state.position
         if not is_last:
             self._helped_ms = context.now_ms
@@ -45,29 +42,30 @@ class Serving:
         context.outbox.send(member, part)
 
     def on_pull(self, sender: MemberId, message: SnapshotPull) -> None:
-        """Give one more piece of a snapshot."""
+        """Send the requested part of a snapshot."""
         self._helped_ms = self._context.now_ms
-        self._giving.on_pull(sender, message)
+        self._snapshot_sender.on_pull(sender, message)
 
     def provide(self, member: MemberId, sequence: int, application: bytes) -> None:
-        """The application's state for a member that lags is here."""
-        self._giving.provide(member, sequence, application)
+        """Start sending the application state that was requested for the lagging server `member`."""
+        self._snapshot_sender.provide(member, sequence, application)
 
     def on_timer(self) -> None:
-        """Drop snapshots that nobody pulls."""
-        self._giving.on_timer()
+        """Drop snapshots that their receivers have stopped pulling."""
+        self._snapshot_sender.on_timer()
 
     def release(self, needed_from: tuple[int, int]) -> None:
-        """The servers of the configuration are not known to lack what is before the position `needed_from`.
+        """Trim the in-memory log before position `needed_from`, which no server of the configuration is known to need.
 
-        While somebody else, a learner say, is on its way, everything is kept for it, within the bound of the log.
+        While another server, such as a learner, is catching up, nothing is trimmed here. Only `history_bytes_max`
+        applies.
         """
         context = self._context
         if self._helped_ms is None or context.now_ms - self._helped_ms >= context.settings.crash_timeout_ms:
             context.log.release(needed_from, context.settings.history_bytes_kept)
 
     def compact(self, sequence: int) -> None:
-        """The application's durable state covers everything up to `sequence`: forget the records below."""
+        """Discard the stored records up to `sequence`, which the application's durable state now covers."""
         context = self._context
         if not context.log.compact(sequence):
             return
@@ -75,7 +73,7 @@ class Serving:
         write = context.outbox.write
         write(put_base(base.record()))
         if base.configuration.number == context.number:
-            # The promise may be known from a vote alone, whose record goes now.
+            # The promised ballot may be stored only in the record of a vote, which is about to be discarded.
             write(put_promise(context.number, context.acceptor.promised))
         for forgotten in discard_configurations(base.configuration.number):
             write(forgotten)
@@ -83,10 +81,10 @@ class Serving:
         self._close_gap(context.log.base.position)
 
     def _close_gap(self, base: tuple[int, int]) -> None:
-        """The log has a durable base at this position.
+        """Shrink or remove the gap (see `Context.gap`) now that the log has a durable base at position `base`.
 
-        It may still be below the gap: a server that restarts before its copy of a snapshot is durable goes on from its
-        old state, and may make that durable first.
+        The base may still be below the gap. A server that restarts before an installed snapshot is durable continues
+        from its old state, and may compact that state first.
         """
         context = self._context
         if context.gap is None or base <= context.gap:

@@ -1,11 +1,13 @@
-"""How a cell without witnesses restarts: together, or not at all.
+"""The restart of a cell without witnesses: either all servers resume together, or a restarted server must rejoin.
 
-Without witnesses a quorum is all servers, and a server that was fenced while it was cut off would, when it boots, find
-its old configuration, fence the survivor and go on from an old log.  So a server that starts is nobody: it takes part
-again only when every server of its configuration is there and has, while starting itself, heard of this very process.
-If one of them runs already, this server must rejoin with a new incarnation.
+Without witnesses, the quorum is all servers except those that were fenced. That makes an ordinary restart unsafe. A
+server that was fenced while it was partitioned would boot, find its old configuration, fence the survivor and continue
+from an outdated log.
 
-Source: design section 3 (`witnesses = 0`).
+A restarted server therefore neither votes nor proposes at first. It resumes only when every other server of its
+configuration has confirmed that it heard from this very process while it was starting too. A server that is still
+starting cannot have continued without this one. If another server is already running and did not start together with
+this process, this server must rejoin with a new incarnation.
 """
 
 from collections.abc import Callable
@@ -17,28 +19,30 @@ from agreement.paxos.messages import Resume, Starting
 
 
 class Restarting:
-    """Processes heard of while starting, and after."""
+    """Runs the restart handshake, and tracks the other servers' processes by their random `boot` ids."""
 
     def __init__(self, context: Context, on_resumed: Callable[[], None], vouched: frozenset[MemberId]) -> None:
-        """`vouched`: servers for which the operator vouches that they have stopped for ever."""
+        """`vouched` is the set of servers that the operator has declared permanently stopped. They are not awaited."""
         self._context = context
         self._on_resumed = on_resumed
         self._vouched = vouched
         self._boot = context.rng.getrandbits(62)
         self._boots: dict[MemberId, int] = {}
-        """Processes of the present configuration: heard of while starting, taken part with after."""
+        """The `boot` id of each server heard from while starting. After resuming, these are the processes that take
+        part.
+        """
         self._confirmed: set[MemberId] = set()
-        """Those that have heard of this process while starting."""
-        self._said_ms: int | None = None
+        """Servers that have confirmed that they heard from this process while they were starting."""
+        self._sent_ms: int | None = None
 
     def enter_configuration(self) -> None:
-        """What was heard is about another configuration."""
+        """Reset the handshake, which applied to the previous configuration."""
         self._boots.clear()
         self._confirmed.clear()
         self._maybe_resume()
 
     def on_starting(self, sender: MemberId, message: Starting) -> None:
-        """Another server starts.  Whether it is behind or ahead is dealt with before."""
+        """Handle a `Starting` from a server in the same configuration. The router handles other configurations."""
         context = self._context
         if context.configuration.incarnations.get(sender) != message.incarnation or not context.is_member:
             return
@@ -48,13 +52,13 @@ class Restarting:
         if self._boots.get(sender) != message.boot:
             self._boots[sender] = message.boot
             self._confirmed.discard(sender)
-            self._say()
+            self._send_starting()
         if (context.own.number, self._boot) in message.heard:
             self._confirmed.add(sender)
         self._maybe_resume()
 
     def _answer(self, sender: MemberId, message: Starting) -> None:
-        """Say who takes part; a process that is not among them has lost its place."""
+        """Reply with the processes that take part. If the sender's process is not among them, it must rejoin."""
         context = self._context
         if self._boots.get(sender) != message.boot:
             context.outbox.report(ServerRestarted(sender.number, message.incarnation))
@@ -62,7 +66,7 @@ class Restarting:
         context.outbox.send(sender, Resume(context.number, context.identity.incarnation, message.boot, boots))
 
     def on_resume(self, sender: MemberId, message: Resume) -> None:
-        """A server that takes part has answered."""
+        """Handle the reply of a server that is already running."""
         context = self._context
         if (
             context.role is not Role.STARTING
@@ -89,20 +93,20 @@ class Restarting:
 
     @property
     def next_timer_ms(self) -> int | None:
-        """When `on_timer` has something to do."""
+        """When `on_timer` is next due, or None."""
         if self._context.role is not Role.STARTING:
             return None
-        return self._context.now_ms if self._said_ms is None else self._said_ms + self._context.settings.resend_ms
+        return self._context.now_ms if self._sent_ms is None else self._sent_ms + self._context.settings.resend_ms
 
     def on_timer(self) -> None:
-        """Say that this process starts, to every server of the cell."""
+        """Send `Starting` to every other server of the cell, if it is due."""
         due_ms = self.next_timer_ms
         if due_ms is not None and self._context.now_ms >= due_ms:
-            self._say()
+            self._send_starting()
 
-    def _say(self) -> None:
+    def _send_starting(self) -> None:
         context = self._context
-        self._said_ms = context.now_ms
+        self._sent_ms = context.now_ms
         heard = tuple((member.number, boot) for member, boot in self._boots.items())
         message = Starting(context.number, context.identity.incarnation, self._boot, heard)
         for server in context.cell.server_ids:

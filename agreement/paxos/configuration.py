@@ -1,6 +1,8 @@
-"""Who votes: a numbered set of servers and witnesses, and what each change makes of it.
+"""Configurations: the numbered sets of servers and witnesses that vote, and how a change produces the next one.
 
-Source: Lamport and Massa, "Cheap Paxos" (2004), section 3; design "Agreement stage", Configurations.
+`f_c` is the number of further crashes that configuration `c` tolerates: its number of servers minus one.
+
+Source: Lamport and Massa, "Cheap Paxos" (2004), section 3.
 """
 
 from collections.abc import Iterable, Mapping
@@ -20,33 +22,33 @@ LAST_SERVER = "the last server cannot leave"
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, dict=True):
-    """One configuration of the cell: an acceptor set with a log of its own.
+    """One configuration of the cell: a set of acceptors with its own log.
 
-    With each server that leaves, the highest-numbered witness drops out; with each that joins it comes back, so
-    that `f_c + 1` servers vote beside `f_c` witnesses.  With `witnesses = ()` all servers are the only quorum.
+    `f_c + 1` servers and `f_c` witnesses vote. When a server leaves, the highest-numbered voting witness stops voting.
+    When a server joins, that witness votes again. With `witnesses = ()`, the only quorum is all servers.
     """
 
     number: int
-    """1-based; each change adds one."""
+    """Starts at 1 and increases by one with each change."""
     servers: tuple[Seat, ...]
     """The `f_c + 1` servers, ascending."""
     witnesses: tuple[Seat, ...]
     """All witnesses of the cell, ascending; the first `f_c` of them vote."""
     departed: tuple[Seat, ...] = ()
-    """Servers that have left and not come back, each with its newest incarnation."""
+    """Servers that have left and not rejoined, each with its latest incarnation."""
 
     @classmethod
     def first(cls, members: Iterable[Identity]) -> "Configuration":
-        """The configuration that a cell is born with: `f + 1` servers, and `f` witnesses or none.
+        """Return the configuration of a newly bootstrapped cell: `f + 1` servers, and either `f` witnesses or none.
 
         Raises:
-            ValueError: no server, a member named twice, or a number of witnesses that is neither 0 nor `f`.
+            ValueError: there is no server, a member is listed twice, or the number of witnesses is neither 0 nor `f`.
         """
         named = sorted(members)
         servers = tuple((m.number, i) for m, i in named if m.kind is MemberKind.SERVER)
         witnesses = tuple((m.number, i) for m, i in named if m.kind is MemberKind.WITNESS)
         if not servers or len({identity.member for identity in named}) != len(named):
-            raise ValueError(f"a configuration needs servers, each named once, not {named}")
+            raise ValueError(f"a configuration needs servers, and each member may be listed only once; got {named}")
         if len(witnesses) not in (0, len(servers) - 1):
             raise ValueError(f"{len(servers)} servers need {len(servers) - 1} witnesses or none, not {len(witnesses)}")
         return cls(number=1, servers=servers, witnesses=witnesses)
@@ -58,44 +60,48 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
     @cached_property
     def witness_ids(self) -> tuple[MemberId, ...]:
-        """The witnesses that vote in this configuration: as many as servers may still fail."""
+        """The witnesses that vote in this configuration, ascending."""
         return tuple(MemberId.witness(number) for number, _ in self.voting_witnesses())
 
     @cached_property
     def known_witness_ids(self) -> tuple[MemberId, ...]:
-        """All witnesses of the cell, also those that do not vote at present."""
+        """All witnesses of the cell, including those that do not currently vote."""
         return tuple(MemberId.witness(number) for number, _ in self.witnesses)
 
     @cached_property
     def incarnations(self) -> Mapping[MemberId, int]:
-        """The incarnation with which each voting member is named."""
+        """The incarnation of each voting member."""
         servers = {MemberId.server(number): incarnation for number, incarnation in self.servers}
         return servers | {MemberId.witness(number): incarnation for number, incarnation in self.voting_witnesses()}
 
     def voting_witnesses(self) -> tuple[Seat, ...]:
-        """As many as servers may still fail; more would make two quorums that do not meet."""
+        """Return the first `f_c` witnesses. With more, two quorums of `f_c + 1` members could be disjoint."""
         return self.witnesses[: len(self.servers) - 1]
 
     @cached_property
     def rule(self) -> QuorumRule:
-        """Every quorum is `f_c + 1` of exactly these members; without witnesses all servers."""
+        """The quorum rule: any `f_c + 1` of the voting members. Without witnesses, that is all servers."""
         return QuorumRule(frozenset(self.incarnations), len(self.servers))
 
     def names(self, identity: Identity) -> bool:
-        """Whether this very incarnation votes here."""
+        """Return whether this member, in exactly this incarnation, votes in this configuration."""
         return self.incarnations.get(identity.member) == identity.incarnation
 
     def server_incarnation(self, server: int) -> int | None:
-        """The incarnation of a server of this configuration, or None."""
+        """Return the incarnation of `server`, or None if it is not in this configuration."""
         return self.incarnations.get(MemberId.server(server))
 
     def latest_incarnation(self, member: MemberId) -> int:
-        """The newest incarnation that any configuration so far has named; 0 for a member never named."""
+        """Return the latest incarnation of `member` in this or any earlier configuration, or 0 if it never was
+        in one.
+        """
         seats = self.witnesses if member.kind is MemberKind.WITNESS else self.servers + self.departed
         return dict(seats).get(member.number, 0)
 
     def objection(self, change: Change) -> str | None:
-        """Why `change` is impossible in this configuration, as a sentence; None if it is possible."""
+        """Return a message that explains why `change` is impossible in this configuration, or None if it is
+        possible.
+        """
         match change:
             case ServerLeft(server=server):
                 if self.server_incarnation(server) is None:
@@ -103,7 +109,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
                 return LAST_SERVER if len(self.servers) == 1 else None
             case ServerJoined(server=server, incarnation=incarnation):
                 if self.server_incarnation(server) is not None:
-                    return f"server {server} is in configuration {self.number} already"
+                    return f"server {server} is already in configuration {self.number}"
                 if not self.latest_incarnation(MemberId.server(server)):
                     return f"server {server} is unknown"
                 return self._objection_to_incarnation(MemberId.server(server), incarnation)
@@ -119,9 +125,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
         return f"incarnation {incarnation} of {member} is not newer than {latest}"
 
     def after(self, change: Change) -> "Configuration":
-        """The next configuration.
+        """Return the configuration that results from `change`.
 
-        Invariant: `objection(change)` is None; the leader checked it, and a configuration's members never change.
+        Invariant: `objection(change)` is None. The leader checked that before it proposed the change, and the members
+        of a configuration never change.
         """
         assert self.objection(change) is None, self.objection(change)
         servers, departed, witnesses = dict(self.servers), dict(self.departed), dict(self.witnesses)

@@ -1,7 +1,7 @@
-"""What the parts of one server share: its identity, its log, its votes, its role, the present time.
+"""The state that the components of one server share: identity, log, votes, role and the current time.
 
-The parts (`voting`, `electing`, `leading`, `learning`, `origin`, `changing`) are objects of their own; each changes
-its own state and what is here, and `node` passes every input to the one that is concerned.
+Each component (`voting`, `election`, `leader`, `learner`, `origin`, `reconfiguration`, ...) changes its own state and
+this context. `routing` passes each input to the component that handles it.
 """
 
 import random
@@ -20,12 +20,12 @@ from agreement.paxos.tally import Tally
 
 
 class Role(Enum):
-    """What a server does at present."""
+    """The current Paxos role of a server."""
 
     STARTING = "starting"
-    """Without witnesses, after a restart: neither votes nor proposes until all servers have started."""
+    """Restarted in a cell without witnesses. Neither votes nor proposes until all servers have started."""
     LEARNER = "learner"
-    """In no configuration: only learns what is decided."""
+    """Not a member of the configuration. Only learns decided batches."""
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
     LEADER = "leader"
@@ -47,7 +47,7 @@ class Context:
         self.own: MemberId = identity.member
         self.settings = settings
         self.cell = cell
-        """The configuration that the cell was born with: names every server and witness that there is."""
+        """The configuration at bootstrap. It lists every server and witness of the cell."""
         self.log = log
         self.rng = rng
         self.now_ms = now_ms
@@ -56,30 +56,34 @@ class Context:
         self.role = Role.LEARNER
         self.leader: MemberId | None = None
         self.leader_ballot: Ballot | None = None
-        """The ballot in which `leader` leads."""
+        """The ballot of `leader`."""
         self.ballot: Ballot | None = None
-        """The ballot of the own campaign or leadership."""
+        """This server's own ballot while it is a candidate or the leader."""
         self.campaign: Campaign | None = None
         self.proposer: Proposer | None = None
         self.fenced: set[MemberId] = set()
-        """Members of this configuration that a quorum does without: fenced servers in a cell without witnesses, and
-        those that `Electing` gives up on the operator's word."""
+        """Members of this configuration that are excluded from the quorum. Without witnesses, these are the fenced
+        servers. With witnesses, `Electing` adds the `vouched` servers and all witnesses if no majority is left.
+        """
         self.vouched: frozenset[MemberId] = frozenset()
-        """With witnesses: servers that the operator has declared lost, and that have not left yet."""
+        """In a cell with witnesses, the servers that the operator has declared lost and that have not left yet."""
         self.is_removed = False
-        """A later configuration does not name this incarnation."""
+        """Whether a later configuration has removed this incarnation."""
         self.gap: tuple[int, int] | None = None
-        """Where a snapshot that is not durable yet left the log, or the base if that is beyond."""
+        """The start of the range of slots that an installed snapshot skipped, while that snapshot is not yet durable.
+
+        If the base has since moved into the range, this is the base. Stored records in the range are only votes.
+        """
         self.gap_end = (0, 0)
-        """Where the log went on behind the gap, at most: once the base has come this far there is no gap."""
+        """An upper bound for the end of the gap. The gap is closed once the base reaches this position."""
         self.decided_written = -1
-        """The highest decided slot that a record written so far tells of."""
+        """The highest slot that the records written so far mark as decided."""
         self.stored: dict[int, StoredConfiguration] = {}
-        """What was found in the storage about configurations that are not reached yet."""
+        """The stored records of configurations that the log has not reached yet."""
         self.enter(log.state.configuration)
 
     def enter(self, configuration: Configuration, stored: StoredConfiguration | None = None) -> None:
-        """Take up the log of `configuration` with the votes that were stored for it."""
+        """Switch to the log of `configuration`, and restore the promise and the votes that were stored for it."""
         number = configuration.number
         self.configuration = configuration
         self.acceptor = Acceptor(number, stored, self.log.decided)
@@ -97,17 +101,17 @@ class Context:
 
     @property
     def number(self) -> int:
-        """Number of the present configuration."""
+        """The number of the current configuration."""
         return self.configuration.number
 
     @property
     def durable_configuration(self) -> int:
-        """Where a restart would begin, once everything written so far is durable."""
+        """The configuration in which this server would restart, once all writes so far are durable."""
         return self.number if self.gap is None else self.gap[0]
 
     @property
     def decided_durable(self) -> int:
-        """Up to which slot a restart would know everything decided, once everything written so far is durable."""
+        """The highest slot of the decided prefix that would survive a restart, once all writes so far are durable."""
         if self.gap is None:
             return self.decided_written
         return min(self.decided_written, self.gap[1] - 1) if self.gap[0] == self.number else -1

@@ -1,7 +1,7 @@
-"""The way back for a server that has left, when all servers that went on without it are lost.
+"""Undoes a server's departure, for the case that all servers that continued without it are lost.
 
-This forks the history on purpose: whatever was ordered after the departure is dropped.  No member that remembers the
-other history may take part again with its storage.
+This deliberately forks the history: everything that was ordered after the departure is dropped. No member that has
+stored the other history may ever take part again with that storage.
 """
 
 from agreement.changes import ServerJoined, ServerLeft, decode_stored_batch
@@ -10,20 +10,23 @@ from agreement.storage import Write
 
 
 def undo_departure(stored: StoredState) -> list[Write]:
-    """The writes that end a log just before its owner's departure, decided or voted for; none if there is none."""
+    """Return the writes that truncate a server's log just before its own `ServerLeft`, if the log has one.
+
+    It does not matter whether the `ServerLeft` was decided or only voted for.
+    """
     if stored.identity is None:
         return []
     own, incarnation = stored.identity.member.number, stored.identity.incarnation
     departure: tuple[int, int] | None = None
     for number, configuration in sorted(stored.configurations.items()):
         if stored.base is not None and number < stored.base.configuration.number:
-            continue  # discarded, and not deleted yet
+            continue  # discarded, but not deleted yet
         for slot, record in sorted(configuration.slots.items()):
             change = decode_stored_batch(record.batch).change
             if isinstance(change, ServerJoined) and (change.server, change.incarnation) == (own, incarnation):
-                departure = None  # that was of a former incarnation
+                departure = None  # an earlier incarnation departed, not this one
             elif isinstance(change, ServerLeft) and change.server == own and departure is None:
                 departure = (number, slot)
             if slot == configuration.end:
-                break  # votes above the end of a configuration are void
+                break  # votes above the end of a configuration are ignored
     return [] if departure is None else delete_from(*departure)

@@ -1,10 +1,10 @@
-"""Who leads: randomised, growing timeouts, and phase 1 of the candidate.
+"""Leader election: randomised timeouts with backoff, and phase 1 on the candidate's side.
 
-A server that has heard of a living leader lately refuses other candidates, and so does a leader that has lately heard
-of a quorum: a server that cannot hear the leader must not stop those who can.  That is a matter of progress only;
-safety rests on the ballots alone.
+Leadership is sticky. A follower that has recently heard from the leader refuses other candidates, and so does a leader
+that has recently heard from a quorum. A server that cannot reach the leader therefore cannot disrupt those that can.
+This affects only liveness. Safety depends on the ballots alone.
 
-Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 phase 1 and 2.4; design "Agreement stage", Leader change.
+Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 (phase 1) and 2.4.
 """
 
 from typing import Protocol
@@ -19,37 +19,37 @@ from agreement.paxos.startup import Start
 
 
 class Leadership(Protocol):
-    """What begins when a campaign is won."""
+    """What the election needs from the leader component."""
 
     def begin(self, campaign: Campaign) -> None:
-        """Phase 1 is complete: lead."""
+        """Start leading after `campaign` has completed phase 1."""
         ...
 
     def has_quorum_contact(self) -> bool:
-        """Whether a quorum has answered this leader lately."""
+        """Return whether a quorum has recently answered this leader."""
         ...
 
 
 class Electing:
-    """The candidate's half of a server."""
+    """Tracks the current leader, and runs phase 1 as a candidate when the leader times out."""
 
     def __init__(self, context: Context, leadership: Leadership, start: Start) -> None:
         self._context = context
         self._leadership = leadership
         self._is_cell_new = start is Start.BOOTSTRAP
-        """Whether, as far as is known here, nobody has led yet: some servers may not have been started."""
+        """Whether the cell has never had a leader, as far as this server knows. Some servers may not be started yet."""
         self._growth = 1.0
         self._leader_heard_ms: int | None = None
         self._leaderless_ms: int | None = None
-        """Since when this server has tried to lead in vain."""
+        """When this server began to campaign, if it has not seen a leader since."""
         self._suspected_ms = context.now_ms
         self._last_heard_ms: dict[MemberId, int] = {}
         self.deadline_ms = context.now_ms
 
-    # --- the leader that is followed ---------------------------------------------------------------------------
+    # --- following a leader ------------------------------------------------------------------------------------
 
     def clings_to_leader(self, candidate: MemberId) -> bool:
-        """Whether a living leader is a reason to refuse `candidate`."""
+        """Return whether to refuse `candidate` because the current leader is still alive."""
         context = self._context
         if candidate in (context.leader, context.own):
             return False
@@ -59,11 +59,11 @@ class Electing:
         return heard_ms is not None and context.now_ms - heard_ms < context.settings.election_timeout_min_ms
 
     def has_heard_leader(self, within_ms: int) -> bool:
-        """Whether somebody else has led, as far as is known here, within this time."""
+        """Return whether this server has heard from another server as leader within the last `within_ms`."""
         return self._leader_heard_ms is not None and self._context.now_ms - self._leader_heard_ms < within_ms
 
     def follow(self, ballot: Ballot) -> None:
-        """The leader of `ballot`, the newest known here, is alive."""
+        """Follow the leader of `ballot`, the highest ballot known here, after a message from it."""
         context = self._context
         if ballot.member == context.own:
             return
@@ -86,7 +86,7 @@ class Electing:
             context.outbox.report(LeaderChanged(context.number, leader))
 
     def stand_down(self) -> None:
-        """End the own campaign or leadership."""
+        """Stop being a candidate or the leader."""
         context = self._context
         if context.role in (Role.CANDIDATE, Role.LEADER):
             context.role = Role.FOLLOWER
@@ -95,20 +95,20 @@ class Electing:
             self._set_leader(None)
 
     def yield_to(self, ballot: Ballot) -> None:
-        """Another candidate has this server's promise: give it time."""
+        """Give the candidate of `ballot`, which has this server's promise, time to finish its campaign."""
         context = self._context
         if context.ballot is not None and context.ballot < ballot:
             self.stand_down()
         self.await_leader()
 
     def retire(self) -> None:
-        """This incarnation is in no configuration any more."""
+        """Become a learner, because this incarnation was removed from the configuration."""
         self.stand_down()
         self._context.role = Role.LEARNER
         self._set_leader(None)
 
     def await_leader(self) -> None:
-        """(Re)start the random time after which a silent leader is replaced."""
+        """Restart the randomised election timeout."""
         settings = self._context.settings
         low, high = settings.election_timeout_min_ms, settings.election_timeout_max_ms
         timeout_ms = self._growth * self._context.rng.randint(low, high)
@@ -117,8 +117,10 @@ class Electing:
     # --- a new configuration -----------------------------------------------------------------------------------
 
     def enter_configuration(self, led_before: bool) -> None:
-        """Begin without a leader; the leader of the former configuration, or at a cell's start the first server,
-        campaigns at once, the others only if nobody does."""
+        """Enter a new configuration, which has no leader yet.
+
+        The leader of the previous configuration campaigns at once. The other servers wait for their election timeout.
+        """
         context = self._context
         self.stand_down()
         self._leader_heard_ms = None
@@ -132,7 +134,7 @@ class Electing:
             self.campaign()
 
     def hasten(self) -> None:
-        """At the start of the process: nobody can be leading yet, so the first server need not wait."""
+        """At startup, let the first server campaign without waiting for its timeout, because there is no leader yet."""
         context = self._context
         is_waiting = context.role is Role.FOLLOWER
         if is_waiting and context.own == context.configuration.server_ids[0]:
@@ -141,13 +143,13 @@ class Electing:
     # --- the candidate -----------------------------------------------------------------------------------------
 
     def campaign(self) -> None:
-        """Begin phase 1 with a ballot above every one seen in this configuration."""
+        """Start phase 1 with a ballot above every ballot seen in this configuration."""
         context = self._context
         seen = max(context.acceptor.promised, context.tally.ballot, context.ballot or context.acceptor.promised)
         self.campaign_with(Ballot(seen.round + 1, context.own))
 
     def campaign_with(self, ballot: Ballot) -> None:
-        """Begin phase 1 with `ballot`."""
+        """Start phase 1 with `ballot`."""
         context = self._context
         self.stand_down()
         context.role = Role.CANDIDATE
@@ -157,11 +159,12 @@ class Electing:
         context.campaign = Campaign(ballot, context.log.decided + 1, context.now_ms)
         self.await_leader()
         self._growth *= 1.5
-        # The own promise is written before anybody hears of the ballot: after a restart it must not be used again.
+        # The candidate promises to itself first, and that promise is durable before any other member sees the ballot.
+        # Otherwise it could reuse the ballot after a restart and propose two different batches for one slot in it.
         context.outbox.send(context.own, self._prepare(context.campaign))
 
     def ask_peers(self) -> None:
-        """Phase 1a, once the own promise is on its way to the storage."""
+        """Phase 1a: send `Prepare` to the other servers as soon as this server's own promise is durable."""
         context = self._context
         assert context.campaign is not None, "a candidate has a campaign"
         for server in context.peers:
@@ -173,20 +176,25 @@ class Electing:
         return Prepare(context.number, incarnation, campaign.ballot, campaign.first_slot, context.configuration)
 
     def on_promise(self, sender: MemberId, promise: Promise) -> None:
-        """Phase 1b arrived."""
+        """Handle one part of a promise (phase 1b)."""
         context = self._context
         campaign = context.campaign
         if campaign is None:
             return
         if promise.parts > 1:
-            # A link still carries a long answer, perhaps to an earlier ballot; the next ballot's would queue behind it.
+            # A large promise, possibly for an earlier ballot, is still in transit. Extend the timeout, because the
+            # promise for the next ballot would only queue behind it.
             self.deadline_ms = max(self.deadline_ms, context.now_ms + context.settings.election_timeout_max_ms)
         if promise.ballot == campaign.ballot:
             campaign.record_promise(sender, promise)
             self.maybe_lead()
 
     def maybe_lead(self) -> None:
-        """Lead, if a quorum has promised and everything that it knows decided is known here."""
+        """Become leader if a quorum has promised and this server has every slot that those members know as decided.
+
+        A promise reports no votes for the sender's decided prefix. A candidate that lacked one of those slots would
+        take it for unused, and could get a second batch decided in it.
+        """
         context = self._context
         campaign = context.campaign
         if campaign is None or context.rule.outcome(campaign.promised) is not QuorumOutcome.REACHED:
@@ -200,13 +208,13 @@ class Electing:
         self._set_leader(campaign.ballot)
 
     def on_nack(self, nack: Nack) -> None:
-        """A member refuses: outbid it if a quorum still follows, else wait for whoever is ahead."""
+        """Handle a refusal. A leader that still has a quorum retries with a higher ballot; otherwise step down."""
         context = self._context
         if context.ballot is None or nack.ballot != context.ballot:
             return
         if nack.promised <= nack.ballot:
             if context.role is Role.CANDIDATE:
-                self.stand_down()  # a living leader is the reason
+                self.stand_down()  # refused because the current leader is alive
             return
         if context.role is Role.LEADER and self._leadership.has_quorum_contact():
             self.campaign_with(Ballot(nack.promised.round + 1, context.own))
@@ -219,7 +227,7 @@ class Electing:
 
     @property
     def next_timer_ms(self) -> int | None:
-        """When `on_timer` has something to do."""
+        """When `on_timer` is next due, or None."""
         context = self._context
         if context.role not in (Role.FOLLOWER, Role.CANDIDATE):
             return None
@@ -229,7 +237,7 @@ class Electing:
         return min(self.deadline_ms, campaign.asked_ms + context.settings.resend_ms)
 
     def on_timer(self) -> None:
-        """Campaign if the leader, or the own campaign, took too long; ask again who has not answered."""
+        """Start a campaign if the election timeout has expired. Otherwise resend `Prepare` to silent members."""
         context = self._context
         if context.role not in (Role.FOLLOWER, Role.CANDIDATE):
             return
@@ -243,10 +251,11 @@ class Electing:
             self._maybe_go_on_without_majority(campaign)
 
     def _maybe_go_on_without_majority(self, campaign: Campaign) -> None:
-        """Let the servers that the operator has not declared lost be the quorum, if the witnesses do not make one.
+        """If there is no majority, use the servers that the operator has not declared lost as the quorum.
 
-        Every quorum has a server in it, so all later ones meet this one.  An earlier one of lost servers and witnesses
-        alone does not: what it chose is lost.  Witnesses therefore get time to answer, and their votes count.
+        Every quorum contains a server, and the lost servers never vote again, so every later quorum intersects this
+        one. An earlier quorum of only lost servers and witnesses does not, and what it decided may be lost. To limit
+        that loss, the candidate first gives the witnesses time to answer, and uses the votes that they report.
         """
         context = self._context
         settings = context.settings
@@ -261,7 +270,7 @@ class Electing:
 
     def _ask_again(self, campaign: Campaign) -> None:
         context = self._context
-        # The own promise cannot be lost, only late: it waits for the storage.
+        # The message to itself cannot be lost. This server's own promise is only waiting for the storage.
         silent = sorted(context.rule.members - campaign.promised - {context.own})
         self._suspect(silent)
         ask_witnesses = any(self._is_missed(member, campaign) for member in silent if member.is_server)
@@ -270,10 +279,10 @@ class Electing:
                 context.outbox.send_when_durable(member, self._prepare(campaign))
 
     def _suspect(self, silent: list[MemberId]) -> None:
-        """Without witnesses nobody can lead while a server is silent: somebody must fence it.
+        """Report silent servers in a cell without witnesses, where no election succeeds until they are fenced.
 
-        For the same reason all servers were there once if anybody has ever led.  Before that, one that was never heard
-        of is not silent: the operator has yet to start it.
+        An election needs all servers, so all of them were running if the cell has ever had a leader. Before that, a
+        server that was never heard from is not suspected, because the operator may not have started it yet.
         """
         context = self._context
         crash_timeout_ms = context.settings.crash_timeout_ms
@@ -288,22 +297,22 @@ class Electing:
                 context.outbox.report(ServerSuspected(server.number, context.now_ms - self._leaderless_ms))
 
     def _is_missed(self, server: MemberId, campaign: Campaign) -> bool:
-        """Whether witnesses stand in for `server`: it is silent, and not only slower to start than we are."""
+        """Return whether to ask witnesses in place of `server`, because it is silent and not merely slow to start."""
         context = self._context
         if server in context.vouched:
             return True
         heard_ms = self._last_heard_ms.get(server)
         if heard_ms is None:
             return context.now_ms - context.started_ms >= context.settings.startup_grace_ms
-        # It may speak and still not answer this: its storage may hang.
+        # A server whose storage hangs may send other messages and still never answer the `Prepare`.
         return context.now_ms - min(heard_ms, campaign.started_ms) >= context.settings.witness_timeout_ms
 
     def note_heard(self, sender: MemberId) -> None:
-        """`sender`, as a member of the present configuration, has said something."""
+        """Record that a message arrived from `sender`, a member of the current configuration."""
         self._last_heard_ms[sender] = self._context.now_ms
 
     def after_pause(self) -> None:
-        """This process itself was paused: what was sent to it meanwhile comes first, and nobody was silent."""
+        """Restart the timeouts after this process was paused. Messages from the others may be waiting to be read."""
         self.await_leader()
         if self._leaderless_ms is not None:
             self._leaderless_ms = self._context.now_ms

@@ -1,7 +1,7 @@
-"""The leader's half of a server: phase 2, heartbeats, witnesses in place of silent servers, crashes.
+"""The leader: runs phase 2, sends heartbeats, uses witnesses in place of silent servers and detects crashes.
 
 Source: Lamport, "Paxos Made Simple" (2001), section 3; Lamport and Massa, "Cheap Paxos" (2004), section 3 (auxiliary
-processors take part only when a main processor fails); design "Agreement stage".
+        processors take part only when a main processor fails).
 """
 
 from collections.abc import Callable
@@ -18,7 +18,7 @@ from agreement.paxos.witness_release import Releasing
 
 
 class Leading:
-    """Phase 2 of the own ballot."""
+    """Runs phase 2 for this server's ballot."""
 
     def __init__(self, context: Context, voting: Voting, admit: Callable[[bytes], bytes] | None) -> None:
         self._context = context
@@ -27,18 +27,18 @@ class Leading:
         self._led_ms: int | None = None
         self._contact_ms: dict[MemberId, int] = {}
         self._answered: set[MemberId] = set()
-        """Who has answered since this leadership began, or since this process stood still."""
+        """Members that have answered since this server became leader, or since this process was last paused."""
         self._suspected_ms: dict[MemberId, int] = {}
         self.releasing = Releasing(context)
         self._beat = 0
         self._beat_ms = 0
         self._resent_ms = 0
         self._resend_below = 0
-        """Slots below this one were proposed a resend interval ago or earlier."""
+        """Slots below this one were proposed at least one resend interval ago."""
         self._voted: dict[MemberId, tuple[int, int]] = {}
-        """How far each member had voted when that was last news, and when it was."""
+        """For each member, the highest slot that it has voted for and when its resend timeout last restarted."""
         self._witness_first: int | None = None
-        """The first slot for which the witnesses were asked, while they are."""
+        """The first slot for which witnesses were asked to vote. None while witnesses are not in use."""
         self._decision_sent = -1
         self._watched_token = 0
         self._watched_ms = context.now_ms
@@ -46,7 +46,7 @@ class Leading:
     # --- phase 2 -----------------------------------------------------------------------------------------------
 
     def begin(self, campaign: Campaign) -> None:
-        """Phase 1 is complete: propose what it demands, then what waits."""
+        """Start leading after phase 1, and first re-propose the batches that the promises reported."""
         context = self._context
         inherited = campaign.proposals(context.log.decided + 1)
         context.proposer = Proposer(campaign.ballot, context.log.state, inherited, context.settings, self._admit)
@@ -59,10 +59,10 @@ class Leading:
         self._beat = 0
         self._send_heartbeat()
         for proposal in inherited:
-            self._put_forward(proposal)
+            self._send_accept(proposal)
 
     def _begin_contact(self) -> None:
-        """Silence counts from now, or from before if this server led a moment ago."""
+        """Restart the silence timers of the other servers, unless this server was the leader a moment ago."""
         context = self._context
         recent = self._led_ms is not None and context.now_ms - self._led_ms < context.settings.election_timeout_max_ms
         kept = self._contact_ms if recent else {}
@@ -73,19 +73,19 @@ class Leading:
         self._voted.clear()
 
     def propose_waiting(self) -> None:
-        """Cut batches while slots are free."""
+        """Propose batches of waiting entries until the limit of slots in flight is reached."""
         proposer = self._context.proposer
         while proposer is not None and (proposal := proposer.next_proposal()) is not None:
-            self._put_forward(proposal)
+            self._send_accept(proposal)
 
     def propose_change(self, change: Change) -> None:
-        """End the configuration with `change`."""
+        """Propose `change`, which ends the configuration once it is decided."""
         proposer = self._context.proposer
         assert proposer is not None, "only a leader proposes"
-        self._put_forward(proposer.propose_change(change))
+        self._send_accept(proposer.propose_change(change))
 
-    def _put_forward(self, proposal: Proposal) -> None:
-        """Phase 2a, in parallel with the own vote's way to the storage."""
+    def _send_accept(self, proposal: Proposal) -> None:
+        """Phase 2a: send `Accept` while the leader's own vote is being written to storage."""
         context = self._context
         proposer = context.proposer
         assert proposer is not None, "only a leader proposes"
@@ -104,9 +104,10 @@ class Leading:
         )
 
     def flush(self) -> None:
-        """Tell the servers what is decided, where they cannot count for themselves."""
+        """Send `Decision` if the followers cannot count a quorum themselves, because of witnesses or fenced servers."""
         context = self._context
-        # Not as a candidate, which may have led before: the others would count for its ballot, which nobody elected.
+        # A candidate must not send `Decision`, even if it was the leader before. The followers would switch their tally
+        # to its new ballot, which has not won phase 1.
         if context.proposer is None or (self._witness_first is None and not context.fenced):
             return
         decided = context.log.decided
@@ -117,31 +118,31 @@ class Leading:
     # --- contact -----------------------------------------------------------------------------------------------
 
     def note_contact(self, member: MemberId) -> None:
-        """`member` has answered this leader."""
+        """Record that `member` has answered this leader."""
         self._contact_ms[member] = self._context.now_ms
         self._answered.add(member)
 
     def on_heartbeat_ack(self, sender: MemberId, ack: HeartbeatAck) -> None:
-        """A server answers: it lives, and its storage does."""
+        """Handle the answer to a heartbeat, which shows that the server and its storage both work."""
         if ack.ballot != self._context.ballot:
             return
         self.note_contact(sender)
         self.releasing.on_heartbeat_ack(sender, ack)
 
     def has_quorum_contact(self, within_ms: int | None = None) -> bool:
-        """Whether a quorum has answered lately: within the shortest election timeout if nothing else is said."""
+        """Return whether a quorum has answered within `within_ms`, by default the minimum election timeout."""
         context = self._context
         limit_ms = context.now_ms - (within_ms or context.settings.election_timeout_min_ms)
         answering = [member for member, contact_ms in self._contact_ms.items() if contact_ms > limit_ms]
         return context.rule.outcome([context.own, *answering]) is QuorumOutcome.REACHED
 
     def silent_servers(self, for_ms: int) -> list[MemberId]:
-        """The servers that have not answered for `for_ms`."""
+        """Return the servers that have not answered for `for_ms`."""
         limit_ms = self._context.now_ms - for_ms
         return [peer for peer in self._context.peers if self._contact_ms[peer] <= limit_ms]
 
     def answering_servers(self) -> set[MemberId]:
-        """The servers that have answered this very leadership, and lately."""
+        """Return the servers that have answered within `witness_timeout_ms` and since this server became leader."""
         limit_ms = self._context.now_ms - self._context.settings.witness_timeout_ms
         return {peer for peer in self._answered if self._contact_ms[peer] > limit_ms}
 
@@ -149,13 +150,13 @@ class Leading:
 
     @property
     def next_timer_ms(self) -> int | None:
-        """When `on_timer` has something to do."""
+        """When `on_timer` is next due, or None."""
         if self._context.role is not Role.LEADER:
             return None
         return self._beat_ms + self._context.settings.heartbeat_ms
 
     def on_timer(self) -> None:
-        """Heartbeat; say again what was not answered; bring witnesses in or out; declare crashes."""
+        """Send a heartbeat, start or stop using witnesses, resend unanswered proposals and report silent servers."""
         context = self._context
         if context.role is not Role.LEADER or context.now_ms < self._beat_ms + context.settings.heartbeat_ms:
             return
@@ -178,16 +179,17 @@ class Leading:
         context.send_to_peers(Heartbeat(context.number, incarnation, context.ballot, context.log.decided, self._beat))
 
     def _resend(self) -> None:
-        """Send again what a member has not voted for; its connection may have broken.
+        """Resend the proposals that a member has not voted for, because its connection may have dropped them.
 
-        A new leader may have much to propose at once, and a slow link takes its time: while votes come, the rest is on
-        its way, and to say it again would push it out of the queue.
+        A new leader may propose many slots at once, which takes time on a slow link. As long as a member's votes keep
+        arriving, the remaining proposals are in transit, and resending them would push them out of the send queue.
         """
         context = self._context
         proposer = context.proposer
         assert proposer is not None, "a leader proposes"
         if min(proposer.in_flight, default=self._resend_below) < self._resend_below:
-            # A server that has this vote may know what is decided though this one does not, and be able to help.
+            # Repeat the leader's own vote. With it, another server may count a quorum that the leader has missed, and
+            # can then send the leader the decided batch.
             self._voting.say_again()
         targets = context.peers + (() if self._witness_first is None else context.configuration.witness_ids)
         for member in targets:
@@ -200,7 +202,7 @@ class Leading:
         self._resend_below = proposer.next_slot
 
     def _is_moving(self, member: MemberId, through: int) -> bool:
-        """Whether `member` has lately voted for more than before: for everything up to `through`."""
+        """Return whether the votes of `member`, which reach up to slot `through`, have advanced recently."""
         now_ms = self._context.now_ms
         known_through, since_ms = self._voted.get(member, (None, 0))
         is_moving = through != known_through or now_ms - since_ms < self._context.settings.election_timeout_max_ms
@@ -239,8 +241,9 @@ class Leading:
         assert proposer is not None, "a leader proposes"
         assert first is not None, "witnesses are in use"
         if context.tally.voted_through(witness) < context.log.decided:
-            # It missed a slot that the others decided.  Nobody proposes that one again, so its run would end there for
-            # ever, and with one more member down nothing would be decided: let it begin anew above.
+            # The witness missed a slot that the others decided. That slot is never proposed again, so the witness's
+            # range of votes would end there forever, and with one more member down no slot could be decided. Restart
+            # its range above the decided prefix.
             first = context.log.decided + 1
         accept = Accept(
             context.number,
@@ -269,7 +272,7 @@ class Leading:
             context.outbox.report(ServerSuspected(server.number, silent_ms))
 
     def crashed_server(self) -> MemberId | None:
-        """The silent server that this leader orders to leave, if it may."""
+        """Return a silent server that this leader should remove from the configuration, or None."""
         settings = self._context.settings
         if not settings.declares_crashes or not self._context.configuration.witnesses:
             return None
@@ -281,16 +284,17 @@ class Leading:
             self._watched_token, self._watched_ms = outbox.pending_token, self._context.now_ms
 
     def has_hung_storage(self) -> bool:
-        """Whether a write of this leader has not become durable for `crash_timeout_ms`.
+        """Return whether a write of this leader has been waiting for the storage for `crash_timeout_ms`.
 
-        Its heartbeats say that it lives, and every server answers, but it never has a vote of its own.
+        Such a leader has to step down. It still sends heartbeats and every server answers them, so no election starts,
+        but its own votes never become durable.
         """
         context = self._context
         silent_ms = context.now_ms - self._watched_ms
         return silent_ms >= context.settings.crash_timeout_ms and not context.outbox.is_durable(self._watched_token)
 
     def after_pause(self) -> None:
-        """This process itself was paused: nobody was silent, nobody was heard."""
+        """Restart the timers after this process was paused. The pause shows neither silence nor contact of others."""
         self._contact_ms = dict.fromkeys(self._contact_ms, self._context.now_ms)
         self._answered.clear()
         self._watched_ms = self._context.now_ms

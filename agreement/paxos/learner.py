@@ -1,6 +1,10 @@
-"""The learner's half of a server: decide, deliver, change the configuration, catch up with those who are ahead.
+"""The learner: delivers decided batches, switches configurations, and catches up with servers that are ahead.
 
-Source: Lamport, "Paxos Made Simple" (2001), section 2.3; design "Agreement stage", Configurations.
+Safety: a slot is delivered only in slot order, and only from one of three sources. The first is this server's own vote,
+if it is in the ballot in which the slot is known to be decided. The second is a decided batch from another server's
+log. The third is a stored record that was marked as decided before a restart.
+
+Source: Lamport, "Paxos Made Simple" (2001), section 2.3.
 """
 
 from collections import Counter
@@ -15,46 +19,49 @@ from agreement.paxos.messages import CatchUp, LogPart, Superseded
 from agreement.paxos.records import StoredState, put_end, put_slot
 
 ROUNDS_FOR_THE_LOG = 2
-"""How often a member asks each of the others for the log before it is content with a snapshot: messages may be lost."""
+"""How often a member asks each other server for the log before it accepts a snapshot. One request may be lost."""
 
 
 class ConfigurationListener(Protocol):
-    """What the rest of a server does when the order moves on."""
+    """Callbacks through which the learner notifies the other components."""
 
     def on_delivered(self) -> None:
-        """Entries of the present configuration were delivered."""
+        """Called after entries of the current configuration were delivered."""
         ...
 
     def on_configuration(self, led_before: bool) -> None:
-        """The present configuration is a new one."""
+        """Called after the log has entered a new configuration."""
         ...
 
     def on_told(self) -> None:
-        """Others have told this server what is decided, and it is not what it has voted for as leader."""
+        """Called when another server reports a decided batch that this server did not propose in its current ballot."""
         ...
 
 
 class Learning:
-    """Turns votes and pieces of the log into deliveries."""
+    """Turns votes and batches received from other servers into deliveries."""
 
     def __init__(self, context: Context, listener: ConfigurationListener) -> None:
         self._context = context
         self._listener = listener
         self._known = (0, 0)
-        """The furthest position, `(configuration, next slot)`, that anybody is known to have reached."""
+        """The highest position, `(configuration, next slot)`, that any member is known to have reached."""
         self._known_from: MemberId | None = None
         self._ask_ms: int | None = None
-        """When to ask for what is missing; None if nothing is."""
+        """When to send the next `CatchUp`. None if nothing is missing."""
         self._asked: Counter[MemberId] = Counter()
-        """How often each was asked since a part of what is missing has come."""
+        """How often each server has been asked since catching up last made progress."""
 
     # --- decide ------------------------------------------------------------------------------------------------
 
     def replay(self, stored: StoredState) -> None:
-        """After a restart: deliver again what the records tell is decided, and take up the votes above it."""
+        """After a restart, redeliver the stored batches that are marked as decided, and restore the votes above
+        them.
+        """
         context = self._context
         context.gap = stored.gap
-        # The records that speak of slots in the gap as decided were written behind it, so it ends where they do.
+        # The end of the gap is not stored. The records that mark its slots as decided were written after the snapshot,
+        # so the gap ends at or before the highest decided position that any record gives.
         known = [(number, kept.decided + 1) for number, kept in stored.configurations.items()]
         context.gap_end = max(known, default=(0, 0))
         context.stored = stored.configurations
@@ -66,7 +73,7 @@ class Learning:
         self._maybe_note_removed(context.configuration)
 
     def _replay_configuration(self, number: int) -> int | None:
-        """Deliver the decided records of one configuration; the number of the next one, if this one ended."""
+        """Deliver the decided records of configuration `number`. If it ended, return the number of the next one."""
         context = self._context
         stored = context.stored.get(number)
         if stored is None:
@@ -85,7 +92,7 @@ class Learning:
         return None
 
     def advance(self) -> None:
-        """Deliver what the votes known here have decided."""
+        """Deliver the slots that the votes counted so far show to be decided."""
         context = self._context
         log, tally, acceptor = context.log, context.tally, context.acceptor
         first = log.decided + 1
@@ -93,7 +100,8 @@ class Learning:
         for slot in range(first, target + 1):
             vote = acceptor.votes.get(slot)
             if vote is None or vote.ballot != tally.ballot:
-                # Decided by others; what this server has for the slot, if anything, is of an older ballot.
+                # The slot was decided without this server. Its own vote, if any, is from another ballot and may be for
+                # a different batch, so fetch the decided one.
                 self.note_ahead((context.number, target + 1), tally.ballot.member)
                 break
             if self._decide(slot, vote.raw, vote.batch):
@@ -103,7 +111,7 @@ class Learning:
             self._listener.on_delivered()
 
     def _decide(self, slot: int, raw: bytes, batch: Batch) -> bool:
-        """Deliver the next slot; whether it ended the configuration, so that everything above it is void."""
+        """Deliver the next slot. Return whether it ended the configuration, in which case higher slots are ignored."""
         context = self._context
         deliveries = context.log.append(raw, batch)
         if deliveries:
@@ -115,20 +123,20 @@ class Learning:
         return True
 
     def enter_configuration(self) -> None:
-        """Take up the configuration that the log has reached."""
+        """Switch to the configuration that the log has reached."""
         context = self._context
         led_before = context.role is Role.LEADER
         configuration = context.log.state.configuration
         stored = context.stored.pop(configuration.number, None)
         context.enter(configuration, stored)
         if stored is not None and not configuration.witnesses:
-            context.role = Role.STARTING  # it took part here before its restart, and lost its place with it
+            context.role = Role.STARTING  # it took part here before it restarted, so `cold_start` applies
         context.outbox.report(ConfigurationChanged(configuration))
         self._maybe_note_removed(configuration)
         self._listener.on_configuration(led_before)
 
     def _maybe_note_removed(self, configuration: Configuration) -> None:
-        """A configuration that knows this incarnation, or a newer one, and does not name it, has removed it."""
+        """Report removal if `configuration` lacks this incarnation but has recorded it or a later one."""
         context = self._context
         if not context.is_member and configuration.latest_incarnation(context.own) >= context.identity.incarnation:
             self._note_removed(configuration)
@@ -143,7 +151,7 @@ class Learning:
     # --- catch up ----------------------------------------------------------------------------------------------
 
     def note_ahead(self, position: tuple[int, int], member: MemberId, is_urgent: bool = False) -> None:
-        """Somebody has reached `position`; ask `member` for what is missing, if what is under way does not bring it."""
+        """Record that a member has reached `position`. Ask `member` for the missing slots unless they arrive soon."""
         context = self._context
         if position <= context.log.state.position:
             return
@@ -157,32 +165,32 @@ class Learning:
 
     @property
     def is_behind(self) -> bool:
-        """Whether somebody is known to be further."""
+        """Whether another member is known to be ahead of this server."""
         return self._known > self._context.log.state.position
 
     @property
     def next_timer_ms(self) -> int | None:
-        """When `on_timer` has something to do."""
+        """When `on_timer` is next due, or None."""
         return self._ask_ms
 
     def poll(self) -> None:
-        """A learner asks all the time."""
+        """Schedule a `CatchUp`. A non-member receives no proposals, so it has to poll."""
         if self._ask_ms is None:
             self._ask_ms = self._context.now_ms + self._context.settings.heartbeat_ms
 
     def postpone(self) -> None:
-        """What is missing is on its way."""
+        """Delay the next `CatchUp`, because a snapshot is arriving."""
         self._ask_ms = self._context.now_ms + self._context.settings.resend_ms
         self._asked.clear()
 
     def on_timer(self) -> None:
-        """Ask, if still behind."""
+        """Send a `CatchUp` if it is due and this server is still behind or is not a member."""
         context = self._context
         if self._ask_ms is None or context.now_ms < self._ask_ms:
             return
         self._ask_ms = None
         if self.is_behind or not context.is_member:
-            server = self._whom_to_ask()
+            server = self._server_to_ask()
             if server is not None:
                 self._asked[server] += 1
             self._ask(server)
@@ -193,8 +201,8 @@ class Learning:
     def _others(self) -> list[MemberId]:
         return [member for member in self._context.cell.server_ids if member != self._context.own]
 
-    def _whom_to_ask(self) -> MemberId | None:
-        """Who is known to be ahead; if that does not help each of the others, before anybody is asked again."""
+    def _server_to_ask(self) -> MemberId | None:
+        """Choose the next server to ask: in rounds, each starting with the server that is known to be ahead."""
         least = min((self._asked[member] for member in self._others), default=0)
         due = [member for member in self._others if self._asked[member] == least]
         if self._known_from in due:
@@ -203,10 +211,11 @@ class Learning:
 
     @property
     def needs_snapshot(self) -> bool:
-        """Whether nobody seems to hold what is missing any more.
+        """Whether to accept a snapshot, because no other server seems to have the missing part of the log.
 
-        A member is given a snapshot at a price: its application has missed a part of the order, and the server has to
-        leave.  One that has joined since, or is about to, holds nothing of what was before, though others do.
+        A snapshot is costly for a member: its application misses a part of the log, and the server has to leave the
+        cell. One server's offer of a snapshot is not enough, because a server that joined recently, or is about to,
+        lacks older batches that the others still have. A non-member always accepts a snapshot.
         """
         if not self._context.is_member:
             return True
@@ -219,11 +228,12 @@ class Learning:
         )
         if server is not None:
             number, slot = context.log.state.position
-            # Held back until the birth record is durable: a new incarnation is proof that the old one cannot return.
+            # Wait until the identity record is durable. The receiver takes a new incarnation as proof that the old one
+            # can never return.
             context.outbox.send_when_durable(server, CatchUp(number, context.identity.incarnation, slot))
 
     def on_log_part(self, sender: MemberId, part: LogPart) -> None:
-        """Decided batches arrived."""
+        """Deliver the decided batches from another server, and request more if it has more."""
         context = self._context
         before = context.log.state.position
         if part.configuration == context.number:
@@ -231,7 +241,7 @@ class Learning:
         if not context.is_member:
             self._known_from = part.leader if part.leader != context.own else None
         if context.log.state.position == before:
-            return  # an answer that came twice must not be a question twice
+            return  # a duplicate reply must not trigger a duplicate request
         self._asked.clear()
         self._ask_ms = context.now_ms + context.settings.heartbeat_ms
         if not part.is_last:
@@ -253,10 +263,10 @@ class Learning:
         if new:
             context.acceptor.forget_through(range(first, context.log.decided + 1))
             self._listener.on_delivered()
-            self.advance()  # votes for what follows may be here since long, and nobody says them again
+            self.advance()  # the votes for the next slots may have arrived long ago and will not be resent
 
     def on_superseded(self, sender: MemberId, message: Superseded) -> None:
-        """A later configuration exists."""
+        """Handle the notice that a later configuration exists: catch up, and report removal if it applies."""
         if message.members.number <= self._context.number:
             return
         if not message.members.names(self._context.identity) and self._context.is_member:

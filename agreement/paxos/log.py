@@ -1,6 +1,10 @@
-"""The decided log, folded into the order: at most once, gap-free per origin, one log per configuration.
+"""Turns decided batches into the agreed sequence of entries, and keeps recent batches for lagging servers.
 
-Source: design "Agreement stage", A1 to A3 and Configurations.
+Each configuration has its own log of slots, which ends at its first change. `fold` is a pure function of the previous
+state and the decided batch, and every server applies it to the same batches in the same order. So all servers deliver
+the same entries and changes with the same sequence numbers.
+
+Rules: docs/protocol.md, A1: order; A2: at most once; A3: membership in the order.
 """
 
 from collections import OrderedDict, deque
@@ -15,36 +19,37 @@ from agreement.paxos.records import BaseRecord
 
 
 class LogState(NamedTuple):
-    """The order up to a slot boundary; all that decides what the next batch does."""
+    """The state of the log at a slot boundary: everything that determines the effect of the next batch."""
 
     configuration: Configuration
     next_slot: int
-    """In `configuration`."""
+    """The next slot in the log of `configuration`."""
     sequence: int
-    """Of the last entry delivered."""
+    """The sequence number of the last delivered entry."""
     origins: dict[int, int]
-    """Per server of the configuration the last number delivered; missing for none.  Never changed in place."""
+    """The last delivered entry number of each server that has one. Never modified in place."""
 
     def record(self) -> BaseRecord:
-        """As stored and sent."""
+        """Return the form in which this state is stored and sent."""
         return BaseRecord(self.configuration, self.next_slot, self.sequence, tuple(sorted(self.origins.items())))
 
     @classmethod
     def of_record(cls, record: BaseRecord) -> "LogState":
-        """The reverse of `record`."""
+        """Build the state from the result of `record`."""
         return cls(record.configuration, record.next_slot, record.sequence, dict(record.origins))
 
     @property
     def position(self) -> tuple[int, int]:
-        """`(configuration, next slot)`: grows with the order."""
+        """`(configuration, next slot)`, which increases with every decided slot."""
         return self.configuration.number, self.next_slot
 
 
 def fold(state: LogState, batch: Batch) -> tuple[LogState, list[Delivery]]:
-    """What the next batch delivers, and the state after it.
+    """Apply the next decided batch. Return the new state and the deliveries.
 
-    An entry is dropped, and takes no sequence number, if its origin is not in the configuration (any more) or if its
-    number is not the origin's next one: a duplicate, or one whose predecessor was lost with an old leader.
+    An entry is dropped, and gets no sequence number, in two cases: its origin's incarnation is not in the
+    configuration, or its number is not the origin's next one. The second case covers duplicates, and entries whose
+    predecessor was lost in a leader change. Each origin's entries are thus delivered at most once and in order.
     """
     sequence, origins = state.sequence, state.origins
     deliveries: list[Delivery] = []
@@ -93,31 +98,31 @@ class _Boundary(NamedTuple):
 
 
 _BOUNDARY_BYTES = 704
-"""What keeping one decided batch costs beside its bytes, measured with two origins; so that empty batches count too."""
+"""Memory overhead of one retained batch, measured with two origins. It makes empty batches count towards the limit."""
 
 
 class Log:
-    """The present state of the order, and the decided batches behind it that are kept in memory for others."""
+    """The current log state, and the recent decided batches that are kept in memory for lagging servers."""
 
     def __init__(self, base: LogState, history_bytes_max: int) -> None:
         self.state = base
         self.base = base
-        """What a restart begins with."""
+        """The state from which a restart replays the log."""
         self.skip_through = 0
         """Entries up to this sequence number are covered by a snapshot and are not delivered."""
         self._above_base: deque[LogState] = deque()
         """The state after each slot above `base`."""
         self._history: OrderedDict[tuple[int, int], _Boundary] = OrderedDict()
-        """By position; the newest ones, gap-free, ending at `state`."""
+        """The most recent batches by position, without gaps, ending at `state`."""
         self._history_start = base
         self._history_bytes = 0
         self._history_bytes_max = history_bytes_max
         self.decided_bytes = 0
-        """Of all batches above the base that this process began with."""
+        """Total size of all batches that this process has appended."""
 
     @property
     def decided(self) -> int:
-        """Highest slot of the present configuration up to which everything is decided; -1 for none."""
+        """The highest slot of the decided prefix of the current configuration, or -1 if it is empty."""
         return self.state.next_slot - 1
 
     @property
@@ -127,21 +132,21 @@ class Log:
 
     @property
     def start(self) -> tuple[int, int]:
-        """The position from which on the decided batches are kept."""
+        """The position of the oldest batch that is kept in memory."""
         return self._history_start.position
 
     @property
     def sequence_min(self) -> int:
-        """A snapshot must cover at least this sequence number to be of use to a server that lags."""
+        """The lowest sequence number that a snapshot must cover so that its receiver can continue from this log."""
         return self._history_start.sequence
 
     @property
     def history_bytes(self) -> int:
-        """What the decided batches kept in memory cost."""
+        """The memory that the retained batches use."""
         return self._history_bytes
 
     def append(self, raw: bytes, batch: Batch) -> list[Delivery]:
-        """Decide the next slot; what is to be delivered."""
+        """Append the decided batch of the next slot, and return its deliveries."""
         position = self.state.position
         self.state, deliveries = fold(self.state, batch)
         self._above_base.append(self.state)
@@ -156,7 +161,7 @@ class Log:
         return deliveries
 
     def release(self, needed_from: tuple[int, int], bytes_kept: int) -> None:
-        """Nobody is known to lack what is before the position `needed_from`: keep `bytes_kept` of it, for surprises."""
+        """Drop batches before position `needed_from` until the retained batches use at most `bytes_kept`."""
         while self._history_bytes > bytes_kept and next(iter(self._history)) < needed_from:
             self._drop_oldest()
 
@@ -166,7 +171,7 @@ class Log:
         self._history_start = boundary.after
 
     def compact(self, sequence: int) -> bool:
-        """Move `base` to the last boundary that has nothing above `sequence`; whether it moved."""
+        """Move `base` to the last slot boundary at or below `sequence`. Return whether it moved."""
         old = self.base
         states = self._above_base
         while states and states[0].sequence <= sequence:
@@ -174,12 +179,12 @@ class Log:
         return self.base is not old
 
     def install(self, state: LogState, sequence: int) -> None:
-        """Go on from a snapshot: `state` is a slot boundary, the application covers everything up to `sequence`.
+        """Continue from a snapshot with the log state `state` and an application state that covers `sequence`.
 
-        `base` stays until `compact` says that the application's copy is durable.
+        `base` does not move until `compact` reports that the application has made the snapshot durable.
         """
-        assert state.position > self.state.position, "a snapshot goes forward"
-        assert sequence >= state.sequence, "the application covers the boundary"
+        assert state.position > self.state.position, "a snapshot must be ahead of the log"
+        assert sequence >= state.sequence, "the application state must cover the slot boundary"
         self.state = self._history_start = state
         self.skip_through = sequence
         self._above_base = deque([state])
@@ -187,9 +192,9 @@ class Log:
         self._history_bytes = 0
 
     def read_from(self, position: tuple[int, int], bytes_max: int) -> list[bytes] | None:
-        """Decided batches of one configuration from `position` on: as many as fit, at least one if there is one.
+        """Return decided batches of one configuration from `position` on, or None if they are no longer kept.
 
-        None if they are not kept any more.
+        The batches total at most `bytes_max`, except that the first one is returned whatever its size.
         """
         if position >= self.state.position:
             return []
@@ -205,16 +210,16 @@ class Log:
         return batches or None
 
     def entries_after(self, position: tuple[int, int]) -> int | None:
-        """How many entries follow `position`, but for those of the batch there; None if that is not kept any more."""
+        """Return how many entries follow the batch at `position`, or None if that batch is no longer kept."""
         if position >= self.state.position:
             return 0
         boundary = self._history.get(position)
         return None if boundary is None else self.state.sequence - boundary.after.sequence
 
     def state_at(self, sequence: int) -> LogState | None:
-        """The last boundary that has nothing above `sequence`, if the log from there on is kept; or None.
+        """Return the state at the last slot boundary at or below `sequence`, or None if it is no longer kept.
 
-        After a restart the application may be further than what is known to be decided here.
+        After a restart, `sequence` may be beyond the end of the log, because the application can be ahead of it.
         """
         if sequence < self.sequence_min:
             return None

@@ -1,10 +1,10 @@
-"""What members say to each other: one union, tags 1 to 39.
+"""The messages between members: one tagged union, for which tags 1 to 39 are reserved.
 
-Every message names a configuration and the incarnation that speaks.  A message is about the log of that very
-configuration, or (`CatchUp` and the rest of the second half) about the order as a whole.
-The sender's member id is not in the message: the transport vouches for it.
+Every message carries a configuration number and the sender's incarnation. `Prepare` to `HeartbeatAck` apply only to the
+log of that configuration. `CatchUp` and the later messages apply to the agreed log as a whole. The sender's member id
+is not in the message, because the transport authenticates it.
 
-Source: Lamport, "Paxos Made Simple" (2001), section 2; design "Agreement stage".
+Source: Lamport, "Paxos Made Simple" (2001), section 2.
 """
 
 import msgspec
@@ -58,13 +58,13 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class Prepare(_Message, frozen=True, tag=1):
-    """Phase 1a: a candidate asks for promises and votes."""
+    """Phase 1a: a candidate asks an acceptor for a promise and for its votes."""
 
     ballot: Ballot
     first_slot: int
-    """The lowest slot that the candidate had not decided when it began with `ballot`."""
+    """The lowest slot that the candidate did not know as decided when it started `ballot`."""
     members: Configuration
-    """The configuration; tells a witness that it belongs to it."""
+    """The configuration, from which a witness learns that it is a member."""
 
 
 class VoteReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -77,14 +77,14 @@ class VoteReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class Promise(_Message, frozen=True, tag=2):
-    """Phase 1b: never again a vote below `ballot`; and the votes so far, in `parts` pieces.
+    """Phase 1b: the sender will never vote below `ballot`. Reports its votes so far, split into `parts` messages.
 
-    Sent only when the promise and all votes in it are durable.
+    Sent only after the promise and all reported votes are durable.
     """
 
     ballot: Ballot
     decided: int
-    """Highest slot up to which the sender knows everything decided; no votes are reported up to it."""
+    """The highest slot of the sender's decided prefix. No votes are reported for slots up to this one."""
     part: int
     """0-based."""
     parts: int
@@ -96,22 +96,22 @@ class Accept(_Message, frozen=True, tag=3):
 
     ballot: Ballot
     first: int
-    """The first slot that the leader proposes to this member in this ballot."""
+    """The first slot for which the leader requests this member's vote in this ballot."""
     slot: int
     decided: int
-    """Highest slot up to which the leader knows everything decided."""
+    """The highest slot of the leader's decided prefix."""
     batch: bytes
     """Encoded `Batch`."""
     members: Configuration | None = None
     """The configuration, if the receiver is a witness."""
     released: int = -1
-    """Every server has the slots up to this one durably: a witness may forget them."""
+    """Every server has durably stored the slots up to this one, so a witness may discard them."""
 
 
 class Accepted(_Message, frozen=True, tag=4):
-    """Phase 2b: the sender's durable votes for the slots `first … through` in `ballot`; none if `first > through`.
+    """Phase 2b: the sender has durably voted for the slots `first … through` in `ballot`; none if `first > through`.
 
-    Servers tell it to all servers, so that each learns by itself what is decided; witnesses tell the leader.
+    A server sends this to all servers, so that each one can count the votes itself. A witness sends it to the leader.
     """
 
     ballot: Ballot
@@ -120,16 +120,16 @@ class Accepted(_Message, frozen=True, tag=4):
 
 
 class Nack(_Message, frozen=True, tag=5):
-    """A `Prepare` or `Accept` was refused."""
+    """The sender has refused a `Prepare`, `Accept` or `Heartbeat`."""
 
     ballot: Ballot
-    """What was refused."""
+    """The ballot of the refused message."""
     promised: Ballot
-    """Promised or voted for since; equal to or below `ballot` if a living leader is the reason."""
+    """The sender's promised ballot. If it is not above `ballot`, the sender refused because its leader is alive."""
 
 
 class Decision(_Message, frozen=True, tag=6):
-    """The leader knows everything decided up to `through`; what it proposed in `ballot` is the value."""
+    """All slots up to `through` are decided. Where the leader proposed a batch in `ballot`, that is the decided one."""
 
     ballot: Ballot
     through: int
@@ -142,13 +142,13 @@ class Forward(_Message, frozen=True, tag=7):
 
 
 class ForwardChange(_Message, frozen=True, tag=8):
-    """Asks the leader to order a change, if the leader finds it justified too."""
+    """Asks the leader to propose a configuration change. The leader does so only if it finds the change justified."""
 
     change: Change
 
 
 class Heartbeat(_Message, frozen=True, tag=9):
-    """The leader is alive."""
+    """Sent periodically by the leader to show that it is alive and to announce its decided prefix."""
 
     ballot: Ballot
     decided: int
@@ -157,26 +157,26 @@ class Heartbeat(_Message, frozen=True, tag=9):
 
 
 class HeartbeatAck(_Message, frozen=True, tag=10):
-    """Answers a `Heartbeat`: contact in both directions."""
+    """Answers a `Heartbeat`, which shows the leader that the link works in both directions."""
 
     ballot: Ballot
     beat: int
     first: int
     through: int
-    """As in `Accepted`: repeats what may have been lost."""
+    """`first` and `through` repeat the latest `Accepted`, which may have been lost."""
     decided_durable: int
-    """Highest slot of this configuration up to which the sender would know everything decided after a restart."""
+    """The highest slot of the decided prefix of this configuration that would survive a restart of the sender."""
     configuration_durable: int
-    """The configuration in which the sender would find itself after a restart."""
+    """The configuration in which the sender would restart."""
     decided: int = -1
-    """Highest slot up to which the sender knows everything decided; a leader may be behind its followers."""
+    """The highest slot of the sender's decided prefix. A leader can be behind its followers."""
 
 
 class CatchUp(_Message, frozen=True, tag=11):
-    """A server that lags, or a learner, asks for what it lacks; `configuration` is where it stands."""
+    """A lagging server or a learner requests the decided batches from the position `(configuration, slot)` on."""
 
     slot: int
-    """The first slot that it lacks."""
+    """The first slot that the sender lacks."""
 
 
 class LogPart(_Message, frozen=True, tag=12):
@@ -185,16 +185,16 @@ class LogPart(_Message, frozen=True, tag=12):
     first_slot: int
     batches: tuple[bytes, ...]
     is_last: bool
-    """Whether the sender has nothing further at present."""
+    """Whether these batches reach the current end of the sender's log."""
     leader: MemberId | None
-    """Whom the sender follows: a learner had best ask there, so that the leader knows how far it is."""
+    """The sender's leader. A learner should ask there next, so that the leader knows the learner's position."""
 
 
 class SnapshotPart(_Message, frozen=True, tag=13):
-    """One piece of a snapshot: the order's state at a slot boundary, and the application's state at `sequence`."""
+    """One part of a snapshot, which holds the log state at a slot boundary and the application state at `sequence`."""
 
     snapshot: int
-    """Number given by the sender."""
+    """The id of the snapshot, chosen by the sender."""
     sequence: int
     """The application's state covers everything up to this sequence number."""
     part: int
@@ -204,25 +204,25 @@ class SnapshotPart(_Message, frozen=True, tag=13):
 
 
 class SnapshotPull(_Message, frozen=True, tag=14):
-    """Asks for one more piece of a snapshot."""
+    """Requests one part of a snapshot."""
 
     snapshot: int
     part: int
 
 
 class Superseded(_Message, frozen=True, tag=15):
-    """What you said is about a configuration that has ended; `members` is the sender's present one.
+    """The receiver's message was about a configuration that has ended. `members` is the sender's current one.
 
-    Answers also an `Announce` of an incarnation below the newest one.
+    Also the reply to an `Announce` whose incarnation is older than the latest one of that witness.
     """
 
     members: Configuration
 
 
 class Release(_Message, frozen=True, tag=16):
-    """Every server of `members` has durably left all earlier configurations, and has the slots up to `through`.
+    """Every server of `members` has durably left all earlier configurations and stored the slots up to `through`.
 
-    A witness forgets the former, keeps for ever the number of `members`, and forgets the latter.
+    The witness discards those configurations and slots. It stores `members` permanently; see `witness` for the reason.
     """
 
     members: Configuration
@@ -230,31 +230,31 @@ class Release(_Message, frozen=True, tag=16):
 
 
 class Released(_Message, frozen=True, tag=17):
-    """A witness has durably done as `Release` says."""
+    """A witness confirms that it has durably applied a `Release`."""
 
     through: int
 
 
 class Announce(_Message, frozen=True, tag=18):
-    """A witness says its incarnation: until a configuration names it, and a few times after a start."""
+    """A witness announces its incarnation: until a configuration includes it, and a few times after each restart."""
 
 
 class Starting(_Message, frozen=True, tag=19):
-    """A server of a cell without witnesses starts with its storage intact, and takes no part yet."""
+    """A server of a cell without witnesses has restarted with intact storage and does not take part yet."""
 
     boot: int
-    """Random number of this process."""
+    """A random id of the sender's process."""
     heard: tuple[tuple[int, int], ...]
-    """`(server, boot)` of the processes that it has heard of while starting."""
+    """`(server, boot)` of each process that the sender has heard from while starting."""
 
 
 class Resume(_Message, frozen=True, tag=20):
-    """A server takes part; answers a `Starting`."""
+    """A running server's reply to `Starting`."""
 
     asked_by: int
-    """`boot` of the process that is answered."""
+    """The `boot` id from the `Starting` message."""
     boots: tuple[tuple[int, int], ...]
-    """`(server, boot)` of the processes that take part; one that is not named must rejoin."""
+    """`(server, boot)` of each process that takes part. A process that is not listed must rejoin."""
 
 
 Message = (
@@ -285,12 +285,12 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def encode_message(message: Message) -> bytes:
-    """The bytes of a message."""
+    """Encode a message as MessagePack."""
     return _encoder.encode(message)
 
 
 def decode_message(data: bytes | memoryview) -> Message:
-    """The reverse of `encode_message`.
+    """Decode the result of `encode_message`.
 
     Raises:
         MalformedMessage: `data` is not a message of this protocol.

@@ -1,8 +1,8 @@
-"""A server of the agreement stage: every input comes in here and is passed to the part that it concerns.
+"""The public interface of a Paxos server.
 
-Each public method takes the monotonic time, changes state and returns at once; what is to be done about it comes out
-of `take_output`, which the caller calls after one input or after several that came together: the more, the larger the
-batches.  The caller's order for an output is in `output`.
+Each input method takes the monotonic time, updates the state and returns without blocking. `take_output` returns the
+resulting work. Call it after one input or after several that arrived together; more inputs per call make larger
+batches. `agreement.output` describes the order in which the caller must process an output.
 """
 
 import random
@@ -21,11 +21,11 @@ from agreement.paxos.startup import Start, begin_process_run, check_memory
 
 
 class Node:
-    """One server; see `born`, `recovered` and `without_state` for how to make one."""
+    """One server. Create it with `bootstrap`, `recovered` or `without_state`."""
 
     configuration_type: type[Configuration] = Configuration
     router_type: type[Router] = Router
-    """Replaced only by tests that plant a mistake and look whether it is found."""
+    """Overridden only by tests that plant a bug to check that it is detected."""
 
     def __init__(
         self,
@@ -44,21 +44,21 @@ class Node:
 
         Args:
             identity: this server and its incarnation.
-            settings: times and limits.
-            members: the members that the cell was born with: `f + 1` servers, `f` witnesses or none, in their first
-                incarnation.  The same on every member for ever.
-            storage_content: what `StableStorage.scan(PREFIX, PREFIX_END)` yields.
-            rng: source of election timeouts.
+            settings: timeouts and limits.
+            members: the members at bootstrap, in their first incarnations: `f + 1` servers, and `f` witnesses or none.
+                This must be the same on every member and must never change.
+            storage_content: the result of `StableStorage.scan(PREFIX, PREFIX_END)`.
+            rng: the source of election timeouts and of random ids.
             now_ms: monotonic time.
             admit: applied by the leader to the payload of each entry just before it is proposed.
-            start: how this server comes to its memory.
-            vouched: servers for which the operator vouches that they have stopped for ever; only for a restart.
-                They leave; if no majority is left, what only they and the witnesses had chosen is lost.
+            start: whether the server bootstraps, recovers its persistent state, or starts without state.
+            vouched: on a restart, the servers that the operator has declared permanently stopped. They are removed from
+                the configuration. If no majority remains, whatever only they and the witnesses decided is lost.
 
         Raises:
-            AmnesiaError: `storage_content` does not fit `identity` and `start`.
+            AmnesiaError: `storage_content` does not match `identity` and `start`.
         """
-        assert identity.member.is_server, f"{identity} is no server: use Witness"
+        assert identity.member.is_server, f"{identity} is not a server; use Witness"
         cell = self.configuration_type.first(members)
         stored = check_memory(identity, cell, storage_content, start)
         base = LogState(cell, 0, 0, {}) if stored.base is None else LogState.of_record(stored.base)
@@ -80,9 +80,9 @@ class Node:
         now_ms: int,
         admit: Callable[[bytes], bytes] | None = None,
     ) -> "Node":
-        """A server of a cell that starts for the first time; its first write is the birth record.
+        """Create a server of a new cell. Its first write is the identity record.
 
-        The caller knows that it is the first time.  An empty storage alone does not say so: see `without_state`.
+        The caller must know that the cell is new. Empty storage does not prove that; see `without_state`.
         """
         return cls(identity, settings, members, (), rng, now_ms, admit, start=Start.BOOTSTRAP)
 
@@ -98,14 +98,14 @@ class Node:
         admit: Callable[[bytes], bytes] | None = None,
         vouched: Iterable[int] = (),
     ) -> "Node":
-        """A server that restarts with its complete memory.
+        """Create a server that restarts with its complete persistent state.
 
-        It delivers again everything above its base (the last `compact`) that it knows to be decided.  Without
-        witnesses it takes no part until all servers of its configuration, but for those `vouched` for, have started
-        (`role` is then no longer `STARTING`), or tells with `RejoinNeeded` or `Removed` that they went on without it.
+        It redelivers every entry above its base (the last `compact`) that it knows to be decided. In a cell without
+        witnesses, its `role` stays `STARTING` until all servers of its configuration, except the `vouched` ones, have
+        started. If they continued without it, it reports `RejoinNeeded` or `Removed` instead.
 
         Raises:
-            AmnesiaError: the storage is not the complete memory of `identity`.
+            AmnesiaError: the storage does not hold the complete persistent state of `identity`.
         """
         return cls(
             identity, settings, members, storage_content, rng, now_ms, admit, start=Start.RECOVERED, vouched=vouched
@@ -121,47 +121,49 @@ class Node:
         now_ms: int,
         admit: Callable[[bytes], bytes] | None = None,
     ) -> "Node":
-        """A server without memory: a learner, until a `ServerJoined` names its new incarnation.
+        """Create a server that has no persistent state. It is a learner until a `ServerJoined` adds its incarnation.
 
-        The incarnation must be one that this server has never used: the clock in microseconds will do.  The first
-        write erases whatever the storage holds.
+        The incarnation must be one that this server has never used, such as the wall clock in microseconds. The first
+        write erases all agreement records in the storage.
         """
         return cls(identity, settings, members, (), rng, now_ms, admit, start=Start.WITHOUT_STATE)
 
     # --- inputs ------------------------------------------------------------------------------------------------
 
     def propose(self, payload: bytes, now_ms: int) -> int:
-        """Have `payload` ordered; the number of the entry, which this server will deliver unless it is removed first.
+        """Submit `payload` for ordering and return its entry number.
+
+        This server will deliver the entry unless it is removed from the configuration first.
 
         Raises:
-            EntryTooLarge, NotAMember, ProposalQueueFull: the entry was surely not ordered.
+            EntryTooLarge, NotAMember, ProposalQueueFull: the entry was not submitted and will not be ordered.
         """
         self._context.now_ms = now_ms
         return self._router.origin.propose(payload)
 
     def propose_change(self, change: Change, now_ms: int) -> None:
-        """Have the configuration changed, as soon as the leader finds it justified.
+        """Request a configuration change, which the leader proposes as soon as it finds it justified.
 
-        A `ServerLeft` with `fenced = True` is a promise that the server has stopped for ever.  A `ServerJoined` waits
-        until the joiner is nearly as far as the leader.  An impossible change gives the event `ChangeRefused`.
-        That another server leaves without a fence is asked for in the present configuration only: ask again in the next
-        one, if it is still wanted.
+        With `ServerLeft(fenced=True)`, the caller guarantees that the server has stopped permanently. A `ServerJoined`
+        waits until the joining server has almost caught up with the leader. An impossible change produces the event
+        `ChangeRefused`. A request to remove another server that is not fenced applies only to the current
+        configuration; repeat it in the next one if it is still wanted.
         """
         self._context.now_ms = now_ms
         self._router.changing.want(change)
         self._router.settle()
 
     def receive(self, sender: MemberId, message: Message, now_ms: int) -> None:
-        """A message of another member arrived; the transport vouches for `sender`.
+        """Handle a message from another member. The transport must have authenticated `sender`.
 
         Raises:
-            MalformedMessage: a batch in the message cannot be read; nothing was changed.
+            MalformedMessage: a batch in the message cannot be decoded. No state was changed.
         """
         self._context.now_ms = now_ms
         self._router.receive(sender, message)
 
     def on_timer(self, now_ms: int) -> None:
-        """The time `next_timer_ms` has come, or may have."""
+        """Run the timers that are due. Calling this before `next_timer_ms` is harmless."""
         context = self._context
         due_ms = self._router.next_timer_ms
         context.now_ms = now_ms
@@ -169,33 +171,36 @@ class Node:
         self._router.on_timer(is_late)
 
     def on_persisted(self, token: int, now_ms: int) -> None:
-        """All writes up to the output with this token are durable."""
+        """Report that all writes up to the output with this token are durable."""
         self._context.now_ms = now_ms
         self._context.outbox.persisted(token)
         self._router.settle()
 
     def compact(self, sequence: int) -> None:
-        """The application holds a durable state that covers everything up to `sequence`: forget the log below it.
+        """Discard the stored log up to `sequence`, which the application's durable state must cover.
 
-        After a restart the order is delivered again from at most `sequence + 1` on.
+        After a restart, redelivery starts at `sequence + 1` or earlier.
         """
         self._router.serving.compact(sequence)
 
     def provide_snapshot(self, member: MemberId, sequence: int, application: bytes, now_ms: int) -> None:
-        """Answer to `SnapshotWanted`: the application's state after everything up to `sequence`.
+        """Answer `SnapshotWanted` with the application's state after all entries up to `sequence`.
 
-        After a restart that may be above `delivered_sequence`.  If it is too old by now, `SnapshotWanted` comes again.
+        After a restart, `sequence` may be above `delivered_sequence`. If the state is already too old, `SnapshotWanted`
+        is reported again.
         """
         self._context.now_ms = now_ms
         self._router.serving.provide(member, sequence, application)
 
     def take_output(self) -> Output:
-        """What is to be done now; empty after a second call without an input between."""
+        """Return the pending writes, messages, deliveries and events. A second call without new input returns
+        nothing.
+        """
         self._router.flush()
         return self._context.outbox.take()
 
     def next_timer_ms(self) -> int | None:
-        """When `on_timer` wants to be called, as monotonic time; None for never."""
+        """Return the monotonic time at which to call `on_timer`, or None if no timer is pending."""
         return self._router.next_timer_ms
 
     # --- observation -------------------------------------------------------------------------------------------
@@ -207,55 +212,56 @@ class Node:
 
     @property
     def role(self) -> Role:
-        """What this server does at present."""
+        """The current Paxos role of this server."""
         return self._context.role
 
     @property
     def is_leader(self) -> bool:
-        """Whether this server leads, as far as it knows."""
+        """Whether this server believes that it is the leader."""
         return self._context.role is Role.LEADER
 
     @property
     def leader(self) -> MemberId | None:
-        """Whom this server follows (itself, if it leads)."""
+        """The leader that this server follows, itself if it is the leader, or None."""
         return self._context.leader
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether nothing was ordered through this server for so long that those who were silent should have left.
+        """Whether this server has had no quorum (as leader) or no leader (otherwise) for twice `crash_timeout_ms`.
 
-        `leader` does not tell: a leader without a quorum goes on asking for one, and so does who follows it.
+        By then the silent servers would have been removed if that were possible. `leader` does not show this condition:
+        a leader without a quorum keeps trying, and its followers keep following it.
         """
         return self._router.is_cut_off
 
     @property
     def leader_ballot(self) -> Ballot | None:
-        """The ballot in which `leader` leads."""
+        """The ballot of `leader`."""
         return self._context.leader_ballot
 
     @property
     def is_member(self) -> bool:
-        """Whether this incarnation is in the present configuration."""
+        """Whether this incarnation is in the current configuration."""
         return self._context.is_member
 
     @property
     def is_removed(self) -> bool:
-        """Whether a later configuration does not name this incarnation any more."""
+        """Whether a later configuration has removed this incarnation."""
         return self._context.is_removed
 
     @property
     def configuration(self) -> Configuration:
-        """The configuration that the order has reached here."""
+        """The configuration that this server's log has reached."""
         return self._context.configuration
 
     @property
     def history_bytes(self) -> int:
-        """What the decided batches kept in memory for others cost."""
+        """The memory used by the decided batches that are kept for lagging servers."""
         return self._context.log.history_bytes
 
     @property
     def decided_bytes(self) -> int:
-        """Bytes of all batches that this process has decided, or found decided in its storage; only ever grows."""
+        """Total size of the batches that this process has learned or replayed from storage. Never decreases."""
         return self._context.log.decided_bytes
 
     @property
@@ -265,7 +271,7 @@ class Node:
 
     @property
     def undelivered_count(self) -> int:
-        """Own entries that await their delivery."""
+        """The number of entries submitted here that have not been delivered yet."""
         return self._router.origin.waiting_count
 
     # Aliases for release 0.1.0.

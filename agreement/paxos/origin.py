@@ -1,7 +1,7 @@
-"""Own entries, from `propose` until this server delivers them.
+"""Tracks the entries submitted on this server, from `propose` until this server delivers them.
 
-Source: design "Agreement stage", A2: "an origin forwards again, to every new leader, until it delivers its entry
-itself".
+The origin forwards each entry to every new leader until it has delivered the entry itself, so a leader change loses
+none. `log.fold` drops the duplicates that this causes. See docs/protocol.md, A2: at most once.
 """
 
 from collections import deque
@@ -13,53 +13,58 @@ from agreement.paxos.context import Context, Role
 from agreement.paxos.messages import Forward
 
 ENTRY_OVERHEAD_BYTES = 32
-"""Of one entry in a message, at most."""
+"""The maximum encoding overhead of one entry in a message."""
 TIMEOUT_MS_MAX = 4_000
-"""Each time that everything is said again in vain the next time comes twice as late, up to here: whoever is slow, as a
-disk that stands still, must not be sent all of it four times a second."""
+"""The upper limit of the resend timeout, which doubles after each resend that brings no delivery.
+
+Without the backoff, a slow leader, such as one with a stalled disk, would receive all entries four times a second.
+"""
 
 
 class Origin:
-    """Numbers own entries, forwards them to the leader, and again to the next one."""
+    """Numbers this server's entries and forwards them to the current leader."""
 
     def __init__(self, context: Context, life: int, life_token: int) -> None:
-        """`life`: restarts so far with intact storage; entries leave when `life_token` is durable.
+        """`life` counts the restarts with intact storage, and forms the upper bits of the entry numbers.
 
-        Before that a crash could make the next life use the same numbers for other entries.
+        No entry is forwarded until the write of that count (`life_token`) is durable. After a crash before that point,
+        the next process run would use the same numbers for different entries.
         """
         self._context = context
         self._next_number = first_number(life)
-        self._life_token = life_token
+        self._identity_token = life_token
         self._entries: deque[Entry] = deque()
-        """Not delivered yet, by number."""
+        """The entries that have not been delivered yet, in order of their numbers."""
         self._bytes = 0
         self._forwarded = 0
-        """How many of `_entries`, from the oldest, the leader of `_forwarded_in` was sent."""
+        """How many of `_entries`, counted from the oldest, were sent to the leader of `_forwarded_in`."""
         self._forwarded_in: tuple[int, Ballot | None] = (0, None)
         """Configuration and ballot of that leader."""
         self._moved_ms = context.now_ms
-        """Since when nothing has come of what was forwarded: its first message, or the newest own entry delivered."""
-        self._patience_ms = context.settings.resend_ms
+        """The start of the resend timeout: when the oldest entry was forwarded, or an own entry was last delivered."""
+        self._timeout_ms = context.settings.resend_ms
 
     @property
     def waiting_count(self) -> int:
-        """Own entries that are not delivered yet."""
+        """The number of entries submitted here that have not been delivered yet."""
         return len(self._entries)
 
     def propose(self, payload: bytes) -> int:
-        """Take an entry; its number.
+        """Queue an entry for forwarding and return its number.
 
         Raises:
-            EntryTooLarge, NotAMember, ProposalQueueFull: see there.
+            EntryTooLarge, NotAMember, ProposalQueueFull: the entry was not queued.
         """
         context = self._context
         settings = context.settings
         if not context.is_member:
             raise NotAMember(f"{context.identity} is not in configuration {context.number}")
         if len(payload) > settings.entry_bytes_max:
-            raise EntryTooLarge(f"an entry of {len(payload)} bytes exceeds {settings.entry_bytes_max}")
+            raise EntryTooLarge(f"an entry of {len(payload)} bytes exceeds the limit of {settings.entry_bytes_max}")
         if len(self._entries) >= settings.own_entries_max or self._bytes + len(payload) > settings.own_bytes_max:
-            raise ProposalQueueFull(f"{len(self._entries)} entries, {self._bytes} bytes await their delivery")
+            raise ProposalQueueFull(
+                f"the proposal queue is full: {len(self._entries)} entries with {self._bytes} bytes await delivery"
+            )
         number = self._next_number
         self._next_number += 1
         self._entries.append(Entry(context.own.number, context.identity.incarnation, number, payload))
@@ -67,7 +72,7 @@ class Origin:
         return number
 
     def forget_delivered(self, last: int) -> None:
-        """Everything up to the number `last` was delivered."""
+        """Drop the entries up to number `last`, which have been delivered."""
         entries = self._entries
         if not entries or entries[0].number > last:
             return
@@ -76,30 +81,32 @@ class Origin:
             self._forwarded -= 1
         self._forwarded = max(0, self._forwarded)
         self._moved_ms = self._context.now_ms
-        self._patience_ms = self._context.settings.resend_ms
+        self._timeout_ms = self._context.settings.resend_ms
 
     def forget_all(self) -> None:
-        """This incarnation is gone: nothing of it will be delivered any more."""
+        """Drop all entries, because this incarnation was removed and none of them will be delivered."""
         self._entries.clear()
         self._bytes = self._forwarded = 0
 
     def start_over(self) -> None:
-        """Forward everything again."""
+        """Make the next `flush` forward all undelivered entries again."""
         self._forwarded = 0
 
     def flush(self) -> None:
-        """Hand new entries to the leader; to another leader, or to one that began anew, all of them."""
+        """Forward new entries to the leader. After a change of ballot or configuration, forward all undelivered
+        ones.
+        """
         context = self._context
         leadership = (context.number, context.leader_ballot)
         if leadership != self._forwarded_in:
             self._forwarded_in = leadership
             self._forwarded = 0
-            self._patience_ms = context.settings.resend_ms
-        if self._forwarded >= len(self._entries) or not context.outbox.is_durable(self._life_token):
+            self._timeout_ms = context.settings.resend_ms
+        if self._forwarded >= len(self._entries) or not context.outbox.is_durable(self._identity_token):
             return
         if not self._forwarded:
-            # Not with every later entry: under load a lost one would never be missed, and the leader holds back all
-            # that come behind it.
+            # Later entries must not restart the timeout. Under load it would never expire, so a lost entry would never
+            # be resent, and the leader would hold back all entries that follow it.
             self._moved_ms = context.now_ms
         if context.proposer is not None:
             context.proposer.add(self._unforwarded())
@@ -134,11 +141,11 @@ class Origin:
 
     @property
     def next_timer_ms(self) -> int | None:
-        """When `on_timer` has something to do."""
-        return self._moved_ms + self._patience_ms if self._forwarded else None
+        """When `on_timer` is next due, or None."""
+        return self._moved_ms + self._timeout_ms if self._forwarded else None
 
     def on_timer(self) -> None:
-        """No own entry was delivered for a while: a connection may have lost them, or the leader may be new."""
-        if self._forwarded and self._context.now_ms - self._moved_ms >= self._patience_ms:
+        """Resend all entries if none was delivered in time. A connection or a leader change may have lost them."""
+        if self._forwarded and self._context.now_ms - self._moved_ms >= self._timeout_ms:
             self.start_over()
-            self._patience_ms = min(2 * self._patience_ms, TIMEOUT_MS_MAX)
+            self._timeout_ms = min(2 * self._timeout_ms, TIMEOUT_MS_MAX)

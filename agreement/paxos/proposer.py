@@ -1,7 +1,9 @@
-"""What a leader proposes: entries in the order of their numbers, batches cut by size, few slots in flight.
+"""The proposer's state: the promises of phase 1 (`Campaign`) and the proposals of phase 2 (`Proposer`).
 
-Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 (phase 1 and 2) and 3 (gaps filled with no-ops);
-design "Agreement stage", A2.
+The leader proposes each origin's entries in the order of their numbers, in batches of limited size, with a limited
+number of slots in flight. See docs/protocol.md, A2: at most once.
+
+Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 (phases 1 and 2) and 3 (gaps are filled with no-ops).
 """
 
 from collections import deque
@@ -26,7 +28,7 @@ class Proposal(NamedTuple):
 
 
 class _Pieces:
-    """The pieces of one member's promise that have arrived."""
+    """The parts of one member's promise that have arrived."""
 
     def __init__(self, decided: int, parts: int) -> None:
         self.decided = decided
@@ -44,17 +46,17 @@ class Campaign:
     def __init__(self, ballot: Ballot, first_slot: int, started_ms: int) -> None:
         self.ballot = ballot
         self.first_slot = first_slot
-        """Votes are asked for from here on, whatever the candidate learns meanwhile.
+        """The first slot for which votes are requested. It stays fixed even if the candidate learns more slots.
 
-        Else a piece of one answer and the rest of another, which is cut elsewhere, could pass for one promise and lack
-        the slots between: what was decided there would be decided again.
+        Otherwise two answers of one acceptor could be split at different slots, and parts of both could pass for one
+        complete promise that omits the slots in between. The candidate could then overwrite a decided slot.
         """
         self.started_ms = started_ms
         self.asked_ms = started_ms
         self._promises: dict[MemberId, _Pieces] = {}
 
     def record_promise(self, member: MemberId, promise: Promise) -> None:
-        """Keep a piece; pieces of a promise said again with another `decided` replace the former ones."""
+        """Store one part of a promise. A part with a different `decided` or `parts` discards the earlier parts."""
         pieces = self._promises.get(member)
         if pieces is None or (pieces.decided, pieces.parts) != (promise.decided, promise.parts):
             pieces = self._promises[member] = _Pieces(promise.decided, promise.parts)
@@ -67,17 +69,20 @@ class Campaign:
 
     @property
     def decided(self) -> tuple[int, MemberId | None]:
-        """The highest slot up to which a promising member knows everything decided, and that member.
+        """The highest decided prefix that a complete promise reports, and the member that reported it.
 
-        That member reported no votes up to there, so the candidate must have those slots before it proposes.
+        That member reported no votes for those slots, so the candidate must learn them before it proposes anything.
         """
         known = [(pieces.decided, member) for member, pieces in self._promises.items() if pieces.is_complete]
         return max(known, default=(-1, None))
 
     def proposals(self, first_slot: int) -> list[Proposal]:
-        """What must be proposed from `first_slot` on: per slot the batch of the highest ballot, or an empty one.
+        """Return the proposals that the new leader must make, from `first_slot` on.
 
-        Ends at the first change, since everything above it is void.
+        Each slot gets the batch of the highest-ballot vote reported for it. If a batch was decided in that slot, this
+        is that batch: a member of the deciding quorum is among those that promised, and by induction every higher
+        ballot proposed the same batch (Lamport's P2c). A slot without a reported vote cannot have been decided, and
+        gets an empty batch. The list ends at the first change, because slots above a change are ignored.
         """
         newest: dict[int, VoteReport] = {}
         for pieces in self._promises.values():
@@ -103,7 +108,7 @@ def _keep_newest(newest: dict[int, VoteReport], parts: Iterable[tuple[VoteReport
 
 
 class Proposer:
-    """Phase 2 of one ballot: what waits, and what is in flight."""
+    """Phase 2 of one ballot: the entries that wait for a slot, and the proposals in flight."""
 
     def __init__(
         self,
@@ -113,13 +118,13 @@ class Proposer:
         settings: AgreementSettings,
         admit: Callable[[bytes], bytes] | None,
     ) -> None:
-        """Begin after phase 1, which demands the proposals `inherited`."""
+        """Start phase 2 with the proposals `inherited` from phase 1."""
         self.ballot = ballot
         self.first = state.next_slot
         self.next_slot = state.next_slot + len(inherited)
         self.in_flight: dict[int, Proposal] = {proposal.slot: proposal for proposal in inherited}
         self.change: Change | None = inherited[-1].batch.change if inherited else None
-        """The change that ends this configuration, once proposed: nothing is proposed above it."""
+        """The change that ends this configuration, once it is proposed. No slot above it is proposed."""
         self._settings = settings
         self._admit = admit
         self._waiting: deque[Entry] = deque()
@@ -129,13 +134,13 @@ class Proposer:
 
     @property
     def waiting_count(self) -> int:
-        """Entries that wait for a slot."""
+        """The number of entries that wait for a slot."""
         return len(self._waiting)
 
     def add(self, entries: Iterable[Entry]) -> None:
-        """Take entries of one or more origins: the next number waits for a slot, an early one for its predecessor.
+        """Queue entries from any origins. An entry that arrives before its predecessor is held back until then.
 
-        A duplicate, or an entry of a server that is not in the configuration, is dropped.
+        Duplicates, and entries from an incarnation that is not in the configuration, are dropped.
         """
         last_numbers, incarnations, waiting = self._last_numbers, self._incarnations, self._waiting
         for entry in entries:
@@ -167,13 +172,13 @@ class Proposer:
             del self._early[server]
 
     def propose_change(self, change: Change) -> Proposal:
-        """End the configuration: a slot for `change` alone, above everything proposed so far."""
-        assert self.change is None, "a configuration ends once"
+        """Return a proposal with only `change`, in the next free slot. It ends the configuration."""
+        assert self.change is None, "only one change may be proposed per configuration"
         self.change = change
         return self._propose(Batch((), change))
 
     def next_proposal(self) -> Proposal | None:
-        """A batch of what waits, if a slot is free."""
+        """Return a proposal with the next batch of waiting entries, or None if nothing can be proposed now."""
         if not self._waiting or self.change is not None or len(self.in_flight) >= self._settings.slots_in_flight_max:
             return None
         return self._propose(Batch(self._cut()))
@@ -198,7 +203,7 @@ class Proposer:
         return tuple([_admitted(entry, self._admit) for entry in entries])
 
     def forget_through(self, slot: int) -> None:
-        """Everything up to `slot` is decided."""
+        """Drop the proposals up to `slot`, which are decided."""
         for decided in [known for known in self.in_flight if known <= slot]:
             del self.in_flight[decided]
 
@@ -209,7 +214,7 @@ def _admitted(entry: Entry, admit: Callable[[bytes], bytes]) -> Entry:
 
 
 def _last_numbers(state: LogState, inherited: list[Proposal]) -> dict[int, int]:
-    """Per origin the last number that is delivered once everything inherited is."""
+    """Return the last entry number of each origin that is delivered once all inherited proposals are decided."""
     for proposal in inherited:
         if proposal.batch.change is None:
             state, _ = fold(state, proposal.batch)

@@ -1,6 +1,9 @@
-"""Changes of the configuration: who wants them, and whether the leader finds them justified.
+"""Configuration changes: tracks the requests, and decides on the leader whether a change is justified.
 
-Source: design "Agreement stage", Declaring a crash, Identity; Lamport and Massa, "Cheap Paxos" (2004), section 4.
+A change is decided in a slot like any other batch, and ends the log of its configuration. The next configuration starts
+its own log with its own phase 1.
+
+Source: Lamport and Massa, "Cheap Paxos" (2004), section 4.
 """
 
 from collections.abc import Callable
@@ -18,7 +21,7 @@ from agreement.paxos.messages import ForwardChange
 class _Wanted(NamedTuple):
     change: Change
     incarnation: int
-    """The one that the configuration named for this member when the change was asked for."""
+    """The member's latest incarnation when the change was requested."""
 
 
 class _Learner(NamedTuple):
@@ -36,10 +39,10 @@ def _subject(change: Change) -> MemberId:
 
 
 class Changing:
-    """Keeps every change asked for until it is ordered or has become impossible."""
+    """Keeps each requested change until it is decided or has become impossible."""
 
     def __init__(self, context: Context, leading: Leading, on_fewer_needed: Callable[[], None]) -> None:
-        """`on_fewer_needed()`: votes and promises that were too few may be enough now."""
+        """`on_fewer_needed` is called when the quorum shrinks, so that votes and promises can be counted again."""
         self._context = context
         self._on_fewer_needed = on_fewer_needed
         self._leading = leading
@@ -47,15 +50,18 @@ class Changing:
         self._learners: dict[MemberId, _Learner] = {}
         self._asked_ms = context.now_ms
         self._is_silence_known = False
-        """Whether this leader has just looked at its clocks.  At any other moment it may have stood still itself, and
-        the others seem silent though they are not: see `after_pause`."""
+        """Whether the leader's timer has just run, so that its silence measurements can be trusted.
+
+        At any other time the leader itself may have been paused, which makes healthy servers appear silent. Only the
+        timer detects such a pause; see `Leading.after_pause`.
+        """
         self._looked_ms = 0
-        """When it did."""
+        """When the leader's timer last ran."""
         self._refused: Identity | None = None
-        """The last witness that came with an incarnation that is too old."""
+        """The last witness that announced an outdated incarnation, so that the refusal is reported only once."""
 
     def want(self, change: Change) -> None:
-        """Ask for `change` until it is ordered; an impossible one is refused with an event."""
+        """Request `change` until it is decided. If it is impossible, report `ChangeRefused`."""
         context = self._context
         objection = context.configuration.objection(change)
         if objection is not None:
@@ -65,10 +71,10 @@ class Changing:
         self._ask()
 
     def on_forward(self, message: ForwardChange) -> None:
-        """Another server asks.
+        """Handle a change that another server requests.
 
-        Without witnesses nobody's word counts for a fence but the own caller's: a message may be older than the start
-        of the process that it says has ended, and that process may take part.
+        In a cell without witnesses, only the local caller may declare a server fenced, because that shrinks the quorum.
+        A delayed message could be older than the server's current process, which may be taking part.
         """
         is_fence = isinstance(message.change, ServerLeft) and message.change.fenced
         if is_fence and not self._context.configuration.witnesses:
@@ -84,7 +90,7 @@ class Changing:
         self._count_without(change)
 
     def _count_without(self, change: Change) -> None:
-        """Without witnesses a server that has surely stopped need not vote for its own departure."""
+        """In a cell without witnesses, exclude a fenced server from the quorum. It cannot vote for its own removal."""
         context = self._context
         if not isinstance(change, ServerLeft) or not change.fenced or context.configuration.witnesses:
             return
@@ -95,9 +101,10 @@ class Changing:
             self._on_fewer_needed()
 
     def note_learner(self, identity: Identity, position: tuple[int, int]) -> None:
-        """A server that is in no configuration says how far it is; one that is in it cannot be another incarnation.
+        """Record the position of a learner. If an older incarnation of it is still a member, request its removal.
 
-        The latter is proof that the former process has ended: only one has the member's keys and directory.
+        The old incarnation counts as fenced. Only one process at a time has a member's keys and directory, so a new
+        incarnation proves that the previous process has exited.
         """
         context = self._context
         member, incarnation = identity
@@ -113,7 +120,10 @@ class Changing:
             self._keep(left)
 
     def on_announce(self, identity: Identity) -> bool:
-        """A witness that lost its memory asks to be named again; whether it is, or may be, under this incarnation."""
+        """Handle a witness's `Announce`: if its incarnation is new, request a `WitnessReplaced`.
+
+        Return False if the incarnation is outdated, so that no configuration can ever include it.
+        """
         context = self._context
         replaced = WitnessReplaced(identity.member.number, identity.incarnation)
         objection = context.configuration.objection(replaced)
@@ -127,7 +137,7 @@ class Changing:
         return False
 
     def enter_configuration(self) -> None:
-        """Drop what has been ordered, has become impossible, or has to be thought over."""
+        """Drop the requests that were decided, have become impossible, or must be reconsidered by the caller."""
         configuration = self._context.configuration
         for key, wanted in list(self._wanted.items()):
             is_stale = configuration.latest_incarnation(key[1]) != wanted.incarnation
@@ -135,24 +145,24 @@ class Changing:
             if is_stale or self._is_reopened(wanted.change) or objection is not None:
                 del self._wanted[key]
                 if objection == LAST_SERVER:
-                    # It could leave when that was asked for: whoever relies on it has to hear that it stays.
+                    # The request was valid when it was made, so tell the caller that the server stays.
                     self._context.outbox.report(ChangeRefused(wanted.change, objection))
             else:
                 self._count_without(wanted.change)
 
     def _is_reopened(self, change: Change) -> bool:
-        """Whether what was just ordered may speak against `change`, which its caller then has to ask for again.
+        """Return whether a new configuration cancels the request for `change`, so that the caller must repeat it.
 
-        A living server was to leave because the others could do without it; that was before another one left.  A wish
-        of its own stays.
+        This applies to the removal of another server that is not fenced. The caller judged that the cell could do
+        without that server, but another server may have left since. A server's own request to leave stays.
         """
         return isinstance(change, ServerLeft) and not change.fenced and _subject(change) != self._context.own
 
     def flush(self) -> None:
-        """As leader, order one justified change; it ends the configuration."""
+        """On the leader, propose one justified change, if there is one."""
         context = self._context
         if context.now_ms - self._looked_ms >= context.settings.heartbeat_ms:
-            self._is_silence_known = False  # it stood still behind that look
+            self._is_silence_known = False  # the process may have been paused since the timer ran
         proposer = context.proposer
         if proposer is None or proposer.change is not None or not (self._wanted or self._is_silence_known):
             return
@@ -165,12 +175,12 @@ class Changing:
         for wanted in self._wanted.values():
             if self._is_justified(wanted.change):
                 return wanted.change
-        # Not kept among those wanted: a server that comes back in time is welcome.
+        # This removal is not stored as a request, so a server that answers again in time stays a member.
         crashed = self._leading.crashed_server() if self._is_silence_known else None
         return None if crashed is None else ServerLeft(crashed.number, fenced=False)
 
     def _is_justified(self, change: Change) -> bool:
-        """Whether the next configuration can go on from the first moment."""
+        """Return whether the configuration that results from `change` could make progress immediately."""
         match change:
             case ServerJoined():
                 return self._is_near(change)
@@ -180,16 +190,19 @@ class Changing:
                 return True
 
     def _is_dispensable(self, server: MemberId) -> bool:
-        """A server that could stay may leave only while all others answer.
+        """Return whether a server that is not fenced may leave: it has timed out, or all other servers are answering.
 
-        With one of them down as well the next configuration would begin with a fault that it does not tolerate.
+        If a healthy server left while another one is down, the next configuration could start with a fault that it does
+        not tolerate.
         """
         if self._is_silence_known and server in self._leading.silent_servers(self._context.settings.crash_timeout_ms):
             return True
         return set(self._context.peers) <= self._leading.answering_servers() | {server}
 
     def _is_near(self, joined: ServerJoined) -> bool:
-        """A joiner must be alive and nearly as far as the leader; else its configuration would wait for it."""
+        """Return whether the joining server is alive and has almost caught up, so that the cell need not wait
+        for it.
+        """
         context = self._context
         learner = self._learners.get(MemberId.server(joined.server))
         if learner is None or learner.incarnation != joined.incarnation:
@@ -201,13 +214,15 @@ class Changing:
 
     @property
     def next_timer_ms(self) -> int | None:
-        """When `on_timer` has something to do; a leader looks at each of its heartbeats."""
+        """When `on_timer` is next due, or None. The leader needs no timer here, because it checks at every
+        heartbeat.
+        """
         if not self._wanted or self._context.role is Role.LEADER:
             return None
         return self._asked_ms + self._context.settings.resend_ms
 
     def on_timer(self) -> None:
-        """Look for crashed servers as leader; ask the leader again."""
+        """On the leader, allow the next `flush` to check for crashed servers. Elsewhere, resend the requests."""
         context = self._context
         if context.role is Role.LEADER:
             self._is_silence_known, self._looked_ms = True, context.now_ms

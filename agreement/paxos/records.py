@@ -1,11 +1,11 @@
-"""Durable records: keys and values in `StableStorage`, all under the prefix `a/`.
+"""The storage format: the keys and values in `StableStorage`, all under the prefix `a/`.
 
-A record of a slot holds the newest vote, or the decided batch if it was learned otherwise, and how far the member knew
-everything decided when it was written.  That costs no write of its own, and after a restart tells which records hold
-decided batches: every slot up to the highest such number.
+The record of a slot holds the member's newest vote, or the decided batch if that was learned from another server. It
+also holds the end of the member's decided prefix at the time of writing, so a decision needs no extra write. After a
+restart, the highest such number shows which records hold decided batches.
 
-Source: Lamport, "Paxos Made Simple" (2001), section 2.4 ("an acceptor … records its intended response in stable
-storage before actually sending the response").
+Source: Lamport, "Paxos Made Simple" (2001), section 2.4 ("an acceptor … records its intended response in stable storage
+        before actually sending the response").
 """
 
 import struct
@@ -41,16 +41,16 @@ class _Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 class IdentityRecord(_Record, frozen=True):
-    """The birth record: who wrote this storage."""
+    """The member and incarnation that own this storage."""
 
     member: MemberId
     incarnation: int
     life: int
-    """Restarts with this storage intact."""
+    """The number of restarts with this storage intact."""
 
 
 class BaseRecord(_Record, frozen=True):
-    """The order up to a slot boundary, in place of the log below it."""
+    """The log state at a slot boundary. It replaces all records below that boundary."""
 
     configuration: Configuration
     next_slot: int
@@ -61,12 +61,12 @@ class BaseRecord(_Record, frozen=True):
 
 
 class SlotRecord(_Record, frozen=True):
-    """What a member knows about one slot."""
+    """A member's vote for one slot, or the slot's decided batch."""
 
     ballot: Ballot | None
-    """Of the vote; None if the batch is known to be decided."""
+    """The ballot of the vote, or None if the batch was learned as decided."""
     decided: int
-    """Highest slot up to which the writer knew everything decided."""
+    """The highest slot of the writer's decided prefix when the record was written."""
     batch: bytes
 
 
@@ -80,66 +80,67 @@ def _configuration_key(prefix: bytes, configuration: int) -> bytes:
 
 
 def put_identity(identity: Identity, life: int) -> Write:
-    """The birth record, rewritten at each restart."""
+    """Store the identity record. It is rewritten at each restart."""
     return Put(_IDENTITY_KEY, _encode(IdentityRecord(identity.member, identity.incarnation, life)))
 
 
 def put_base(base: BaseRecord) -> Write:
-    """The state that the log continues."""
+    """Store the state from which a restart replays the log."""
     return Put(_BASE_KEY, _encode(base))
 
 
 def put_promise(configuration: int, ballot: Ballot) -> Write:
-    """The highest ballot promised in a configuration."""
+    """Store the highest ballot promised in a configuration."""
     return Put(_configuration_key(_PROMISE, configuration), _encode(ballot))
 
 
 def put_slot(configuration: int, slot: int, ballot: Ballot | None, decided: int, batch: bytes) -> Write:
-    """A vote (`ballot`), or a batch known to be decided (None)."""
+    """Store a vote in `ballot`, or a decided batch if `ballot` is None."""
     return Put(_SLOT + _POSITION.pack(configuration, slot), _encode(SlotRecord(ballot, decided, batch)))
 
 
 def put_end(configuration: int, slot: int) -> Write:
-    """The log of a configuration ended with this slot, which holds its change."""
+    """Store that the log of a configuration ended with the change in `slot`."""
     return Put(_configuration_key(_END, configuration), _encode(slot))
 
 
 def put_lowest(members: Configuration) -> Write:
-    """A witness answers nothing about configurations before this one, for ever."""
+    """Store that this witness must never again promise or vote in a configuration before `members`."""
     return Put(_LOWEST_KEY, _encode(members))
 
 
 def put_floor(configuration: int, slot: int) -> Write:
-    """A witness has forgotten the slots up to this one: every server has them."""
+    """Store that this witness has discarded the slots up to `slot`, which every server has."""
     return Put(_configuration_key(_FLOOR, configuration), _encode(slot))
 
 
 def put_gap(position: tuple[int, int]) -> Write:
-    """A snapshot took the log beyond `position` (a `(configuration, slot)`), and is not durable yet.
+    """Store that a snapshot that is not yet durable has moved the log beyond `position`, a `(configuration, slot)`.
 
-    Records from there up to the snapshot are votes, not known to be decided, whatever later records say.
+    The records from `position` up to the snapshot are only votes, and may differ from the decided batches. A restart
+    must not deliver them, even though later records mark their slots as decided.
     """
     return Put(_GAP_KEY, _encode(position))
 
 
 def delete_gap() -> Write:
-    """The snapshot is durable, and the base is beyond the gap."""
+    """Delete the gap record, once the snapshot is durable and the base is beyond the gap."""
     return DeleteRange(_GAP_KEY, _GAP_KEY + b"\0")
 
 
 def discard_slots(configuration: int, before: int) -> Write:
-    """The slots of one configuration below `before` are of no use any more; the base or the floor is above them."""
+    """Discard the slots of one configuration below `before`. The stored base or floor must be above them."""
     return Discard(_SLOT + _POSITION.pack(configuration, 0), _SLOT + _POSITION.pack(configuration, before))
 
 
 def discard_configurations(before: int) -> list[Write]:
-    """All that is about configurations below `before` is of no use any more; the base or the lowest one says so."""
+    """Discard all records of the configurations below `before`, as the stored base or lowest configuration allows."""
     end = _CONFIGURATION.pack(before)
     return [Discard(prefix, prefix + end) for prefix in (_PROMISE, _SLOT, _END, _FLOOR)]
 
 
 def delete_from(configuration: int, slot: int) -> list[Write]:
-    """Forget this slot and all that follows it, in this configuration and in later ones."""
+    """Delete this slot and everything after it, in this configuration and in later ones."""
     last = b"\xff"
     return [
         DeleteRange(_SLOT + _POSITION.pack(configuration, slot), _SLOT + last),
@@ -149,13 +150,13 @@ def delete_from(configuration: int, slot: int) -> list[Write]:
 
 
 def delete_everything() -> Write:
-    """Forget all that this package has stored."""
+    """Delete all records of this package."""
     return DeleteRange(PREFIX, PREFIX_END)
 
 
 @dataclass(slots=True)
 class StoredConfiguration:
-    """What was stored about one configuration."""
+    """The stored records of one configuration."""
 
     promised: Ballot = NO_BALLOT
     slots: dict[int, SlotRecord] = field(default_factory=dict)
@@ -164,54 +165,54 @@ class StoredConfiguration:
 
     @property
     def decided(self) -> int:
-        """Highest slot up to which every record that exists holds the decided batch; -1 if none."""
+        """The highest slot that the records mark as decided, or -1. Records up to it hold decided batches."""
         known = max((record.decided for record in self.slots.values()), default=-1)
         return known if self.end is None else max(known, self.end)
 
 
 @dataclass(slots=True)
 class StoredState:
-    """Everything found in the storage."""
+    """The decoded content of a member's storage."""
 
     identity: Identity | None = None
     life: int = 0
     base: BaseRecord | None = None
     lowest: Configuration | None = None
     gap: tuple[int, int] | None = None
-    """Where a snapshot that was not durable yet left the log."""
+    """The position at which a snapshot that was not yet durable was installed; see `put_gap`."""
     configurations: dict[int, StoredConfiguration] = field(default_factory=dict)
 
     def of(self, configuration: int) -> StoredConfiguration:
-        """What was stored about one configuration; nothing is an answer too."""
+        """Return the records of one configuration, and create an empty entry if there are none."""
         return self.configurations.setdefault(configuration, StoredConfiguration())
 
 
 def read_storage(content: Iterable[tuple[bytes, bytes]]) -> StoredState:
-    """Sort what a scan of `[PREFIX, PREFIX_END)` found.
+    """Decode the result of a scan of `[PREFIX, PREFIX_END)`.
 
     Raises:
-        AmnesiaError: a record cannot be read, so the memory is not complete.
+        AmnesiaError: a record cannot be decoded, so the persistent state is incomplete.
     """
     state = StoredState()
     try:
         for key, value in content:
             _read_record(state, key, value)
     except (msgspec.DecodeError, struct.error) as error:
-        raise AmnesiaError(f"the stored record {key!r} cannot be read: {error}") from error
+        raise AmnesiaError(f"the stored record {key!r} cannot be decoded: {error}") from error
     return state
 
 
 def read_head(storage: StableStorage) -> StoredState:
-    """Read who wrote a storage and where its log begins, and nothing of the log, which may be large.
+    """Read only the identity and base records, and not the log, which may be large.
 
     Raises:
-        AmnesiaError: as `read_storage`.
+        AmnesiaError: a record cannot be decoded.
     """
     return read_storage(record for key in (_IDENTITY_KEY, _BASE_KEY) for record in storage.scan(key, key + b"\0"))
 
 
 def _decode_slot(value: bytes) -> SlotRecord:
-    """The batch in a `memoryview` stays a view, so that a caller can keep a long log in a mapped file."""
+    """Decode a slot record. A `memoryview` is not copied, so that the caller can keep a long log in a mapped file."""
     if not isinstance(value, memoryview):
         return _slot_decoder.decode(value)
     ballot, decided, batch = _slot_view_decoder.decode(value)
@@ -239,4 +240,4 @@ def _read_record(state: StoredState, key: bytes, value: bytes) -> None:
     elif prefix == _LOWEST_KEY:
         state.lowest = msgspec.msgpack.decode(value, type=Configuration)
     else:
-        raise AmnesiaError(f"the storage has the unknown key {key!r}")
+        raise AmnesiaError(f"the storage contains the unknown key {key!r}")

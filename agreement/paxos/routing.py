@@ -1,6 +1,8 @@
-"""Where every message of a server goes, and what one part's news mean for the others.
+"""Dispatches a server's inputs to its components, and passes notifications between the components.
 
-Source: design "Agreement stage", Configurations ("every message names its configuration").
+Every message carries a configuration number. Promises and votes count only in that configuration, and only between the
+incarnations that it lists. A sender in an older configuration receives `Superseded`. A message from a newer
+configuration makes this server catch up.
 """
 
 from collections.abc import Callable
@@ -40,25 +42,28 @@ from agreement.paxos.messages import (
 from agreement.paxos.origin import Origin
 from agreement.paxos.reconfiguration import Changing
 from agreement.paxos.records import StoredState
-from agreement.paxos.snapshot_transfer import Taking
+from agreement.paxos.snapshot_transfer import SnapshotReceiver
 from agreement.paxos.startup import Start
 from agreement.paxos.voting import Voting
 
 LogMessage = (
     Prepare | Promise | Accept | Accepted | Nack | Decision | Forward | ForwardChange | Heartbeat | HeartbeatAck
 )
-"""What is about the log of one configuration and of no interest in another."""
+"""The messages that apply only to the log of one configuration."""
 
 
 CUT_OFF_FACTOR = 2
-"""After so many times `crash_timeout_ms` without a quorum whoever was silent should have left; nobody can order it."""
+"""A server counts as cut off after this many times `crash_timeout_ms` without a quorum or a leader.
+
+By then the silent servers would have been removed if any leader could still get a change decided.
+"""
 
 
 class Router:
-    """The parts of one server, and the ways between them."""
+    """Creates the components of one server and connects them."""
 
     electing_type: type[Electing] = Electing
-    """Replaced only by tests that plant a mistake."""
+    """Overridden only by tests that plant a bug."""
 
     def __init__(
         self,
@@ -76,7 +81,7 @@ class Router:
         self._electing = self.electing_type(context, self._leading, start)
         self._learning = Learning(context, self)
         self.serving = Serving(context)
-        self._taking = Taking(
+        self._snapshot_receiver = SnapshotReceiver(
             context, lambda: self._learning.needs_snapshot, self._on_snapshot, self._learning.postpone
         )
         self._restarting = Restarting(context, self._on_resumed, vouched)
@@ -99,18 +104,18 @@ class Router:
     # --- inputs ------------------------------------------------------------------------------------------------
 
     def receive(self, sender: MemberId, message: Message) -> None:
-        """A message arrived."""
+        """Handle a message from another member."""
         self._dispatch(sender, message)
         self.settle()
 
     def settle(self) -> None:
-        """Receive what this server says to itself."""
+        """Handle the messages that this server has sent to itself."""
         local = self.context.outbox.local
         while local:
             self._dispatch(self.context.own, local.popleft())
 
     def on_timer(self, is_late: bool) -> None:
-        """Let every part do what is due; after a pause of the process itself, restart all clocks first."""
+        """Run the timers of all components. `is_late` means that this process was paused, so timeouts restart first."""
         if is_late:
             self._electing.after_pause()
             self._leading.after_pause()
@@ -121,7 +126,7 @@ class Router:
         if self.context.role is Role.LEADER and self._leading.has_hung_storage():
             self._electing.stand_down()
             self._electing.await_leader()
-        self._taking.on_timer()
+        self._snapshot_receiver.on_timer()
         self.serving.on_timer()
         self._learning.on_timer()
         self._restarting.on_timer()
@@ -139,12 +144,12 @@ class Router:
 
     @property
     def next_timer_ms(self) -> int | None:
-        """When the first part has something to do."""
+        """The earliest timer of any component, or None."""
         parts = (
             self._electing,
             self._leading,
             self._learning,
-            self._taking,
+            self._snapshot_receiver,
             self._restarting,
             self.origin,
             self.changing,
@@ -153,7 +158,7 @@ class Router:
         return min(timers, default=None)
 
     def flush(self) -> None:
-        """Put together what came up since the last time: batches, one `Accepted` for all new votes."""
+        """Turn the inputs since the last call into messages: new batches, and one `Accepted` for all new votes."""
         self.origin.flush()
         self.changing.flush()
         self._leading.propose_waiting()
@@ -178,7 +183,7 @@ class Router:
                 if not self.changing.on_announce(Identity(sender, message.incarnation)):
                     self.serving.answer_superseded(sender)
             case SnapshotPart():
-                self._taking.on_part(sender, message)
+                self._snapshot_receiver.on_part(sender, message)
             case SnapshotPull():
                 self.serving.on_pull(sender, message)
             case Released():
@@ -188,7 +193,7 @@ class Router:
             case Resume():
                 self._restarting.on_resume(sender, message)
             case Release():
-                pass  # servers forget by `compact`
+                pass  # only for witnesses; servers discard records in `compact`
             case _:
                 assert_never(message)
 
@@ -202,12 +207,14 @@ class Router:
             self._learning.note_ahead((message.configuration, 0), sender, is_urgent=True)
         elif isinstance(message, ForwardChange):
             self.changing.on_forward(message)
-        elif self._may_speak(sender, message.incarnation):
+        elif self._is_between_members(sender, message.incarnation):
             self._electing.note_heard(sender)
             self._on_log_message(sender, message)
 
-    def _may_speak(self, sender: MemberId, incarnation: int) -> bool:
-        """Whether both sides are members of the present configuration, in the incarnations that it names."""
+    def _is_between_members(self, sender: MemberId, incarnation: int) -> bool:
+        """Return whether the current incarnations of both this server and the sender take part in this
+        configuration.
+        """
         context = self.context
         if not context.is_member or context.role is Role.STARTING:
             return False
@@ -246,7 +253,8 @@ class Router:
             return
         self._electing.follow(accept.ballot)
         if self._voting.is_decided_without(accept):
-            # A leader elected by others, or replaced without noticing: it has to learn, and no vote will help it.
+            # The leader proposes for a slot that was decided without it: it was elected by other members, or has been
+            # replaced without noticing. A vote would not help it, so send it the decided batches.
             self.serving.send_log(sender, accept.configuration, accept.slot)
         self._note_decided(accept.ballot, accept.decided)
 
@@ -260,7 +268,7 @@ class Router:
 
     def _on_promise(self, sender: MemberId, promise: Promise) -> None:
         if promise.decided > self.context.log.decided:
-            # It has reported no votes up to there: they are decided, and must be fetched before anything is proposed.
+            # The promise reports no votes for the sender's decided prefix. Fetch those slots before proposing anything.
             self._learning.note_ahead((promise.configuration, promise.decided + 1), sender, is_urgent=True)
         self._electing.on_promise(sender, promise)
 
@@ -287,7 +295,7 @@ class Router:
             return
         self._electing.follow(heartbeat.ballot)
         self._note_decided(heartbeat.ballot, heartbeat.decided)
-        self.serving.release(context.log.state.position)  # who lags asks the leader
+        self.serving.release(context.log.state.position)  # lagging servers ask the leader, not a follower
         if heartbeat.decided > context.log.decided:
             self._learning.note_ahead((context.number, heartbeat.decided + 1), sender)
 
@@ -310,10 +318,10 @@ class Router:
         else:
             self._restarting.on_starting(sender, message)
 
-    # --- news of one part for the others -----------------------------------------------------------------------
+    # --- notifications between components ----------------------------------------------------------------------
 
     def on_delivered(self) -> None:
-        """Entries of the present configuration were delivered."""
+        """Update the origin, the proposer and the campaign after entries were delivered."""
         context = self.context
         self.origin.forget_delivered(context.log.state.origins.get(context.own.number, 0))
         if context.proposer is not None:
@@ -322,18 +330,21 @@ class Router:
             self._electing.maybe_lead()
 
     def on_told(self) -> None:
-        """Something else was decided than this server has proposed, if it leads: it was replaced without noticing.
+        """Step down as leader after learning of a decision that is not from this server's ballot.
 
-        1. s3, leader with ballot 1, proposes X; s1 votes for it.  2. s2 gets Y chosen for the slot with ballot 2;
-        s3 and s1 do not hear of ballot 2.  3. s3 asks s2 for the log and learns Y.  4. If s3 went on leading, its word
-        that the slot is decided would make s1 deliver X.
+        The leader has been replaced without noticing, and to continue would be unsafe:
+
+        1. s3, the leader of ballot 1, proposes X for a slot. s1 votes for it.
+        2. s2 gets Y decided for that slot in ballot 2. Neither s3 nor s1 hears of ballot 2.
+        3. s3 asks s2 for the log and learns Y.
+        4. If s3 kept leading, it would announce in ballot 1 that the slot is decided, and s1 would deliver X.
         """
         if self.context.proposer is not None:
             self._electing.stand_down()
             self._electing.await_leader()
 
     def on_configuration(self, led_before: bool) -> None:
-        """The present configuration is a new one."""
+        """Enter a new configuration, and handle a `Prepare` for it that arrived early."""
         self._enter(led_before)
         early = self._early_prepare
         if early is not None and early[1].configuration == self.context.number:
@@ -349,12 +360,14 @@ class Router:
             self._learning.advance()
 
     def _on_fewer_needed(self) -> None:
-        """A server was fenced: what was undecided for want of its vote may be decided."""
+        """Count votes and promises again after a fenced server was excluded from the quorum."""
         self._learning.advance()
         self._electing.maybe_lead()
 
     def _on_resumed(self) -> None:
-        """All servers are there: take part, and have those leave for which the operator vouches."""
+        """Take part again after a cold start, and request the removal of the servers that the operator declared
+        lost.
+        """
         context = self.context
         self._electing.await_leader()
         self._electing.hasten()
@@ -364,7 +377,7 @@ class Router:
 
     def _enter(self, led_before: bool) -> None:
         context = self.context
-        context.vouched = context.vouched.intersection(context.peers)  # not the incarnation that joins later
+        context.vouched = context.vouched.intersection(context.peers)  # does not apply to one that rejoins later
         self._electing.enter_configuration(led_before)
         self.changing.enter_configuration()
         self._restarting.enter_configuration()

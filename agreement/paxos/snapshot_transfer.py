@@ -1,10 +1,8 @@
-"""Snapshots for a server that lacks what nobody keeps any more: given in pieces, pulled by the receiver.
+"""Snapshot transfer to a server that lags behind the retained log. The receiver pulls the snapshot in parts.
 
-Piece 0 is the state of the order at a slot boundary, the others are the application's state.  The application may be
-further than the boundary, within one batch; the receiver then delivers nothing twice, because it skips what the
-application's state covers.
-
-Source: design "Agreement stage", Log and checkpoints.
+Part 0 is the log state at a slot boundary, and the other parts are the application state. The application state may be
+ahead of that boundary, within the next batch. The receiver skips the entries that the application state covers, so it
+delivers no entry twice.
 """
 
 from collections.abc import Callable
@@ -21,11 +19,11 @@ from agreement.paxos.messages import SnapshotPart, SnapshotPull
 from agreement.paxos.records import BaseRecord, put_gap
 
 PARTS_IN_FLIGHT = 4
-"""Pieces asked for and not arrived: enough to fill a link, few enough for anybody's memory."""
+"""How many parts may be requested and outstanding: enough to keep a link busy, with little memory."""
 PULLS_MAX = 8
-"""Repeated questions without an answer before the receiver looks for another server."""
+"""How often the receiver repeats an unanswered request before it aborts and asks another server."""
 OUTGOING_MS = 60_000
-"""A snapshot that was not pulled for this long is dropped."""
+"""The sender drops a snapshot that has not been pulled for this long."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(BaseRecord)
@@ -33,12 +31,12 @@ _decoder = msgspec.msgpack.Decoder(BaseRecord)
 
 @dataclass(slots=True)
 class _Outgoing:
-    """A snapshot given to one member."""
+    """A snapshot that is being sent to one member."""
 
     snapshot: int
     sequence: int
     position: tuple[int, int]
-    """Where the receiver needs the log from."""
+    """The position from which the receiver needs the log after the snapshot."""
     header: bytes
     application: bytes
     touched_ms: int
@@ -46,7 +44,7 @@ class _Outgoing:
 
 @dataclass(slots=True)
 class _Incoming:
-    """A snapshot under way."""
+    """A snapshot that is being received."""
 
     sender: MemberId
     snapshot: int
@@ -55,7 +53,7 @@ class _Incoming:
     parts: int
     data: dict[int, bytes] = field(default_factory=dict)
     asked: int = 0
-    """Pieces `1 … asked` were asked for."""
+    """Parts `1 … asked` have been requested."""
     moved_ms: int = 0
     pulls: int = 0
 
@@ -65,7 +63,7 @@ class _Incoming:
 
 
 class SnapshotSender:
-    """Snapshots for others."""
+    """Obtains snapshots from the application and sends them to lagging servers."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -74,7 +72,7 @@ class SnapshotSender:
         self._count = 0
 
     def want(self, member: MemberId) -> None:
-        """`member` lacks what the log does not hold any more."""
+        """Offer `member` a snapshot: the one already prepared for it if still usable, or else request a new one."""
         context = self._context
         outgoing = self._outgoing.get(member)
         if outgoing is not None and outgoing.position >= context.log.start:
@@ -87,17 +85,17 @@ class SnapshotSender:
             context.outbox.report(SnapshotWanted(member, context.log.sequence_min))
 
     def on_timer(self) -> None:
-        """Drop what nobody has pulled for long."""
+        """Drop the snapshots that have not been pulled for `OUTGOING_MS`."""
         limit_ms = self._context.now_ms - OUTGOING_MS
         for member in [member for member, outgoing in self._outgoing.items() if outgoing.touched_ms < limit_ms]:
             del self._outgoing[member]
 
     def forget(self, member: MemberId) -> None:
-        """`member` has what it needs."""
+        """Drop the snapshot for `member`, which no longer needs it."""
         self._outgoing.pop(member, None)
 
     def provide(self, member: MemberId, sequence: int, application: bytes) -> None:
-        """The application's state up to `sequence` is here."""
+        """Start sending `member` the application state that covers all entries up to `sequence`."""
         context = self._context
         state = context.log.state_at(sequence)
         if state is None:
@@ -108,7 +106,7 @@ class SnapshotSender:
             context.outbox.report(LimitReached("snapshot_bytes_max", detail))
             return
         self._count += 1
-        # The number of a former process must not be taken for this one's.
+        # The id is random so that a receiver cannot mistake it for one from an earlier process run.
         snapshot = context.rng.getrandbits(48) << 8 | self._count & 0xFF
         header = _encode(state.record())
         outgoing = _Outgoing(snapshot, sequence, state.position, header, application, context.now_ms)
@@ -117,7 +115,7 @@ class SnapshotSender:
         self._send_part(member, outgoing, 0)
 
     def on_pull(self, sender: MemberId, pull: SnapshotPull) -> None:
-        """The receiver asks for a piece."""
+        """Send the requested part."""
         outgoing = self._outgoing.get(sender)
         if outgoing is not None and outgoing.snapshot == pull.snapshot:
             self._send_part(sender, outgoing, pull.part)
@@ -142,8 +140,8 @@ class SnapshotSender:
         context.outbox.send(member, message)
 
 
-class Taking:
-    """A snapshot from another server."""
+class SnapshotReceiver:
+    """Receives a snapshot from another server and installs it."""
 
     def __init__(
         self,
@@ -152,13 +150,13 @@ class Taking:
         on_installed: Callable[[bool], None],
         postpone: Callable[[], None],
     ) -> None:
-        """Prepare.
+        """Create the receiver.
 
         Args:
-            context: of this server.
-            is_needed: whether the log cannot be had instead.
-            on_installed: called with `is_new_configuration` after the log has moved.
-            postpone: called while pieces arrive.
+            context: the shared state of this server.
+            is_needed: returns whether to accept a snapshot, because the missing log is not available.
+            on_installed: called with `is_new_configuration` after a snapshot was installed.
+            postpone: called during a transfer, to delay further requests for the log.
         """
         self._context = context
         self._is_needed = is_needed
@@ -167,10 +165,10 @@ class Taking:
         self._incoming: _Incoming | None = None
 
     def on_part(self, sender: MemberId, part: SnapshotPart) -> None:
-        """A piece arrived.
+        """Store a part, then request more parts or install the complete snapshot.
 
         Raises:
-            MalformedMessage: piece 0 cannot be read.
+            MalformedMessage: part 0 cannot be decoded.
         """
         if part.part == 0:
             self._begin(sender, part)
@@ -194,7 +192,7 @@ class Taking:
         try:
             state = LogState.of_record(_decoder.decode(part.data))
         except msgspec.DecodeError as error:
-            raise MalformedMessage(f"a snapshot cannot be read: {error}") from error
+            raise MalformedMessage(f"a snapshot header cannot be decoded: {error}") from error
         if state.position <= context.log.state.position:
             return
         if part.parts * context.settings.part_bytes_max > context.settings.snapshot_bytes_max:
@@ -214,12 +212,12 @@ class Taking:
 
     @property
     def next_timer_ms(self) -> int | None:
-        """When `on_timer` has something to do."""
+        """When `on_timer` is next due, or None."""
         incoming = self._incoming
         return None if incoming is None else incoming.moved_ms + self._context.settings.resend_ms
 
     def on_timer(self) -> None:
-        """Ask again for what did not arrive; give up after a while."""
+        """Request the missing parts again. Abort the transfer after `PULLS_MAX` unanswered attempts."""
         context, incoming = self._context, self._incoming
         if incoming is None or context.now_ms - incoming.moved_ms < context.settings.resend_ms:
             return
@@ -234,16 +232,16 @@ class Taking:
                 self._pull(incoming, part)
 
     def _install(self, incoming: _Incoming) -> None:
-        """Go on from the snapshot.
+        """Install the snapshot and continue the log from it.
 
-        The durable base stays where it is until the application's copy is durable (`compact`): a crash before that
-        must find the own log as it was, with the votes in it.
+        The stored base does not move until the application has made the snapshot durable (`compact`). After a crash
+        before that point, the server must find its old log unchanged, including its votes.
         """
         context = self._context
         self._incoming = None
         state = incoming.state
         if state.position <= context.log.state.position or incoming.sequence < context.log.delivered:
-            return  # the log came faster
+            return  # the log has caught up in the meantime
         if context.gap is None:
             context.gap = context.log.state.position
             context.outbox.write(put_gap(context.gap))

@@ -1,7 +1,7 @@
-"""The learner of one configuration: whose votes are durable, and what is therefore decided.
+"""Counts the durable votes in one configuration, to find out which slots are decided.
 
 Source: Lamport, "Paxos Made Simple" (2001), section 2.3: "each acceptor, whenever it accepts a proposal, [may] respond
-to all learners".
+        to all learners".
 """
 
 from agreement.identifiers import NO_BALLOT, Ballot, MemberId
@@ -9,9 +9,10 @@ from agreement.paxos.quorum import QuorumRule, Run
 
 
 class Tally:
-    """Votes of the newest ballot heard of.
+    """The votes in the highest ballot seen so far.
 
-    Only one ballot is counted: what an older one decided is found again by the newer one's phase 1.
+    Votes in different ballots may be for different batches and must never be added up. Dropping the votes of an older
+    ballot loses nothing, because phase 1 of the newer ballot finds whatever the older one decided.
     """
 
     def __init__(self) -> None:
@@ -27,7 +28,7 @@ class Tally:
         return ballot == self.ballot
 
     def record_votes(self, member: MemberId, ballot: Ballot, first: int, through: int) -> bool:
-        """`member` has voted for `first … through` in `ballot`; whether that is more than was known."""
+        """Record that `member` has voted for `first … through` in `ballot`. Return whether that is new information."""
         if not self._turn_to(ballot):
             return False
         known = self.runs.get(member)
@@ -37,15 +38,15 @@ class Tally:
         return True
 
     def record_decided(self, ballot: Ballot, through: int) -> None:
-        """The leader of `ballot` knows everything decided up to `through`."""
+        """Record that the leader of `ballot` has announced all slots up to `through` as decided."""
         if self._turn_to(ballot) and through > self._announced:
             self._announced = through
 
     def decided_through(self, rule: QuorumRule, after: int) -> int:
-        """The highest slot up to which everything is decided, given that everything up to `after` is."""
+        """Return the highest slot of the decided prefix, given that all slots up to `after` are decided."""
         return max(self._announced, rule.reached_through(self.runs, after))
 
     def voted_through(self, member: MemberId) -> int:
-        """The highest slot up to which `member` has voted in this ballot; -1 if nothing is known."""
+        """Return the highest slot that `member` is known to have voted for in this ballot, or -1."""
         run = self.runs.get(member)
         return -1 if run is None else run.through

@@ -1,4 +1,7 @@
-"""The acceptor's half of a server: promises, votes, and saying so when they are durable.
+"""The acceptor role of a server: answers `Prepare`, `Accept` and `Heartbeat`.
+
+Every promise and vote is written to storage, and the reply is held back until the write is durable. A crash therefore
+cannot revoke a promise or vote that another member has counted. See docs/protocol.md, A4: durability.
 
 Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 and 2.4.
 """
@@ -18,7 +21,7 @@ from agreement.paxos.records import put_promise, put_slot
 def promise_parts(
     configuration: int, incarnation: int, prepare: Prepare, decided: int, votes: list[VoteReport], bytes_max: int
 ) -> list[Promise]:
-    """A promise in pieces of at most `bytes_max` bytes of batches, or one batch."""
+    """Split a promise into parts with at most `bytes_max` bytes of batches each. A larger batch gets its own part."""
     pieces: list[list[VoteReport]] = [[]]
     size = 0
     for vote in votes:
@@ -34,17 +37,17 @@ def promise_parts(
 
 
 class Voting:
-    """Answers `Prepare` and `Accept`."""
+    """Applies requests to the `Acceptor`, writes its records and sends the replies."""
 
     def __init__(self, context: Context, clings_to_leader: Callable[[MemberId], bool]) -> None:
-        """`clings_to_leader(candidate)`: whether a living leader is a reason to refuse this candidate."""
+        """`clings_to_leader(candidate)` returns whether to refuse a candidate because the current leader is alive."""
         self._context = context
         self._clings_to_leader = clings_to_leader
         self._has_new_votes = False
         self._limit_reported_at: int | None = None
 
     def on_prepare(self, sender: MemberId, prepare: Prepare) -> bool:
-        """Phase 1b; whether the promise was given."""
+        """Phase 1b: promise or refuse. Return whether the ballot was promised."""
         context = self._context
         acceptor = context.acceptor
         if not acceptor.can_promise(prepare.ballot) or self._clings_to_leader(sender):
@@ -69,7 +72,7 @@ class Voting:
         context.outbox.send(sender, nack)
 
     def on_accept(self, sender: MemberId, accept: Accept) -> bool:
-        """Phase 2b; whether the leader's ballot is the newest known here."""
+        """Phase 2b: vote or refuse. Return False if this acceptor has promised a higher ballot."""
         context = self._context
         acceptor = context.acceptor
         if not acceptor.can_vote(accept.ballot):
@@ -81,7 +84,8 @@ class Voting:
             return True
         known = acceptor.votes.get(accept.slot)
         if accept.slot <= decided or (known is not None and known.ballot == accept.ballot):
-            # The leader asks again, perhaps after a restart of this server: it must hear which votes it has.
+            # The leader has resent the proposal, perhaps because this server restarted. Report the existing votes
+            # again.
             acceptor.begin_run(accept.ballot, accept.first)
         else:
             self.vote(accept.ballot, accept.first, Proposal(accept.slot, accept.batch, decode_batch(accept.batch)))
@@ -89,7 +93,7 @@ class Voting:
         return True
 
     def is_decided_without(self, accept: Accept) -> bool:
-        """Whether the slot is decided here, and not by this leader's ballot as far as this server took part in it."""
+        """Return whether the slot is already decided here, and not covered by this server's votes in that ballot."""
         context = self._context
         if accept.slot > context.log.decided:
             return False
@@ -98,13 +102,13 @@ class Voting:
         return not is_voted
 
     def _report_limit(self, slot: int, decided: int) -> None:
-        """Once per position: the leader says the same again and again until this server has caught up."""
+        """Report the limit once per position, since the leader keeps resending until this server has caught up."""
         if self._limit_reported_at != decided:
             self._limit_reported_at = decided
             self._context.outbox.report(LimitReached("votes_ahead_max", f"slot {slot}, decided {decided}"))
 
     def vote(self, ballot: Ballot, first: int, proposal: Proposal) -> None:
-        """Vote for what the leader proposes; the leader itself votes here too."""
+        """Vote for a proposal and write the vote to storage. The leader also casts its own votes here."""
         context = self._context
         slot, raw, batch = proposal
         decided = context.log.decided
@@ -114,7 +118,10 @@ class Voting:
         self._has_new_votes = True
 
     def answer_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> bool:
-        """Say to the leader that this server lives, and its storage does; whether the ballot is the newest known."""
+        """Acknowledge a heartbeat. Refuse it and return False if this acceptor has promised a higher ballot.
+
+        The acknowledgement waits for all pending writes, so a server whose storage hangs appears silent to the leader.
+        """
         context = self._context
         acceptor = context.acceptor
         if heartbeat.ballot < acceptor.promised:
@@ -137,11 +144,11 @@ class Voting:
         return True
 
     def say_again(self) -> None:
-        """Have the next `flush` tell about the newest votes, though they are not new: a message may be lost."""
+        """Make the next `flush` report the latest votes again, in case an `Accepted` was lost."""
         self._has_new_votes = True
 
     def flush(self) -> None:
-        """Tell all servers about the votes since the last call, once they are durable."""
+        """Send `Accepted` to all servers for the votes since the last call, once those votes are durable."""
         if not self._has_new_votes:
             return
         self._has_new_votes = False

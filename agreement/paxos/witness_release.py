@@ -1,10 +1,14 @@
-"""When witnesses may forget, as the leader knows it.
+"""The leader's side of witness truncation: tells the witnesses which records they may discard.
 
-Two things are released: all configurations before the present one, once every server of the present one has durably
-left them (each witness of the cell is told once per configuration); and, within the configuration, the slots that a
-witness was asked for, once every server has them durably.  In a cell where nothing happens neither sends a message.
+A witness's vote may be needed to recover a decision as long as any server could restart without knowing that decision.
+So the leader releases records only in these two cases:
 
-Source: design "Agreement stage", What a witness may forget.
+- All earlier configurations, once every server of the current one has durably left them. Each witness of the cell is
+  told once per configuration.
+- Slots of the current configuration that a witness was asked to vote for, once every server has durably stored them as
+  decided.
+
+An idle cell sends no `Release` messages.
 """
 
 from agreement.identifiers import MemberId
@@ -12,23 +16,23 @@ from agreement.paxos.context import Context
 from agreement.paxos.messages import HeartbeatAck, Release, Released
 
 INTERVAL_MAX_MS = 60_000
-"""A witness that does not answer is told again, ever more rarely."""
+"""The upper limit of the backoff between `Release` messages to a witness that does not answer."""
 
 
 class _Debt:
-    """What one witness has not confirmed."""
+    """The releases that one witness has not confirmed yet."""
 
     def __init__(self, owes_configuration: bool) -> None:
         self.owes_configuration = owes_configuration
         self.asked_through = -1
-        """The highest slot that it was asked for."""
+        """The highest slot that the witness was asked to vote for."""
         self.released_through = -1
         self.next_ms = 0
         self.interval_ms = 0
 
 
 class Releasing:
-    """Keeps account of one leadership."""
+    """Tracks, for one term as leader, what the servers have stored durably and what the witnesses have discarded."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -36,12 +40,12 @@ class Releasing:
         self._decided_durable: dict[MemberId, int] = {}
         self._configuration_durable: dict[MemberId, int] = {}
         self._own_decided = -1
-        """What this server itself would know after a restart now."""
+        """The highest slot of this server's decided prefix that would survive a restart now."""
         self._own_pending = (0, -1)
-        """A token, and what it would know once that is durable."""
+        """A write token, and the value that `_own_decided` takes once that token is durable."""
 
     def begin(self) -> None:
-        """This server leads the present configuration."""
+        """Reset the state when this server becomes the leader."""
         configuration = self._context.configuration
         owes = configuration.number > 1
         self._debts = {witness: _Debt(owes) for witness in configuration.known_witness_ids}
@@ -51,17 +55,17 @@ class Releasing:
         self._own_pending = (0, -1)
 
     def on_heartbeat_ack(self, sender: MemberId, ack: HeartbeatAck) -> None:
-        """A server says what it would know after a restart."""
+        """Record the configuration and the decided prefix that would survive a restart of `sender`."""
         self._decided_durable[sender] = ack.decided_durable
         self._configuration_durable[sender] = ack.configuration_durable
 
     def note_asked(self, witness: MemberId, slot: int) -> None:
-        """A witness is asked for a vote."""
+        """Record that `witness` was asked to vote for `slot`."""
         debt = self._debts[witness]
         debt.asked_through = max(debt.asked_through, slot)
 
     def on_released(self, sender: MemberId, released: Released) -> None:
-        """A witness has durably forgotten."""
+        """Record a witness's confirmation that it has durably applied a `Release`."""
         debt = self._debts.get(sender)
         if debt is None or released.configuration != self._context.number:
             return
@@ -70,40 +74,43 @@ class Releasing:
         debt.interval_ms = 0
 
     def released_through(self) -> int:
-        """The highest slot that every server has durably, as decided."""
+        """Return the highest slot that every server has durably stored as decided."""
         context = self._context
         peers = [self._decided_durable.get(peer, -1) for peer in context.peers]
         return min([self._own_decided, *peers])
 
     def _note_own(self) -> None:
-        """A witness that forgot what is on its way to this server's storage would leave it to one server alone."""
+        """Advance `_own_decided`, counting only durable writes.
+
+        If a witness discarded a slot that the leader is still writing, a crash could leave it on only one server.
+        """
         outbox = self._context.outbox
         token, decided = self._own_pending
         if outbox.is_durable(token):
             self._own_decided = decided
             self._own_pending = (outbox.pending_token, self._context.decided_durable)
 
-    def _has_everybody_left(self) -> bool:
-        """Whether a restart of any server would find it in the present configuration."""
+    def _have_all_servers_left(self) -> bool:
+        """Return whether every server would restart in the current configuration."""
         context = self._context
         peers = [self._configuration_durable.get(peer, 0) for peer in context.peers]
         return min([context.durable_configuration, *peers]) >= context.number
 
     def on_timer(self) -> None:
-        """Tell the witnesses what they may forget."""
+        """Send `Release` to each witness that has records that it may now discard."""
         self._note_own()
         if not any(
             debt.owes_configuration or debt.asked_through > debt.released_through for debt in self._debts.values()
         ):
             return
-        has_everybody_left = self._has_everybody_left()
+        have_all_servers_left = self._have_all_servers_left()
         through = self.released_through()
         for witness, debt in self._debts.items():
             owes_slots = debt.released_through < debt.asked_through <= through
-            if has_everybody_left and (debt.owes_configuration or owes_slots):
-                self._tell(witness, debt, through)
+            if have_all_servers_left and (debt.owes_configuration or owes_slots):
+                self._send_release(witness, debt, through)
 
-    def _tell(self, witness: MemberId, debt: _Debt, through: int) -> None:
+    def _send_release(self, witness: MemberId, debt: _Debt, through: int) -> None:
         context = self._context
         if debt.interval_ms and context.now_ms < debt.next_ms:
             return

@@ -44,20 +44,20 @@ def test_the_first_write_is_the_birth_record(member: MemberId) -> None:
 @pytest.mark.parametrize("member", [S0, W0])
 def test_an_empty_storage_cannot_be_recovered(member: MemberId) -> None:
     """It would be amnesia under an old identity."""
-    with pytest.raises(AmnesiaError, match="memory of nobody"):
+    with pytest.raises(AmnesiaError, match="belongs to no member"):
         start_with_nothing(Identity(member, 1), Start.RECOVERED)
 
 
 def test_the_memory_of_another_member_or_incarnation_cannot_be_recovered() -> None:
     """Two processes would speak with one voice."""
     for identity in (Identity(S1, 1), Identity(S0, 2)):
-        with pytest.raises(AmnesiaError, match="memory of s0#1"):
+        with pytest.raises(AmnesiaError, match="belongs to s0#1"):
             Node.recovered(identity, SETTINGS, MEMBERS, born(Identity(S0, 1)), random.Random(0), 0)
 
 
 def test_nobody_is_born_with_a_memory_or_in_a_later_incarnation() -> None:
     """The caller has mistaken a restart for a birth."""
-    with pytest.raises(AmnesiaError, match="is to be born, but its storage"):
+    with pytest.raises(AmnesiaError, match="cannot bootstrap: its storage is not empty"):
         Node(Identity(S0, 1), SETTINGS, MEMBERS, born(Identity(S0, 1)), random.Random(0), 0, start=Start.BOOTSTRAP)
     with pytest.raises(AmnesiaError, match="another incarnation"):
         Node.bootstrap(Identity(S0, 2), SETTINGS, MEMBERS, random.Random(0), 0)
