@@ -1,4 +1,4 @@
-"""Which image a server's domains boot: what the configuration names, and what an operator has approved."""
+"""Resolves which image a server's domains boot, from the configuration and the operator's approvals."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,16 +16,17 @@ if TYPE_CHECKING:
 def boot_image(config: Config, server: int, wanted: str) -> "Image":
     """Return the image that `server` boots.
 
-    With `[approval] public_key` it is an approved one, and a name means the newest that is approved for this server.
-    The image's files are not read: `Catalog.verify_boot_files` compares them with the manifest that was approved.
+    If `[approval] public_key` is set, the image must be approved, and a bare name selects the newest image that is
+    approved for this server. This function does not read the image's files; `Catalog.verify_boot_files` checks them
+    against the approved manifest.
 
     Args:
-        config: complete configuration.
-        server: whose domains are to boot it.
+        config: the complete configuration.
+        server: the server whose domains boot the image.
         wanted: a name, `NAME-DIGEST`, or a digest.
 
     Raises:
-        ImageError: it is not in the catalog, not approved, or misbehaves on purpose and that is not allowed.
+        ImageError: the image is not in the catalog, is not approved, or injects faults while `fault_injection` is off.
     """
     catalog, may_misbehave = open_catalog(config), config.fault_injection
     if not config.approval.public_key:
@@ -37,15 +38,15 @@ def boot_image(config: Config, server: int, wanted: str) -> "Image":
 
 
 def runs_command(config: Config) -> bool:
-    """Return whether domains run `[service] command` on this machine's software instead of booting an image."""
+    """Return whether domains run `[service] command` directly on this host instead of booting an image."""
     return config.hypervisor.driver == "subprocess" and bool(config.service.command)
 
 
 def image_name(config: Config, server: int, wanted: str) -> str:
-    """Return the name, `NAME-DIGEST`, of what `server` boots or runs; of a program image the files are compared.
+    """Return the `NAME-DIGEST` of the image that `server` boots or runs. A program image's files are also verified.
 
     Raises:
-        ImageError: as `boot_image`; or there is no such program image, or it has changed.
+        ImageError: see `boot_image` and `program_image`.
     """
     if not runs_command(config):
         return boot_image(config, server, wanted).image_id
@@ -53,10 +54,10 @@ def image_name(config: Config, server: int, wanted: str) -> str:
 
 
 def program_image(config: Config, wanted: str) -> "Program":
-    """Return the program image that a child process runs, whose files are those that were added.
+    """Return the program image that a child process runs, after verifying its files.
 
     Raises:
-        ImageError: there is none, or it has changed.
+        ImageError: the image does not exist, or its files have changed since it was added.
     """
     from images.programs import resolve_program, verify_program
 
@@ -66,13 +67,13 @@ def program_image(config: Config, wanted: str) -> "Program":
 
 
 def image_of_disk(config: Config, server: int, disk: Path) -> "Image":
-    """Return the image that a domain boots which comes back with its own `disk`: the one on which the disk stands.
+    """Return the base image of `disk`, for a domain that restarts with its existing disk.
 
-    Not the newest one of its name, over which it is no copy-on-write disk.  With `[approval] public_key` it was
-    approved once.
+    A copy-on-write disk is valid only on the exact image that it was created from, which may not be the newest image of
+    that name. If `[approval] public_key` is set, the image must have been approved at some time.
 
     Raises:
-        ImageError: as `boot_image`; also if the disk stands on no image.
+        ImageError: see `boot_image`; also raised if the disk has no base image.
     """
     base = backing_file(disk) if config.hypervisor.driver == "libvirt" else base_of_container_disk(disk)
     catalog = open_catalog(config)
@@ -85,14 +86,14 @@ def image_of_disk(config: Config, server: int, disk: Path) -> "Image":
 
 
 def open_catalog(config: Config) -> "Catalog":
-    """Return the catalog of the configuration."""
-    from images.catalog import Catalog  # a cell of child processes needs no images
+    """Return the image catalog in `[hypervisor] image_dir`."""
+    from images.catalog import Catalog  # imported late: a cell of child processes needs no images
 
     return Catalog(Path(config.hypervisor.image_dir))
 
 
 def _read_ledger(config: Config, catalog: "Catalog") -> "Ledger":
-    # Only here: it loads a cryptographic library of 12 MiB.
+    # Imported late, because it loads a cryptography library that uses 12 MiB.
     from images.approval_files import read_ledger
 
     return read_ledger(catalog, config.cell.name, config.approval.public_key)

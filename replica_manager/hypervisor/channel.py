@@ -10,31 +10,31 @@ from replica_manager.hypervisor.interface import (
 )
 
 SOCKET_PATH_BYTES_MAX: Final = 107
-"""Source: unix(7), `sun_path` has 108 bytes with the closing zero."""
+"""`sun_path` holds 108 bytes, including the terminating NUL. Source: unix(7)."""
 
 
 def check_channel_path(spec: DomainSpec) -> None:
-    """Refuse a channel that no socket can be bound to.
+    """Check that the channel path is short enough for a Unix socket.
 
     Raises:
-        DomainRefused: longer than `SOCKET_PATH_BYTES_MAX`.
+        DomainRefused: the path is longer than `SOCKET_PATH_BYTES_MAX`.
     """
     length = len(bytes(spec.channel_path))
     if length > SOCKET_PATH_BYTES_MAX:
         raise DomainRefused(
-            f"The channel path {spec.channel_path} of domain {spec.domain_id} has {length} bytes;"
-            f" a socket's path has at most {SOCKET_PATH_BYTES_MAX}."
+            f"The channel path {spec.channel_path} of domain {spec.domain_id} has {length} bytes, but a socket "
+            f"path may have at most {SOCKET_PATH_BYTES_MAX}; choose a shorter runtime_dir."
         )
 
 
 _LISTENING_FLAG: Final = 0x10000
-"""`__SO_ACCEPTCON` in the flags of /proc/net/unix.  Source: Linux, include/linux/net.h."""
+"""`__SO_ACCEPTCON` in the flags of /proc/net/unix. Source: Linux, include/linux/net.h."""
 
 
 def is_listening(path: Path) -> bool:
     """Return whether a process in this network namespace listens on the Unix socket `path`.
 
-    Connecting would tell as well, but would take the one connection that a wrapper expects.
+    This reads /proc instead of connecting, because a test connection would use up the only one that a wrapper expects.
     """
     wanted = str(path)
     with contextlib.suppress(FileNotFoundError), Path("/proc/net/unix").open() as table:

@@ -1,6 +1,8 @@
-"""Gives a domain's process a share of a busy CPU: by its own control group if it has one, else by nice levels.
+"""Sets a domain's share of a busy CPU: through its own cgroup if it has one, and otherwise through nice levels.
 
-A nice level counts only within a group of the cpu controller, and systemd-machined puts every QEMU into its own.
+Nice levels alone are not enough. They apply only within one cgroup of the cpu controller, and systemd-machined puts
+each QEMU into its own cgroup.
+
 Source: sched(7), "The nice value and group scheduling"; cgroups(7); libvirt, "Control Groups Resource Management".
 """
 
@@ -16,39 +18,43 @@ from replica_manager.hypervisor.domain_process import niceness_of, set_niceness
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
 
 NO_EFFECT: Final = "cpu_weight_background has no effect"
-PRIORITY_IS_FINAL: Final = f"{NO_EFFECT}: this process may not raise a domain's priority again (CAP_SYS_NICE)"
+PRIORITY_IS_FINAL: Final = (
+    f"{NO_EFFECT}: this process lacks the privilege to restore a domain's priority after lowering it (CAP_SYS_NICE)"
+)
 
 _MACHINE_GROUP: Final = re.compile(r".*?/(?:machine-qemu[^/]*\.scope|[^/]*\.libvirt-qemu)(?=/|$)")
-"""The group of one machine, with systemd-machined and without; libvirt may make more groups below it."""
+"""Matches the cgroup of one virtual machine, with or without systemd-machined. libvirt may add cgroups below it."""
 _NORMAL: Final = {"cpu.shares": 1024, "cpu.weight": 100}
 
 
 def set_cpu_share(pid: int, weight: float) -> str:
-    """Give process `pid` `weight` of a normal share; return why this host does not allow that, or an empty string.
+    """Set the CPU share of process `pid` to `weight` times the normal share.
+
+    Return an empty string on success, or else a warning that explains why this host does not allow it.
 
     Raises:
-        OSError: the process is gone.
+        OSError: the process has exited.
     """
     file = weight_file(Path(f"/proc/{pid}/cgroup").read_text(), read_hierarchies(MOUNT_TABLE.read_text()))
     if file is not None:
         try:
             file.write_text(str(max(2, round(_NORMAL[file.name] * weight))))
         except OSError as error:
-            return f"{NO_EFFECT}: {file.name} of a machine's control group cannot be written ({error.strerror})"
+            return f"{NO_EFFECT}: {file.name} in a virtual machine's control group cannot be written ({error.strerror})"
         return ""
     if not can_raise_priority():
-        # A domain that had booted in the background would serve with the low priority for the rest of its life.
+        # Otherwise a domain that booted at low priority would keep that priority while it serves requests.
         return PRIORITY_IS_FINAL
     set_niceness(pid, niceness_of(weight))
     return ""
 
 
 def weight_file(groups: str, hierarchies: Sequence[Hierarchy]) -> Path | None:
-    """Return the file that holds a machine's share; `None`: the cpu controller has no group for it alone.
+    """Return the cgroup file with a virtual machine's CPU share, or None if it has no cpu cgroup of its own.
 
     Args:
-        groups: `/proc/PID/cgroup` of its process.
-        hierarchies: those that are mounted.
+        groups: the content of `/proc/PID/cgroup` for its process.
+        hierarchies: the mounted cgroup hierarchies.
     """
     for line in groups.splitlines():
         _, controllers, group = line.split(":", 2)
@@ -66,8 +72,9 @@ def weight_file(groups: str, hierarchies: Sequence[Hierarchy]) -> Path | None:
 
 @functools.cache
 def can_raise_priority() -> bool:
-    """Return whether this process may take back a nice level that it has given."""
-    # Tried, since capabilities, limits and user namespaces all have a say.  On Linux each thread has its own level.
+    """Return whether this process may lower a nice level again after it has raised it."""
+    # The result depends on capabilities, resource limits and user namespaces, so test it. On Linux each thread has its
+    # own nice level, so a temporary thread leaves the rest of the process unaffected.
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(_lower_and_raise).result()
 

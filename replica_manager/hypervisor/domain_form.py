@@ -1,4 +1,4 @@
-"""What libvirt makes domains of: the difference between virtual machines and containers."""
+"""`DomainForm`: the operations in which virtual machines and containers differ under libvirt."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,71 +11,73 @@ from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
 
 @dataclass(frozen=True, slots=True)
 class Belongings:
-    """What a domain has on this host, to be deleted with it."""
+    """The files of a domain on this host, which are deleted with the domain."""
 
     disks: list[Path]
     sockets: list[Path]
 
 
 class DomainForm(Protocol):
-    """A kind of domain.
+    """One kind of libvirt domain: virtual machines or containers.
 
-    Methods that are no coroutines may block and are called in threads, but for `check` and `belongings`.
+    The synchronous methods may block and are called in worker threads, except for `check` and `belongings`.
     """
 
     async def reach(self) -> None:
-        """Make sure that the libvirt runs that is about to be connected.
+        """Start the libvirt daemon, if this kind of domain needs its own. Called before each connection attempt.
 
         Raises:
-            DomainRefused: its directory's path is too long.
-            HypervisorUnavailable: it cannot be started.
+            DomainRefused: the path of the daemon's directory is too long.
+            HypervisorUnavailable: the daemon cannot be started.
         """
         ...
 
     async def leave(self) -> None:
-        """End what `reach` started; domains keep their state."""
+        """Stop the daemon that `reach` started. Domains keep their state."""
         ...
 
     def check(self, spec: DomainSpec) -> None:
-        """Refuse what no domain can be made of.
+        """Check that a domain can be created from `spec`.
 
         Raises:
-            DomainRefused: one sentence with the value and its limit.
+            DomainRefused: it cannot. The message names the offending value and its limit.
         """
         ...
 
     def make_disk(self, spec: DomainSpec) -> None:
-        """Create the domain's disk, as `reuse_disk` says.
+        """Create the domain's disk, or keep the existing one if `spec.reuse_disk` is set.
 
         Raises:
-            HypervisorError: it cannot be made, or the one to be reused is another image's.
+            HypervisorError: the disk cannot be created, or the existing disk is based on another image.
         """
         ...
 
     async def describe(self, spec: DomainSpec, name: str, life_uuid: str) -> str:
-        """Return libvirt's XML of the domain.
+        """Return the libvirt XML of the domain.
 
         Args:
-            spec: which `check` has accepted.
-            name: libvirt's name of the domain; unique in its connection.
-            life_uuid: new for every start, so that events of an earlier life can be told apart.
+            spec: a specification that has passed `check`.
+            name: the domain's name in libvirt, unique within the connection.
+            life_uuid: a new UUID for each start, so that late events from an earlier run can be ignored.
         """
         ...
 
     def boot(self, connection: LibvirtConnection, spec: DomainSpec, name: str, xml: str) -> None:
-        """Start the described domain; on return its channel can be connected.
+        """Start the domain that `xml` describes. When this returns, its channel accepts a connection.
 
         Raises:
-            HypervisorError: libvirt refuses, or what the domain needs cannot be made.
+            HypervisorError: libvirt refuses, or a resource of the domain cannot be created.
         """
         ...
 
     def warnings(self, connection: LibvirtConnection, pid: int) -> list[str]:
-        """Return what an operator has to know about how the domain's process runs on this host."""
+        """Return warnings for the operator about how the domain's process runs on this host, such as running as
+        root.
+        """
         ...
 
     def init_process(self, name: str) -> int | None:
-        """Return the process whose end is the end of a domain that consists of many processes of this host."""
+        """Return the host PID of a container's init process, whose exit ends the domain, or None if there is none."""
         ...
 
     def machines(self, connection: LibvirtConnection) -> list[Machine]:
@@ -87,49 +89,49 @@ class DomainForm(Protocol):
         ...
 
     def suspend(self, connection: LibvirtConnection, name: str) -> bool:
-        """Suspend an active domain, unless it is; return whether libvirt reports that as an event.
+        """Suspend an active domain, unless it is already suspended. Return whether libvirt will report an event.
 
         Raises:
-            HypervisorError: it is refused, or the domain has ended.
+            HypervisorError: the operation was refused, or the domain has stopped.
         """
         ...
 
     def resume(self, connection: LibvirtConnection, name: str) -> bool:
-        """Resume an active domain, unless it runs; return whether libvirt reports that as an event.
+        """Resume an active domain, unless it is already running. Return whether libvirt will report an event.
 
         Raises:
-            HypervisorError: it is refused, or the domain has ended.
+            HypervisorError: the operation was refused, or the domain has stopped.
         """
         ...
 
     def end(self, connection: LibvirtConnection, name: str) -> None:
-        """End a domain at once; nothing happens if it is not active.
+        """Stop a domain immediately. Do nothing if it is not active.
 
         Raises:
-            HypervisorError: it does not end.
+            HypervisorError: the domain does not stop.
         """
         ...
 
     def belongings(self, xml: str) -> Belongings:
-        """Return what a domain of a former process has, from its description."""
+        """Return the files listed in the XML of a domain that was adopted from an earlier server process."""
         ...
 
     def used(self, connection: LibvirtConnection, name: str) -> ProcessUsage:
-        """Return what a domain that is no single process of this host has used since its start.
+        """Return the resource usage, since its start, of a domain that is not a single process on this host.
 
         Raises:
-            HypervisorError: it has ended, or libvirt does not answer.
+            HypervisorError: the domain has stopped, or libvirt does not answer.
         """
         ...
 
     def bury(self, name: str) -> None:
-        """Take apart what `boot` made, after the domain's end."""
+        """Release the resources that `boot` created, after the domain has stopped."""
         ...
 
     def delete_disk(self, disk: Path) -> None:
-        """Delete a disk, which may be gone already.
+        """Delete a disk if it exists.
 
         Raises:
-            OSError: it cannot be deleted.
+            OSError: the disk cannot be deleted.
         """
         ...

@@ -1,4 +1,4 @@
-"""The operating system's view of a domain's process: use, state, priority.
+"""Reads the resource usage and state of a domain's process from /proc, and sets its priority.
 
 Source: proc(5), sched(7), getpriority(2).
 """
@@ -11,44 +11,45 @@ from pathlib import Path
 from typing import Final
 
 QEMU_NAMES: Final = ("qemu-system", "qemu-kvm")
-"""How the name of QEMU's program begins; Red Hat's distributions have the second."""
+"""Prefixes of the name of the QEMU executable. Red Hat distributions use the second."""
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 _WEIGHT_PER_NICE_STEP: Final = 1.25
-"""One nice level is a factor of 1.25 in the share of a busy CPU.  Source: sched(7), kernel `sched_prio_to_weight`."""
+"""One nice level changes the share of a busy CPU by a factor of 1.25. Source: sched(7), `sched_prio_to_weight`."""
 NICE_MAX: Final = 10
-"""A tenth of a normal share.  Below that a booting domain starves: at nice 19 it never gets ready on busy cores."""
+"""A tenth of the normal share. With less, a booting domain starves: at nice 19 it never gets ready on busy cores."""
 _NICE_LOWEST: Final = 19
-"""The least share that there is.  Source: setpriority(2)."""
+"""The nice level with the lowest priority. Source: setpriority(2)."""
 _AUTOGROUP_TRIES: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessUsage:
-    """What a process has used."""
+    """The resource usage and state of a process."""
 
     cpu_seconds: float
-    """User and system time of all its threads, ended ones too; resolution 10 ms."""
+    """User and system time of all its threads, including exited ones, with a resolution of 10 ms."""
     memory_bytes: int
     """Resident memory."""
     state: str
-    """One letter: `R` running, `S` sleeping, `T` stopped, `Z` ended and not reaped, …"""
+    """The state letter from /proc: `R` running, `S` sleeping, `T` stopped, `Z` zombie, and so on."""
     written_bytes: int | None = None
-    """See `written_bytes`; `None`: not known."""
+    """See the function `written_bytes`. None if unknown."""
 
 
 NOTHING_USED: Final = ProcessUsage(0.0, 0, "")
 
 
 def process_usage(pid: int) -> ProcessUsage | None:
-    """Return the use of process `pid`, or `None` if it does not exist."""
+    """Return the resource usage of process `pid`, or None if it does not exist."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except (FileNotFoundError, ProcessLookupError):
         return None
-    # The name is in parentheses and may hold any character; the rest is numbers, `state` first (field 3).
+    # The command name is in parentheses and may contain any character. The fields after it start with `state` (field
+    # 3).
     fields = text.rpartition(")")[2].split()
     return ProcessUsage(
         cpu_seconds=(int(fields[11]) + int(fields[12])) / _TICKS_PER_S,
@@ -59,10 +60,10 @@ def process_usage(pid: int) -> ProcessUsage | None:
 
 
 def written_bytes(pid: int) -> int | None:
-    """Return what a process and its ended children made the kernel write to disks; `None`: it may not be asked.
+    """Return the bytes that a process and its reaped children have written to disk, or None if that is unreadable.
 
-    Counted when a page of a file becomes dirty, so that what a temporary file in memory takes is not in it, and what
-    is written again before it reached the disk is in it once.  Source: proc(5), `io`, `write_bytes`.
+    The kernel counts a page when it becomes dirty. Writes to tmpfs are therefore not included, and a page that is
+    overwritten before it reaches the disk counts once. Source: proc(5), `io`, `write_bytes`.
     """
     try:
         lines = Path(f"/proc/{pid}/io").read_text().splitlines()
@@ -72,7 +73,7 @@ def written_bytes(pid: int) -> int | None:
 
 
 def parent_of(pid: int) -> int | None:
-    """Return the parent of process `pid`; `None`: it does not exist."""
+    """Return the parent of process `pid`, or None if the process does not exist."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except (FileNotFoundError, ProcessLookupError):
@@ -81,7 +82,7 @@ def parent_of(pid: int) -> int | None:
 
 
 def namespace_pids(pid: int) -> list[int]:
-    """Return a process's number in each of its process namespaces, the outermost first; empty if it does not exist."""
+    """Return a process's PID in each of its PID namespaces, outermost first. Empty if the process does not exist."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
     except (FileNotFoundError, ProcessLookupError):
@@ -90,9 +91,9 @@ def namespace_pids(pid: int) -> list[int]:
 
 
 def find_process(argument: str) -> int | None:
-    """Return the process that was started with `argument` among its arguments, or `None`.
+    """Return a process that has `argument` on its command line, or None.
 
-    An own life's UUID makes a machine's process findable whoever started it, also through libvirtd.
+    Searching for the UUID of a domain's run finds its QEMU process, even if libvirtd started it.
     """
     wanted = argument.encode()
     for name in filter(str.isdigit, os.listdir("/proc")):
@@ -106,44 +107,44 @@ def find_process(argument: str) -> int | None:
 
 
 def niceness_of(weight: float) -> int:
-    """Return how many nice levels give `weight` (0 < weight ≤ 1) of a normal share, bounded by `NICE_MAX`.
+    """Return the nice increment that yields `weight` (0 < weight ≤ 1) of the normal share, at most `NICE_MAX`.
 
     Raises:
-        ValueError: weight out of range.
+        ValueError: `weight` is out of range.
     """
     if not 0 < weight <= 1:
-        raise ValueError(f"a CPU weight is above 0 and at most 1, not {weight}")
+        raise ValueError(f"a CPU weight must be above 0 and at most 1, not {weight}")
     return min(NICE_MAX, round(-math.log(weight) / math.log(_WEIGHT_PER_NICE_STEP)))
 
 
 def set_niceness(pid: int, steps: int) -> None:
-    """Give a domain's process, all its threads, a nice level `steps` above that of this process.
+    """Set all threads of a domain's process to a nice level `steps` above that of this process.
 
-    The leader of a group has its group follow, for a service has processes of its own; and its session, where the
-    kernel groups by session.  Counted from our own level, which a domain has from its birth: a manager may be nice
-    itself, and a domain that boots must then not come before those that serve.
+    If the process leads a process group, the whole group is changed, because a service has child processes. So is its
+    session's autogroup, if the kernel uses autogroups. The level is relative because domains inherit the server's
+    level: if the server itself is niced, an absolute level could put a booting domain ahead of the serving ones.
 
     Raises:
-        OSError: not permitted, or the process is gone.
+        OSError: the change is not permitted, or the process has exited.
     """
     nice = min(_NICE_LOWEST, os.getpriority(os.PRIO_PROCESS, 0) + steps)
     if os.getpgid(pid) == pid:
         os.setpriority(os.PRIO_PGRP, pid, nice)
     done: set[str] = set()
-    # A thread that is born meanwhile has its creator's level, which may still be the old one: look again.
+    # A thread that is created during the loop may inherit the old level, so repeat until no new thread appears.
     while new := {entry for entry in os.listdir(f"/proc/{pid}/task") if entry not in done}:
         for thread in new:
             _set_thread_niceness(int(thread), nice)
         done |= new
     autogroup = Path(f"/proc/{pid}/autogroup")
     if autogroup.exists() and os.getsid(pid) != os.getsid(0):
-        # With autogroups (sched(7)) a thread's level counts only within its session, and a domain is a session;
-        # our own session must keep its level.
+        # With autogroups (sched(7)), a nice level applies only within a session, and each domain has its own session.
+        # The server's own session must keep its level.
         _set_autogroup(autogroup, steps)
 
 
 def _set_autogroup(file: Path, steps: int) -> None:
-    """Without CAP_SYS_ADMIN the kernel takes one change in 0.1 s, of the whole host."""
+    """Set an autogroup's nice level, with retries: without CAP_SYS_ADMIN the host allows only one change per 0.1 s."""
     for _ in range(_AUTOGROUP_TRIES - 1):
         try:
             file.write_text(str(steps))

@@ -1,4 +1,4 @@
-"""The root directory of libvirt's embedded QEMU driver, and what it asks of the process that embeds it.
+"""Prepares the root directory and the host process for libvirt's embedded QEMU driver.
 
 Source: libvirt, "QEMU driver", section "Embedded driver"; prctl(2).
 """
@@ -34,12 +34,12 @@ _CAPABILITIES: Final = Path("cache/qemu/capabilities")
 
 
 def empty_directory(root: Path) -> Path:
-    """Return the directory that is the root directory of the confined machines of `root`."""
+    """Return the empty directory into which confined QEMU processes chroot."""
     return root / "empty"
 
 
 def prepare_root(root: Path, capabilities_cache: Path | None) -> None:
-    """Make `root` ready to be opened; idempotent.
+    """Create and configure the driver's directory `root`. Idempotent.
 
     Raises:
         DomainRefused: the path is too long for the sockets below it.
@@ -47,8 +47,8 @@ def prepare_root(root: Path, capabilities_cache: Path | None) -> None:
     length = len(bytes(root))
     if length > ROOT_PATH_BYTES_MAX:
         raise DomainRefused(
-            f"The hypervisor's directory {root} has {length} bytes; with more than {ROOT_PATH_BYTES_MAX}"
-            " its sockets cannot be bound: choose a shorter runtime_dir."
+            f"The hypervisor directory {root} has a path of {length} bytes, but its sockets can be bound only "
+            f"with at most {ROOT_PATH_BYTES_MAX}; choose a shorter runtime_dir."
         )
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     (root / "etc").mkdir(exist_ok=True)
@@ -59,19 +59,19 @@ def prepare_root(root: Path, capabilities_cache: Path | None) -> None:
 
 
 def keep_capabilities(root: Path, capabilities_cache: Path) -> None:
-    """Keep what libvirt found out about QEMU for the next root; it checks by itself whether that is still true.
+    """Copy libvirt's cache of QEMU capabilities to a shared directory. libvirt checks its validity on reuse.
 
-    Asking QEMU takes 1.7 s with our reaping, 8 s without, and two cores.
+    Without the cache, probing QEMU occupies two cores for 1.7 s, or for 8 s if `reap_machines` is not used.
     """
     _copy_new(root / _CAPABILITIES, capabilities_cache)
 
 
 @contextmanager
 def on_one_processor() -> Iterator[None]:
-    """Keep the calling thread on one processor.
+    """Pin the calling thread to one CPU.
 
-    libvirt throws what it knows of QEMU away when the processor's identification has changed ("host cpuid changed"),
-    and that holds the number of the processor on which the embedded driver happened to be opened.
+    libvirt discards its capabilities cache when the CPUID changes ("host cpuid changed"), and the CPUID includes the
+    number of the CPU on which the embedded driver was opened.
     """
     allowed = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {min(allowed)})
@@ -82,9 +82,9 @@ def on_one_processor() -> Iterator[None]:
 
 
 def adopt_orphans() -> None:
-    """Become the parent of processes whose parent ends, as every QEMU of the embedded driver does.
+    """Make this process a subreaper, so that it becomes the parent of the embedded driver's daemonised QEMUs.
 
-    libvirt waits until a destroyed QEMU has been reaped; some first processes take more than a second for that.
+    libvirt waits until a destroyed QEMU has been reaped, and some init processes take more than a second to do that.
 
     Raises:
         OSError: the kernel refuses.
@@ -96,11 +96,11 @@ def adopt_orphans() -> None:
 
 
 def reap_machines(watched: Container[int] = ()) -> int:
-    """Reap ended QEMU children; return how many.
+    """Reap the QEMU children that have exited, and return their number.
 
-    libvirt kills a QEMU and then waits 20 s and more for it to vanish: with us as the parent, it does not unless we
-    reap it.  Never waits for other children, nor for the `watched` ones: they are somebody's, and a status can be taken
-    only once.
+    After killing a QEMU, libvirt waits 20 s or more for the process to disappear, which happens only when this process
+    reaps it. Other children and the `watched` ones are left alone: their owners need the exit status, which can be
+    collected only once.
     """
     reaped = 0
     for pid in _children():
@@ -115,7 +115,7 @@ def reap_machines(watched: Container[int] = ()) -> int:
 
 
 def _children() -> list[int]:
-    # Orphans are given to the main thread, whose id is the process id.
+    # The kernel reparents orphans to the main thread, whose id is the process id.
     return [int(word) for word in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()]
 
 
@@ -127,7 +127,7 @@ def _name_of(pid: int) -> str:
 
 
 def _copy_new(source: Path, target: Path) -> None:
-    """Copy the files of `source` that `target` does not have; no reader ever sees half a file."""
+    """Copy the XML files of `source` that are missing or older in `target`. Each file appears atomically."""
     if not source.is_dir():
         return
     target.mkdir(mode=0o700, parents=True, exist_ok=True)

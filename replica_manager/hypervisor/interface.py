@@ -1,4 +1,4 @@
-"""The border to the hypervisor: values and protocol.  Contract suite: `tests/contracts/`."""
+"""The `Hypervisor` interface with its values and errors. `tests/contracts/` checks every implementation."""
 
 import enum
 from collections.abc import Callable, Mapping
@@ -10,7 +10,7 @@ from replica_manager.protocol.identifiers import DomainId
 
 
 class DomainState(enum.Enum):
-    """What the hypervisor says of a domain."""
+    """The state of a domain, as the hypervisor reports it."""
 
     DEFINED = "defined"
     RUNNING = "running"
@@ -22,19 +22,19 @@ class DomainState(enum.Enum):
 class DomainSpec:
     """Everything needed to create one domain.
 
-    A virtual machine uses `kernel`, `initrd`, `disk_base`; a child process uses `command`, or without one the unpacked
-    image `disk_base`.
+    A virtual machine uses `kernel`, `initrd` and `disk_base`. A container uses the unpacked image `disk_base`. A child
+    process runs `command`, or the unpacked image `disk_base` if `command` is empty.
     """
 
     domain_id: DomainId
     image: str
-    """Content-addressed image name, told to the guest on its kernel command line as `spare.image=`."""
+    """The content-addressed image name. A guest finds it on its kernel command line as `spare.image=`."""
     channel_path: Path
-    """Unix socket of the internal channel; the domain's side is made by the hypervisor.  At most 107 bytes."""
+    """The Unix socket between server and domain, at most 107 bytes. The hypervisor creates the listening side."""
     disk_path: Path
-    """Overlay (qcow2) or working directory of this domain; created by `define`, in the domain's storage directory."""
+    """The domain's qcow2 overlay or working directory. `define` creates it in the domain's storage directory."""
     console_path: Path
-    """What the guest prints."""
+    """The file that receives the guest's console output."""
     memory_mib: int = 256
     vcpu_count: int = 1
     kernel: Path | None = None
@@ -44,13 +44,14 @@ class DomainSpec:
     command: tuple[str, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
     reuse_disk: bool = False
-    """Go on with the disk that is there (restart of the cell).  Without, whatever is at `disk_path` is rubbish of a
-    former life of the cell: it is replaced."""
+    """Keep the existing disk, as in a restart of the cell. Otherwise anything at `disk_path` is stale and is
+    replaced.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class DomainObservation:
-    """One look at a domain."""
+    """The state and resource usage of a domain at one moment."""
 
     domain_id: DomainId
     state: DomainState
@@ -59,74 +60,74 @@ class DomainObservation:
     memory_bytes: int
     """Resident memory of the domain's process."""
     written_bytes: int | None = None
-    """What the domain has had written to disks since its start; `None`: this hypervisor does not say."""
+    """The bytes that the domain has written to disk since its start, or None if this driver does not report them."""
     warnings: tuple[str, ...] = ()
-    """What this host does not do for the domain although the configuration asks for it, each with its cause."""
+    """Configured settings that this host cannot apply to the domain, and other host problems, each with its cause."""
 
 
 @dataclass(frozen=True, slots=True)
 class DomainEvent:
-    """A change that the hypervisor reported by itself."""
+    """A change of a domain's state, as reported by the hypervisor."""
 
     domain_id: DomainId
     state: DomainState
     reason: str
-    """The hypervisor's words; `destroyed` if and only if this process asked for the end of the domain."""
+    """The reason in the hypervisor's terms. It is `destroyed` if and only if this process asked to stop the domain."""
     monotonic_s: float
-    """When the event reached this process, `time.monotonic()`."""
+    """When the event reached this process, as `time.monotonic()`."""
 
 
 class HypervisorError(Exception):
-    """Raised when the hypervisor refuses or fails an operation: an operating error.
+    """Raised when the hypervisor refuses or fails an operation. This is an operational error, not a bug.
 
-    The message is one sentence with the domain and the hypervisor's own words.
+    The message is one sentence that names the domain and includes the hypervisor's own error text.
     """
 
 
 class UnknownDomain(HypervisorError):
-    """Raised for a domain id that was never defined or is destroyed: the caller's mistake.
+    """Raised for a domain id that was never defined or has been destroyed. This is the caller's error.
 
-    `destroy` never raises it: a domain that is not there is what was asked for.
+    `destroy` never raises it, because a missing domain is the requested result.
     """
 
 
 class DomainRefused(HypervisorError):
-    """Raised when a specification cannot become a domain (path too long, file missing): the caller's mistake."""
+    """Raised for an invalid specification, such as a path that is too long or a missing file. The caller's error."""
 
 
 class DomainNotRunning(HypervisorError):
-    """Raised when a domain that is defined or stopped should be suspended or resumed.
+    """Raised on an attempt to suspend or resume a domain that is only defined or has stopped.
 
-    The domain may have stopped by itself a moment ago; its `STOPPED` event says why.
+    The domain may have just stopped on its own; its `STOPPED` event gives the reason.
     """
 
 
 class DiskLeft(HypervisorError):
-    """Raised when a domain is gone for good but its disk cannot be deleted: an operating error of the storage.
+    """Raised when a domain was destroyed but its disk cannot be deleted. This is a storage error.
 
-    The message names the disk and the system's reason.
+    The message names the disk and includes the operating system's error.
     """
 
 
 class HypervisorUnavailable(HypervisorError):
-    """Raised when the hypervisor itself cannot be reached: not installed, not running, connection lost.
+    """Raised when the hypervisor cannot be reached: it is not installed or not running, or the connection was lost.
 
-    An operating error; nothing is known of any domain until it is reached again.
+    This is an operational error. The state of all domains is unknown until the hypervisor can be reached again.
     """
 
 
 class Hypervisor(Protocol):
-    """Operations on domains.  All are idempotent: asking for the state that is there does nothing.
+    """Operations on domains. All are idempotent: requesting the state that a domain is already in does nothing.
 
-    Operations on one domain run one after another.  One that its caller stops waiting for still runs to its end.
-    Every change of state is reported once and in order, also those that were asked for.
+    Operations on one domain run one at a time, and run to completion even if the caller stops waiting. Every state
+    change, including a requested one, is reported once and in order.
     """
 
     async def open(self, on_event: Callable[[DomainEvent], None]) -> None:
-        """Connect and adopt the domains that a former process left; `on_event` is called in the event loop.
+        """Connect, and adopt the domains of an earlier server process. `on_event` is called in the event loop.
 
         Raises:
-            HypervisorUnavailable: not reachable.
+            HypervisorUnavailable: the hypervisor cannot be reached.
         """
         ...
 
@@ -135,48 +136,48 @@ class Hypervisor(Protocol):
         ...
 
     async def define(self, spec: DomainSpec) -> None:
-        """Create the domain's disk, as `reuse_disk` says; the domain is `DEFINED`.
+        """Create the domain's disk, or keep it if `spec.reuse_disk` is set. The domain is then `DEFINED`.
 
         Raises:
-            DomainRefused: the specification is impossible, or differs from the one defined under this id.
+            DomainRefused: the specification is invalid, or differs from the one already defined under this id.
         """
         ...
 
     async def start(self, domain_id: DomainId) -> None:
-        """Boot a defined or stopped domain; on return its channel can be connected."""
+        """Boot a defined or stopped domain. When this returns, its channel accepts a connection."""
         ...
 
     async def suspend(self, domain_id: DomainId) -> None:
-        """Take its CPU away; on return the hypervisor reports it `SUSPENDED`.
+        """Pause the domain so that it uses no CPU. When this returns, the hypervisor reports it as `SUSPENDED`.
 
         Raises:
-            DomainNotRunning: it is defined or stopped.
+            DomainNotRunning: the domain is only defined or has stopped.
         """
         ...
 
     async def resume(self, domain_id: DomainId) -> None:
-        """Give it CPU again.
+        """Let a suspended domain run again.
 
         Raises:
-            DomainNotRunning: it is defined or stopped.
+            DomainNotRunning: the domain is only defined or has stopped.
         """
         ...
 
     async def destroy(self, domain_id: DomainId, *, keep_disk: bool = False) -> None:
-        """End the domain at once and forget it; delete its disk unless `keep_disk`.
+        """Stop the domain immediately and remove its definition. Delete its disk unless `keep_disk` is set.
 
         Raises:
-            DiskLeft: everything is done but the deletion.
+            DiskLeft: the domain was destroyed, but its disk could not be deleted.
         """
         ...
 
     async def set_cpu_weight(self, domain_id: DomainId, weight: float) -> None:
-        """Give the domain `weight` (0 < weight ≤ 1) of a normal domain's share of a busy CPU; kept over a start.
+        """Set the domain's share of a busy CPU to `weight` (0 < weight ≤ 1) of normal. Also applies to later starts.
 
-        Where the host does not allow that, the domain keeps a normal share and its observation has a warning.
+        If the host does not allow this, the domain keeps the normal share and its observation carries a warning.
         """
         ...
 
     async def observe(self) -> Mapping[DomainId, DomainObservation]:
-        """Look at every domain that this hypervisor connection knows, also ones left by a former process."""
+        """Return the state and usage of every known domain, including those left by an earlier server process."""
         ...

@@ -1,8 +1,9 @@
-"""The one module that imports libvirt: blocking calls, its event thread, its errors in our words.
+"""The only module that imports libvirt: wraps its blocking calls, runs its event thread and translates its errors.
 
-Everything here may block for as long as the hypervisor likes and runs in threads of `LibvirtHypervisor`, except the
-callbacks, which run in libvirt's event thread.
-Source: libvirt, "API reference" (virDomain, virEvent); design "Hypervisor".
+Any call here may block indefinitely, so it runs in a worker thread of `LibvirtSession`. The callbacks run in libvirt's
+event thread.
+
+Source: libvirt, "API reference" (virDomain, virEvent).
 """
 
 import functools
@@ -14,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-# libvirt reads this when it is imported.  Without it the embedded driver writes a line to the standard error for every
-# start and for every error that it also raises; an operator who wants them sets the variable.
+# libvirt reads this variable on import. Without it, the embedded driver logs every start, and every error that it also
+# raises, to stderr. An operator who wants those lines can set the variable.
 os.environ.setdefault("LIBVIRT_LOG_OUTPUTS", "4:file:/dev/null")
 
 import libvirt
@@ -24,7 +25,7 @@ from replica_manager.hypervisor.embedded_root import on_one_processor
 from replica_manager.hypervisor.interface import DomainState, HypervisorError, HypervisorUnavailable
 
 LifecycleCallback = Callable[[str, str, DomainState, str], None]
-"""Name and UUID of the domain, its new state, the reason in libvirt's words."""
+"""Receives the domain's name and UUID, its new state, and libvirt's reason."""
 
 EMBEDDED_URI: Final = "qemu:///embed"
 
@@ -40,7 +41,7 @@ _STATE_OF: Final = {
     libvirt.VIR_DOMAIN_PAUSED: DomainState.SUSPENDED,
     libvirt.VIR_DOMAIN_PMSUSPENDED: DomainState.SUSPENDED,
 }
-"""Anything else is `STOPPED`."""
+"""Every other libvirt state maps to `STOPPED`."""
 
 _STATE_AFTER: Final = {
     libvirt.VIR_DOMAIN_EVENT_STARTED: DomainState.RUNNING,
@@ -51,7 +52,7 @@ _STATE_AFTER: Final = {
     libvirt.VIR_DOMAIN_EVENT_STOPPED: DomainState.STOPPED,
     libvirt.VIR_DOMAIN_EVENT_CRASHED: DomainState.STOPPED,
 }
-"""Other events (defined, undefined) change nothing that we report.  After `SHUTDOWN` no guest runs any more."""
+"""Other events (defined, undefined) are not reported. `SHUTDOWN` counts as stopped because the guest has halted."""
 
 _EVENT_NAMES: Final = ("STARTED", "RESUMED", "SUSPENDED", "PMSUSPENDED", "SHUTDOWN", "STOPPED", "CRASHED")
 
@@ -61,7 +62,7 @@ _REASONS: Final = {
     for constant, number in vars(libvirt).items()
     if constant.startswith(f"VIR_DOMAIN_EVENT_{event}_")
 }
-"""Event and detail to libvirt's words for them: `stopped crashed`, `suspended ioerror`, `shutdown guest`, …"""
+"""Maps an event and its detail to libvirt's names: `stopped crashed`, `suspended ioerror`, `shutdown guest`, …"""
 
 _LOST_CONNECTION: Final = frozenset(
     {
@@ -74,13 +75,16 @@ _LOST_CONNECTION: Final = frozenset(
 
 _HINTS: Final = (
     ("Failed to parse user 'libvirt-qemu'", "install libvirt-daemon-system or create the system user libvirt-qemu"),
-    ("Failed to acquire pid file", "another process uses this hypervisor directory; is the server running already?"),
-    ("already open with path", "a process can open one hypervisor directory only"),
+    ("Failed to acquire pid file", "another process uses this hypervisor directory; is the server already running?"),
+    ("already open with path", "a process can open only one hypervisor directory"),
     ("Failed to connect socket", "is libvirtd running, and may this user connect?"),
-    ("Cannot access storage file", "use libvirt 9.0 or later, or let QEMU's user search the directories above it"),
+    (
+        "Cannot access storage file",
+        "use libvirt 9.0 or later, or give QEMU's user execute permission on the parent directories",
+    ),
     ("no connection driver available", "install libvirt-daemon-driver-qemu"),
 )
-"""Words of libvirt 9.0 and what an operator can do about them."""
+"""Fragments of the error messages of libvirt 9.0, each with a hint for the operator."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,12 +95,12 @@ class Machine:
     uuid: str
     state: DomainState
     is_disk_full: bool = False
-    """QEMU has paused the guest because the host refused a write.  It repeats the write when it is resumed."""
+    """Whether QEMU has paused the guest because a write failed on the host. QEMU retries the write on resume."""
 
 
 @dataclass(frozen=True, slots=True)
 class MachineUsage:
-    """CPU time and memory as libvirt counts them, for machines whose process this host does not see."""
+    """CPU time and memory as reported by libvirt, for a domain whose process is not visible on this host."""
 
     cpu_seconds: float
     memory_bytes: int
@@ -117,15 +121,15 @@ class LibvirtConnection:
     def __init__(self, uri: str, embedded_root: Path | None = None) -> None:
         self.uri = uri
         self.embedded_root = embedded_root
-        """Of an embedded driver that `prepare_root` has configured."""
+        """The directory of the embedded driver, configured by `prepare_root`. None for other drivers."""
         self._connection: libvirt.virConnect | None = None
         self._callback_id: int | None = None
 
     def open(self, on_lifecycle: LifecycleCallback, on_lost: Callable[[str], None]) -> None:
-        """Connect; both callbacks are called in libvirt's event thread.
+        """Connect. Both callbacks are called in libvirt's event thread.
 
         Raises:
-            HypervisorUnavailable: libvirt's words and, if known, what to do.
+            HypervisorUnavailable: the connection failed. The message has libvirt's error and, if possible, a hint.
         """
         _start_event_thread()
         with _as_hypervisor_error(f"The hypervisor at {self.uri} cannot be opened", HypervisorUnavailable):
@@ -134,14 +138,14 @@ class LibvirtConnection:
                 None, libvirt.VIR_DOMAIN_EVENT_ID_LIFECYCLE, _report_lifecycle, on_lifecycle
             )
             connection.registerCloseCallback(_report_close, on_lost)
-        with suppress(libvirt.libvirtError):  # drivers inside this process have nothing to keep alive
+        with suppress(libvirt.libvirtError):  # in-process drivers do not support keepalive
             connection.setKeepAlive(KEEPALIVE_INTERVAL_S, KEEPALIVE_COUNT)
         self._connection = connection
 
     def close(self) -> None:
-        """Disconnect; nothing happens if that was done already or the connection is lost.
+        """Disconnect. Do nothing if the connection is already closed or lost.
 
-        The embedded driver itself ends with the process.
+        The embedded driver itself stays open until the process exits.
         """
         connection, self._connection = self._connection, None
         if connection is None:
@@ -154,7 +158,7 @@ class LibvirtConnection:
                 connection.close()
 
     def probe(self) -> None:
-        """Make libvirt find out what its hypervisor can do; a fresh embedded root needs seconds for it."""
+        """Make libvirt probe the hypervisor's capabilities. This takes seconds with a new embedded root."""
         with _as_hypervisor_error(f"The capabilities of {self.uri} cannot be read"):
             self._require().getCapabilities()
 
@@ -162,9 +166,9 @@ class LibvirtConnection:
         """Create and boot the transient domain that `xml` describes.
 
         Args:
-            name: For errors.
-            xml: libvirt's description.
-            files: Descriptors that a container's first program finds open, from number 3 on.
+            name: The domain's name, for error messages.
+            xml: The libvirt domain XML.
+            files: Descriptors that a container's init process inherits, numbered from 3.
         """
         with _as_hypervisor_error(f"Domain {name} cannot be started"):
             if files:
@@ -173,19 +177,19 @@ class LibvirtConnection:
                 self._require().createXML(xml, 0)
 
     def takes_descriptors(self) -> bool:
-        """Return whether `create_with_descriptors` works: since libvirt 9.0, in the daemon and in the library."""
+        """Return whether `create_with_descriptors` works. It needs libvirt 9.0 in both the daemon and the binding."""
         with _as_hypervisor_error(f"The version of {self.uri} cannot be read"):
             is_new = bool(self._require().getLibVersion() >= _DESCRIPTORS_SINCE)
         return is_new and hasattr(libvirt.virDomain, "FDAssociate")
 
     def create_with_descriptors(self, name: str, xml: str, groups: Sequence[DescriptorGroup]) -> None:
-        """As `create`, for a domain whose disks are given as descriptors.
+        """Like `create`, for a domain whose disks are passed as file descriptors.
 
-        libvirt takes them only for a domain that it knows, so the domain is persistent while it starts.
+        libvirt accepts descriptors only for a defined domain, so the domain is persistent while it starts.
         """
         with _as_hypervisor_error(f"Domain {name} cannot be started"):
             with suppress(libvirt.libvirtError):
-                self._lookup(name).undefine()  # of a process that was killed during this call
+                self._lookup(name).undefine()  # left by a process that was killed during this call
             domain = self._require().defineXML(xml)
             try:
                 for group in groups:
@@ -193,7 +197,7 @@ class LibvirtConnection:
                     domain.FDAssociate(group.name, list(group.descriptors), flags)
                 domain.create()
             finally:
-                with suppress(libvirt.libvirtError):  # what is left goes with the next start
+                with suppress(libvirt.libvirtError):  # the next start removes a leftover definition
                     domain.undefine()
 
     def qemu_version(self) -> int:
@@ -202,26 +206,26 @@ class LibvirtConnection:
             return int(self._require().getVersion())
 
     def suspend(self, name: str) -> None:
-        """Suspend an active domain, unless it is."""
+        """Suspend an active domain, unless it is already suspended."""
         with _as_hypervisor_error(f"Domain {name} cannot be suspended"):
             domain = self._lookup(name)
             if _state(domain) is not DomainState.SUSPENDED:
                 domain.suspend()
 
     def resume(self, name: str) -> None:
-        """Resume an active domain, unless it runs."""
+        """Resume an active domain, unless it is already running."""
         with _as_hypervisor_error(f"Domain {name} cannot be resumed"):
             domain = self._lookup(name)
             if _state(domain) is DomainState.SUSPENDED:
                 domain.resume()
 
     def destroy(self, name: str) -> None:
-        """End a domain at once; nothing happens if it is not active."""
+        """Stop a domain immediately. Do nothing if it is not active."""
         with _as_hypervisor_error(f"Domain {name} cannot be destroyed"):
             try:
                 self._lookup(name).destroy()
             except libvirt.libvirtError as error:
-                # A persistent domain of this name, which somebody else defined, answers OPERATION_INVALID.
+                # libvirt returns OPERATION_INVALID if an inactive persistent domain with this name exists.
                 if error.get_error_code() not in (libvirt.VIR_ERR_NO_DOMAIN, libvirt.VIR_ERR_OPERATION_INVALID):
                     raise
 
@@ -229,7 +233,7 @@ class LibvirtConnection:
         """Return all active domains of the connection."""
         with _as_hypervisor_error(f"The domains of {self.uri} cannot be listed"):
             active = self._require().listAllDomains(libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE)
-            return list(_looked_at(active))
+            return list(_machines_of(active))
 
     def describe(self, name: str) -> str:
         """Return libvirt's XML of an active domain."""
@@ -237,22 +241,22 @@ class LibvirtConnection:
             return str(self._lookup(name).XMLDesc(0))
 
     def usage(self, name: str) -> MachineUsage:
-        """Return what libvirt says that a domain has used."""
-        with _as_hypervisor_error(f"Domain {name} cannot be looked at"):
+        """Return a domain's resource usage as reported by libvirt."""
+        with _as_hypervisor_error(f"The resource usage of domain {name} cannot be read"):
             _, _, memory_kib, _, cpu_ns = self._lookup(name).info()
         return MachineUsage(cpu_ns / 1e9, memory_kib * 1024)
 
     def set_cpu_shares(self, name: str, weight: float, normal: int | None) -> int | None:
-        """Give a domain `weight` of a normal domain's CPU shares.
+        """Set a domain's CPU shares to `weight` times the normal value.
 
         Args:
             name: An active domain.
             weight: 0 < weight ≤ 1.
-            normal: What `normal` shares are, as an earlier call returned it; `None` at the first call, when the
-                domain still has them (1024 with the first version of control groups, 100 with the second).
+            normal: The normal value, as returned by an earlier call. Pass None in the first call, while the domain
+                still has the normal value (1024 with cgroup v1, 100 with cgroup v2).
 
         Returns:
-            The normal shares, or `None` if this libvirt does not control them (no control groups).
+            The normal value, or None if this libvirt cannot set CPU shares because it does not use cgroups.
         """
         try:
             domain = self._lookup(name)
@@ -279,10 +283,10 @@ _embedded_connection: "libvirt.virConnect | None" = None
 
 
 def _open(uri: str) -> "libvirt.virConnect":
-    """Open a connection; the embedded driver only once.
+    """Open a connection, or reuse the existing one to the embedded driver.
 
-    It cannot be left for another root, and libvirt registers it again with every connection, until after some fifteen
-    it says "Too many drivers, cannot register QEMU".
+    The embedded driver cannot switch to another root. libvirt also registers it again for each connection, and fails
+    after about fifteen with "Too many drivers, cannot register QEMU".
     """
     global _embedded_connection
     if not uri.startswith(EMBEDDED_URI):
@@ -293,14 +297,14 @@ def _open(uri: str) -> "libvirt.virConnect":
     return _embedded_connection
 
 
-def _looked_at(domains: "list[libvirt.virDomain]") -> Iterator[Machine]:
+def _machines_of(domains: "list[libvirt.virDomain]") -> Iterator[Machine]:
     for domain in domains:
         try:
             state, reason = domain.state()
         except libvirt.libvirtError as error:
             if error.get_error_code() != libvirt.VIR_ERR_NO_DOMAIN:
-                raise  # of a daemon that ends now nothing is known: its domains may run on
-            continue  # it has ended since it was listed
+                raise  # the daemon may be exiting while its domains keep running
+            continue  # the domain has stopped since it was listed
         is_disk_full = (state, reason) == (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_IOERROR)
         yield Machine(domain.name(), domain.UUIDString(), _STATE_OF.get(state, DomainState.STOPPED), is_disk_full)
 
@@ -316,7 +320,7 @@ def _as_hypervisor_error(what: str, kind: type[HypervisorError] = HypervisorErro
     except libvirt.libvirtError as error:
         words = str(error.get_error_message() or error)
         hint = next((f" ({hint})" for fragment, hint in _HINTS if fragment in words), "")
-        # A daemon that dies during a call is the protocol's system error: "Cannot recv data: Connection reset by peer".
+        # If the daemon dies during a call, the RPC layer reports "Cannot recv data: Connection reset by peer".
         if error.get_error_code() in _LOST_CONNECTION or error.get_error_domain() == libvirt.VIR_FROM_RPC:
             kind = HypervisorUnavailable
         raise kind(f"{what}: {words.rstrip('.')}{hint}.") from error
@@ -324,9 +328,9 @@ def _as_hypervisor_error(what: str, kind: type[HypervisorError] = HypervisorErro
 
 @functools.cache
 def _start_event_thread() -> None:
-    """Run libvirt's event loop, of which a process has one, in a thread for the rest of the process's life."""
-    # Without this, every error that is handled is also printed on the standard error.
-    libvirt.registerErrorHandler(_say_nothing, None)
+    """Run libvirt's process-wide event loop in a thread until the process exits."""
+    # Without this handler, libvirt also prints every handled error to stderr.
+    libvirt.registerErrorHandler(_ignore_error, None)
     libvirt.virEventRegisterDefaultImpl()
     threading.Thread(target=_run_events, name="libvirt-events", daemon=True).start()
 
@@ -336,15 +340,15 @@ def _run_events() -> None:
         libvirt.virEventRunDefaultImpl()
 
 
-def _say_nothing(_context: object, _error: object) -> None:
+def _ignore_error(_context: object, _error: object) -> None:
     return
 
 
 def _report_close(_connection: object, reason: int, on_lost: Callable[[str], None]) -> None:
     names = {
-        libvirt.VIR_CONNECT_CLOSE_REASON_EOF: "it closed the connection",
-        libvirt.VIR_CONNECT_CLOSE_REASON_KEEPALIVE: "it does not answer",
-        libvirt.VIR_CONNECT_CLOSE_REASON_CLIENT: "we closed the connection",
+        libvirt.VIR_CONNECT_CLOSE_REASON_EOF: "libvirt closed the connection",
+        libvirt.VIR_CONNECT_CLOSE_REASON_KEEPALIVE: "libvirt does not answer",
+        libvirt.VIR_CONNECT_CLOSE_REASON_CLIENT: "this process closed the connection",
     }
     on_lost(names.get(reason, "the connection failed"))
 

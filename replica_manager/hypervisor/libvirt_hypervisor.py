@@ -1,7 +1,7 @@
-"""The hypervisor protocol over libvirt: domains as virtual machines or containers, as its `DomainForm` says.
+"""Implements `Hypervisor` on libvirt. A `DomainForm` determines whether domains are virtual machines or containers.
 
-libvirt calls run in threads of the session; all state lives in the event loop.  Domains are transient in libvirt: one
-that has ended leaves nothing behind there, also after a crash of this process.
+libvirt calls run in the session's threads, and all state belongs to the event loop. Domains are transient in libvirt,
+so a stopped domain leaves no definition behind, even if this process has crashed.
 """
 
 import asyncio
@@ -39,19 +39,19 @@ from replica_manager.protocol.identifiers import DomainId, server_of
 Arguments = ParamSpec("Arguments")
 
 END_EVENT_TIMEOUT_S: Final = 1.0
-"""How long `destroy` waits until the end was noticed, so that events keep their order."""
+"""How long `destroy` waits for the domain's stop to be reported, so that events stay in order."""
 DISK_FULL: Final = "a domain is paused because its host's disk is full; it continues when there is space"
 
 
 class LibvirtHypervisor:
-    """Domains of one form.  Implements `Hypervisor`."""
+    """Runs domains of one `DomainForm`. Implements `Hypervisor`."""
 
     def __init__(self, options: LibvirtOptions, form: DomainForm) -> None:
-        """Prepare; nothing is touched before `open`.
+        """Create the driver. It has no effect on the host until `open` is called.
 
         Args:
-            options: How to reach libvirt.
-            form: What domains are made of.
+            options: How to connect to libvirt.
+            form: The kind of domain: virtual machines or containers.
         """
         self._options = options
         self._form = form
@@ -66,7 +66,7 @@ class LibvirtHypervisor:
         """See `Hypervisor.open`."""
         self._on_event = on_event
         await self._session.open(self._on_lifecycle)
-        await self._take_in(await self._session.in_thread(self._form.machines, self._connection))
+        await self._adopt(await self._session.in_thread(self._form.machines, self._connection))
 
     async def close(self) -> None:
         """See `Hypervisor.close`."""
@@ -80,7 +80,7 @@ class LibvirtHypervisor:
         record = self._records.get(spec.domain_id)
         if record is None:
             self._form.check(spec)
-            # The console stays when the domain goes: it says why.
+            # The console file is not deleted with the domain, because it shows why the domain stopped.
             belongings = Belongings([spec.disk_path], [spec.channel_path])
             record = MachineRecord(spec.domain_id, self._name(spec.domain_id), spec, belongings)
             self._records[spec.domain_id] = record
@@ -110,7 +110,7 @@ class LibvirtHypervisor:
         if record is None:
             return
         if record.lock.locked() and record.life is not None:
-            # What is under way may wait for a machine that does not answer any more: its end is what frees the turn.
+            # The running operation may be waiting for a hung domain. Stop the domain first, to release the lock.
             record.life.is_ending = True
             await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
         await self._in_turn(record, self._destroy, record, keep_disk)
@@ -118,29 +118,29 @@ class LibvirtHypervisor:
     async def set_cpu_weight(self, domain_id: DomainId, weight: float) -> None:
         """See `Hypervisor.set_cpu_weight`."""
         record = self._known(domain_id)
-        niceness_of(weight)  # refuses a weight out of range before it is remembered
+        niceness_of(weight)  # validates the weight before it is stored
         record.weight = weight
         await self._in_turn(record, self._apply_weight, record)
 
     async def observe(self) -> Mapping[DomainId, DomainObservation]:
         """See `Hypervisor.observe`."""
         await self._session.reconnect_if_lost()
-        up_before = [life for life in (record.life for record in self._records.values()) if life and life.is_up]
+        up_before = [run for run in (record.life for record in self._records.values()) if run and run.is_up]
         machines = await self._session.in_thread(self._form.machines, self._connection)
-        await self._take_in(machines)
+        await self._adopt(machines)
         states = {machine.uuid: machine.state for machine in machines}
         self._end_missing(up_before, states)
         await self._resume_after_full_disk({machine.uuid for machine in machines if machine.is_disk_full})
-        await self._session.in_thread(self._look, list(self._records.values()))
+        await self._session.in_thread(self._update_usage, list(self._records.values()))
         return {record.domain_id: _observation(record, states) for record in self._records.values()}
 
-    # -- names and turns
+    # -- names and serialisation of operations
 
     def _name(self, domain_id: DomainId) -> str:
         return self._options.name_prefix + domain_id
 
     def _domain_id(self, name: str) -> DomainId | None:
-        """Return the domain that a libvirt name stands for, or `None` if it is not ours."""
+        """Return the domain id for a libvirt name, or None if that domain does not belong to this server."""
         if not name.startswith(self._options.name_prefix):
             return None
         domain_id = DomainId(name.removeprefix(self._options.name_prefix))
@@ -163,7 +163,7 @@ class LibvirtHypervisor:
         *arguments: Arguments.args,
         **keywords: Arguments.kwargs,
     ) -> None:
-        """Do `work` after what is already to be done with this domain, to its end, even if the caller gives up."""
+        """Run `work` after the domain's earlier operations. It runs to completion even if the caller is cancelled."""
 
         async def when_free() -> None:
             async with record.lock:
@@ -173,14 +173,14 @@ class LibvirtHypervisor:
         task = asyncio.ensure_future(when_free())
         self._in_progress.add(task)
         task.add_done_callback(self._forget)
-        # Not a shield: newer Pythons tell the loop of a failure that comes when nobody waits any more.
+        # Not `asyncio.shield`: newer Python versions report a failure to the loop if the caller was cancelled.
         await asyncio.wait([task])
         task.result()
 
     def _forget(self, task: asyncio.Task[None]) -> None:
         self._in_progress.discard(task)
         if not task.cancelled():
-            task.exception()  # whoever has given up waiting has said so
+            task.exception()  # marks it as retrieved; a cancelled caller no longer needs it
 
     # -- operations
 
@@ -203,64 +203,66 @@ class LibvirtHypervisor:
             return
         spec = record.spec
         if spec is None:
-            raise DomainRefused(f"Domain {record.domain_id} was left by a former process: define it before its start.")
-        life = MachineRun(str(uuid.uuid4()))
-        xml = await self._form.describe(spec, record.name, life.uuid)
+            raise DomainRefused(
+                f"Domain {record.domain_id} was left by an earlier server process; define it before starting it."
+            )
+        run = MachineRun(str(uuid.uuid4()))
+        xml = await self._form.describe(spec, record.name, run.uuid)
         if record.was_started:
-            # libvirt may not have buried the former life yet, which we saw end earlier than it.
+            # This process can notice the end of the previous run before libvirt does, so libvirt may still list it.
             await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
             await self._session.in_thread(self._form.bury, record.name)
-        record.life = life
+        record.life = run
         try:
             await self._session.in_thread_reaping(self._form.boot, self._connection, spec, record.name, xml)
         except HypervisorError:
             record.life = None
             raise
-        record.was_started = life.is_up = True
-        await self._watch_process(record, life)
+        record.was_started = run.is_up = True
+        await self._watch_process(record, run)
         if record.weight != 1.0:
             await self._apply_weight(record)
 
-    async def _watch_process(self, record: MachineRecord, life: MachineRun) -> None:
-        """Watch the domain's process, if it is on this host: libvirt reports its end 0.2 s later, or not at all."""
-        pid = await self._session.in_thread(find_process, life.uuid)
-        # A form that was written for release 0.1.0 has neither `init_process` nor `warnings`.
+    async def _watch_process(self, record: MachineRecord, run: MachineRun) -> None:
+        """Watch the domain's process if it is on this host. libvirt reports its exit 0.2 s later, or not at all."""
+        pid = await self._session.in_thread(find_process, run.uuid)
+        # A `DomainForm` written for release 0.1.0 has neither `init_process` nor `warnings`.
         if pid is None:
             init = await self._session.in_thread(getattr(self._form, "init_process", lambda _: None), record.name)
             if init is not None:
-                self._watch.watch(init, lambda end: self._end_life(record, life, end.reason))
-        elif self._watch.watch(pid, lambda end: self._on_process_end(record, life, end)):
-            life.pid = pid
+                self._watch.watch(init, lambda end: self._end_run(record, run, end.reason))
+        elif self._watch.watch(pid, lambda end: self._on_process_end(record, run, end)):
+            run.pid = pid
             if hasattr(self._form, "warnings"):
-                life.warnings.update(await self._session.in_thread(self._form.warnings, self._connection, pid))
+                run.warnings.update(await self._session.in_thread(self._form.warnings, self._connection, pid))
 
     async def _change(
         self, record: MachineRecord, call: Callable[[LibvirtConnection, str], bool], wanted: DomainState
     ) -> None:
-        life = record.life
-        if life is None:
+        run = record.life
+        if run is None:
             raise DomainNotRunning(f"Domain {record.domain_id} is {record.resting_state.value}, not running.")
-        life.should_run = wanted is DomainState.RUNNING
+        run.should_run = wanted is DomainState.RUNNING
         is_reported = await self._session.in_thread(call, self._connection, record.name)
-        if not is_reported and record.life is life:
-            self._note_state(record, life, wanted, "requested", time.monotonic())
+        if not is_reported and record.life is run:
+            self._note_state(record, run, wanted, "requested", time.monotonic())
 
     async def _destroy(self, record: MachineRecord, keep_disk: bool) -> None:
-        life = record.life
-        if life is not None:
-            life.is_ending = True
+        run = record.life
+        if run is not None:
+            run.is_ending = True
         await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
-        if life is not None:
+        if run is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(life.ended.wait(), END_EVENT_TIMEOUT_S)
-            self._end_life(record, life, "destroyed")
-        objection = await self._session.in_thread(self._clear_away, record, keep_disk)
+                await asyncio.wait_for(run.ended.wait(), END_EVENT_TIMEOUT_S)
+            self._end_run(record, run, "destroyed")
+        objection = await self._session.in_thread(self._delete_files, record, keep_disk)
         self._records.pop(record.domain_id, None)
         if objection:
             raise DiskLeft(objection)
 
-    def _clear_away(self, record: MachineRecord, keep_disk: bool) -> str:
-        """Delete what is left of an ended domain; return why a disk cannot be deleted.  Runs in a thread."""
+    def _delete_files(self, record: MachineRecord, keep_disk: bool) -> str:
+        """Delete the files of a stopped domain, in a thread. Return an error message if a disk cannot be deleted."""
         self._form.bury(record.name)
         for socket in record.belongings.sockets:
             socket.unlink(missing_ok=True)
@@ -272,25 +274,28 @@ class LibvirtHypervisor:
         return ""
 
     async def _apply_weight(self, record: MachineRecord) -> None:
-        life = record.life
-        if life is None:
+        run = record.life
+        if run is None:
             return
         shares = await self._session.in_thread(
             self._connection.set_cpu_shares, record.name, record.weight, record.normal_shares
         )
         if shares is not None:
             record.normal_shares = shares
-        elif life.pid is not None:
-            objection = await self._session.in_thread(_set_priority, record.domain_id, life.pid, record.weight)
+        elif run.pid is not None:
+            objection = await self._session.in_thread(_set_priority, record.domain_id, run.pid, record.weight)
             if objection and record.weight != 1.0:
-                life.warnings.add(objection)
+                run.warnings.add(objection)
         else:
-            raise HypervisorError(f"Domain {record.domain_id} has neither CPU shares nor a process on this host.")
+            raise HypervisorError(
+                f"The CPU weight of domain {record.domain_id} cannot be set: it has neither CPU shares nor a "
+                "process on this host."
+            )
 
-    # -- what the hypervisor says
+    # -- state reported by libvirt
 
-    async def _take_in(self, machines: list[Machine]) -> None:
-        """Adopt the machines that a former process left."""
+    async def _adopt(self, machines: list[Machine]) -> None:
+        """Adopt the domains that an earlier server process left running."""
         for machine in machines:
             domain_id = self._domain_id(machine.name)
             if domain_id is None or domain_id in self._records or machine.state is DomainState.STOPPED:
@@ -298,79 +303,79 @@ class LibvirtHypervisor:
             try:
                 xml = await self._session.in_thread(self._connection.describe, machine.name)
             except HypervisorError:
-                continue  # it has ended since it was listed
-            life = MachineRun(machine.uuid, reported=machine.state, is_up=True)
-            record = MachineRecord(domain_id, machine.name, None, self._form.belongings(xml), life)
+                continue  # the domain has stopped since it was listed
+            run = MachineRun(machine.uuid, reported=machine.state, is_up=True)
+            record = MachineRecord(domain_id, machine.name, None, self._form.belongings(xml), run)
             record.was_started = record.has_files = True
             if self._records.setdefault(domain_id, record) is record:
-                await self._watch_process(record, life)
+                await self._watch_process(record, run)
 
-    def _end_missing(self, lives: list[MachineRun], states: Mapping[str, DomainState]) -> None:
-        """End the lives that the hypervisor does not know any more, such as after its own restart."""
+    def _end_missing(self, runs: list[MachineRun], states: Mapping[str, DomainState]) -> None:
+        """Mark as stopped the runs that libvirt no longer lists, for example after libvirt itself restarted."""
         for record in list(self._records.values()):
-            life = record.life
-            if life is not None and life in lives and states.get(life.uuid) in (None, DomainState.STOPPED):
-                self._end_life(record, life, "ended unnoticed")
+            run = record.life
+            if run is not None and run in runs and states.get(run.uuid) in (None, DomainState.STOPPED):
+                self._end_run(record, run, "ended unnoticed")
 
     async def _resume_after_full_disk(self, paused: set[str]) -> None:
-        """Resume the machines that QEMU has paused; it pauses them again for as long as the disk is full."""
+        """Resume the domains that QEMU paused after a write error. QEMU pauses them again if the disk is still full."""
         for record in list(self._records.values()):
-            life = record.life
-            if life is None:
+            run = record.life
+            if run is None:
                 continue
-            if life.uuid not in paused:
-                life.warnings.discard(DISK_FULL)
+            if run.uuid not in paused:
+                run.warnings.discard(DISK_FULL)
                 continue
-            life.warnings.add(DISK_FULL)
-            if life.should_run and not record.lock.locked():
+            run.warnings.add(DISK_FULL)
+            if run.should_run and not record.lock.locked():
                 with contextlib.suppress(HypervisorError):  # the next observation tries again
-                    await self._in_turn(record, self._resume_if_wanted, record, life)
+                    await self._in_turn(record, self._resume_if_wanted, record, run)
 
-    async def _resume_if_wanted(self, record: MachineRecord, life: MachineRun) -> None:
-        if record.life is life and life.should_run:
+    async def _resume_if_wanted(self, record: MachineRecord, run: MachineRun) -> None:
+        if record.life is run and run.should_run:
             await self._change(record, self._form.resume, DomainState.RUNNING)
 
-    def _look(self, records: list[MachineRecord]) -> None:
-        """Look at processes and files; runs in a thread."""
+    def _update_usage(self, records: list[MachineRecord]) -> None:
+        """Update the resource usage and truncate oversized console files. Runs in a thread."""
         for record in records:
-            life = record.life  # may end meanwhile
-            look_at_process(record, life)
+            run = record.life  # the event loop may reset `record.life` meanwhile
+            look_at_process(record, run)
             if record.spec is not None:
                 cut_console(record.spec.console_path)
-            if life is not None and life.pid is None:
+            if run is not None and run.pid is None:
                 with contextlib.suppress(HypervisorError):
                     record.usage = self._form.used(self._connection, record.name)
 
-    def _on_lifecycle(self, name: str, life_uuid: str, state: DomainState, reason: str, monotonic_s: float) -> None:
+    def _on_lifecycle(self, name: str, run_uuid: str, state: DomainState, reason: str, monotonic_s: float) -> None:
         domain_id = self._domain_id(name)
         record = self._records.get(domain_id) if domain_id is not None else None
-        # An event of an earlier life may come late.
-        if record is None or record.life is None or record.life.uuid != life_uuid:
+        # Ignore a late event from an earlier run.
+        if record is None or record.life is None or record.life.uuid != run_uuid:
             return
         if state is DomainState.STOPPED:
-            self._end_life(record, record.life, reason)
+            self._end_run(record, record.life, reason)
         else:
             self._note_state(record, record.life, state, reason, monotonic_s)
 
     def _note_state(
-        self, record: MachineRecord, life: MachineRun, state: DomainState, reason: str, monotonic_s: float
+        self, record: MachineRecord, run: MachineRun, state: DomainState, reason: str, monotonic_s: float
     ) -> None:
-        if life.reported is not state:
-            life.reported = state
+        if run.reported is not state:
+            run.reported = state
             self._report(DomainEvent(record.domain_id, state, reason, monotonic_s))
 
-    def _on_process_end(self, record: MachineRecord, life: MachineRun, end: ProcessEnd) -> None:
-        if end.usage is not None and record.life in (life, None):
+    def _on_process_end(self, record: MachineRecord, run: MachineRun, end: ProcessEnd) -> None:
+        if end.usage is not None and record.life in (run, None):
             record.usage = end.usage
-        self._end_life(record, life, end.reason)
+        self._end_run(record, run, end.reason)
 
-    def _end_life(self, record: MachineRecord, life: MachineRun, reason: str) -> None:
-        life.ended.set()
-        if record.life is not life:
+    def _end_run(self, record: MachineRecord, run: MachineRun, reason: str) -> None:
+        run.ended.set()
+        if record.life is not run:
             return
-        look_at_process(record, life)  # the process may live on for a moment after its guest
+        look_at_process(record, run)  # the process may outlive its guest for a moment
         record.life = None
-        words = "destroyed" if life.is_ending else reason
+        words = "destroyed" if run.is_ending else reason
         self._report(DomainEvent(record.domain_id, DomainState.STOPPED, words, time.monotonic()))
 
     def _report(self, event: DomainEvent) -> None:

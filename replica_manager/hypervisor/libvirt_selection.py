@@ -1,4 +1,4 @@
-"""From the configuration to libvirt: how a server reaches it, and which acceleration its machines get."""
+"""Builds a server's libvirt driver from the configuration: the connection and the choice between KVM and TCG."""
 
 from pathlib import Path
 from typing import Literal
@@ -15,13 +15,13 @@ from replica_manager.hypervisor.qemu.domain_xml import DomainType, disk_cache_of
 from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 
 HOST_DIRECTORY = ".host"
-"""Below the image directory: what was found out about this host, shared by its servers and cells."""
+"""The subdirectory of the image directory that caches probe results for all servers and cells on this host."""
 
 
 def open_libvirt(
     config: Config, server_id: int, paths: CellPaths, on_acceleration: OnChoice | None = None
 ) -> LibvirtHypervisor:
-    """Return the server's libvirt; its `open` is still to be called."""
+    """Return the server's libvirt driver. The caller must still call its `open`."""
     if config.hypervisor.driver == "lxc":
         return open_containers(config, server_id, paths)
     options, disk_cache = libvirt_options(config, server_id, paths), disk_cache_of(config.cell.durability)
@@ -33,15 +33,15 @@ def open_libvirt(
 
 
 def acceleration_chooser(wanted: Literal["auto", "kvm", "tcg"], image_dir: Path) -> AccelerationChooser:
-    """Return a chooser that shares what it finds out with everybody who boots from these images."""
+    """Return a chooser that shares its probe result with all processes that use `image_dir`."""
     return AccelerationChooser(wanted, image_dir / HOST_DIRECTORY / "acceleration.json")
 
 
 def open_containers(config: Config, server_id: int, paths: CellPaths) -> LibvirtHypervisor:
-    """Return the server's own libvirt for containers; its `open` is still to be called.
+    """Return the server's libvirt driver for containers. The caller must still call its `open`.
 
-    One daemon per server, not per host: it lives in the server's network namespace, begins and ends with its process,
-    and servers of one machine fail independently, as on hosts of their own.
+    Each server has its own daemon, which runs in the server's network namespace and starts and exits with the server
+    process. Servers on one machine therefore fail independently, as they would on separate hosts.
     """
     storage = (directory for server in config.server if server.id == server_id for directory in server.storage)
     used = [Path(config.hypervisor.image_dir), *map(Path, storage)]
@@ -50,7 +50,7 @@ def open_containers(config: Config, server_id: int, paths: CellPaths) -> Libvirt
 
 
 def libvirt_options(config: Config, server_id: int, paths: CellPaths) -> LibvirtOptions:
-    """Return how a server reaches libvirt."""
+    """Return the libvirt connection options of a server."""
     own = [server.uri for server in config.server if server.id == server_id and server.uri]
     uri = own[0] if own else config.hypervisor.uri
     is_embedded = uri in ("", EMBEDDED_URI)
@@ -58,7 +58,7 @@ def libvirt_options(config: Config, server_id: int, paths: CellPaths) -> Libvirt
         uri=uri or EMBEDDED_URI,
         embedded_root=paths.hypervisor_root(server_id) if is_embedded else None,
         capabilities_cache=Path(config.hypervisor.image_dir) / HOST_DIRECTORY / "capabilities",
-        # An embedded driver is the server's own; any other may run the domains of several cells.
+        # An embedded driver is private to the server. Any other libvirt may run the domains of several cells.
         name_prefix="" if is_embedded else f"{config.cell.name}-",
         server=server_id,
     )

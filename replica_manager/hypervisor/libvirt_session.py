@@ -1,4 +1,4 @@
-"""The connection to libvirt as the event loop sees it: calls in threads, events in the loop, reconnecting."""
+"""Adapts the libvirt connection to asyncio: runs calls in threads, delivers events in the loop, and reconnects."""
 
 import asyncio
 import contextlib
@@ -18,27 +18,27 @@ Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 
 THREADS_MAX: Final = 4
-"""libvirt calls at a time: two domains being handled, one observation, one boot."""
+"""Concurrent libvirt calls: enough for operations on two domains, one observation and one boot."""
 _REAP_INTERVAL_S: Final = 0.02
 
 OnLifecycle = Callable[[str, str, DomainState, str, float], None]
-"""Name and UUID of the domain, its new state, the reason, and when it came (`time.monotonic()`)."""
+"""Receives the domain's name and UUID, its new state, the reason, and the arrival time (`time.monotonic()`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class LibvirtOptions:
-    """How to reach libvirt and what the host adds to every domain."""
+    """How to connect to libvirt, and which of its domains belong to this server."""
 
     uri: str = EMBEDDED_URI
     """Any libvirt URI; not used with `embedded_root`."""
     embedded_root: Path | None = None
-    """Directory of an own embedded QEMU driver.  A process can use one such directory in its life."""
+    """The directory of a private embedded QEMU driver. A process can only ever use one such directory."""
     capabilities_cache: Path | None = None
-    """Shared by all embedded roots of this machine; saves a fresh one the seconds of asking QEMU."""
+    """A cache shared by all embedded roots on this host, which saves a new root several seconds of probing QEMU."""
     name_prefix: str = ""
-    """Put before domain ids, so that several cells can share one libvirt; domains without it are not ours."""
+    """The prefix of domain names, so that several cells can share one libvirt. Domains without it are ignored."""
     server: int | None = None
-    """Whose domains are ours; `None`: every server's.  Servers of one cell may share a libvirt too."""
+    """The server whose domains are managed, or None for all. The servers of one cell may also share a libvirt."""
 
     @property
     def full_uri(self) -> str:
@@ -50,12 +50,12 @@ class LibvirtSession:
     """Owns the connection and its threads."""
 
     def __init__(self, options: LibvirtOptions, form: DomainForm, watched: Container[int]) -> None:
-        """Prepare.
+        """Create the session without connecting.
 
         Args:
-            options: How to reach libvirt.
-            form: Makes sure that it runs, at every attempt to connect.
-            watched: Processes of machines that somebody else reaps.
+            options: How to connect to libvirt.
+            form: Starts the daemon, if necessary, before each connection attempt.
+            watched: The QEMU processes that a `ProcessWatch` reaps, and that this session must leave alone.
         """
         self.connection = LibvirtConnection(options.full_uri, options.embedded_root)
         self._options = options
@@ -64,15 +64,15 @@ class LibvirtSession:
         self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="hypervisor")
         self._on_lifecycle: OnLifecycle | None = None
         self._lost: str | None = None
-        """Why the connection was lost, until it is there again."""
+        """Why the connection was lost, or None if it has not been lost since it was last opened."""
         self._connecting = asyncio.Lock()
 
     async def open(self, on_lifecycle: OnLifecycle) -> None:
-        """Connect; `on_lifecycle` is called in the event loop.
+        """Connect. `on_lifecycle` is called in the event loop.
 
         Raises:
-            DomainRefused: the embedded root's path is too long.
-            HypervisorUnavailable: not reachable.
+            DomainRefused: the path of the embedded root is too long.
+            HypervisorUnavailable: libvirt cannot be reached.
         """
         self._on_lifecycle = on_lifecycle
         root = self._options.embedded_root
@@ -85,7 +85,7 @@ class LibvirtSession:
         await self._learn_capabilities(root)
 
     async def close(self) -> None:
-        """Disconnect; calls that hang are left behind."""
+        """Disconnect without waiting for calls that hang."""
         self._on_lifecycle = None
         await self.in_thread(self.connection.close)
         self._threads.shutdown(wait=False)
@@ -100,7 +100,7 @@ class LibvirtSession:
     async def in_thread_reaping(
         self, call: Callable[Arguments, Result], *arguments: Arguments.args, **keywords: Arguments.kwargs
     ) -> Result:
-        """As `in_thread`, for a call that may wait until a QEMU that nobody watches yet is reaped."""
+        """Like `in_thread`, but reap exited QEMU processes meanwhile, because the call may wait for that."""
         calling = asyncio.ensure_future(self.in_thread(call, *arguments, **keywords))
         try:
             while self._options.embedded_root is not None and not calling.done():
@@ -111,10 +111,10 @@ class LibvirtSession:
             calling.cancel()
 
     async def reconnect_if_lost(self) -> None:
-        """Connect again if the connection has broken.
+        """Reconnect if the connection was lost.
 
         Raises:
-            HypervisorUnavailable: still not reachable.
+            HypervisorUnavailable: libvirt still cannot be reached.
         """
         async with self._connecting:
             if self._lost is not None:
@@ -126,7 +126,7 @@ class LibvirtSession:
         loop = asyncio.get_running_loop()
 
         def post(callback: Callable[..., None], *arguments: object) -> None:
-            # The loop may have been closed while libvirt's thread had this event in its hands.
+            # The loop may have been closed while libvirt's thread was handling this event.
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(callback, *arguments)
 
@@ -138,7 +138,7 @@ class LibvirtSession:
         self._lost = None
 
     async def _learn_capabilities(self, root: Path) -> None:
-        """Let libvirt ask QEMU what it can, with us reaping each QEMU that it starts and ends for that."""
+        """Make libvirt probe QEMU's capabilities, reap the processes that it starts for that, and cache the result."""
         await self.in_thread_reaping(self.connection.probe)
         if self._options.capabilities_cache is not None:
             await self.in_thread(keep_capabilities, root, self._options.capabilities_cache)

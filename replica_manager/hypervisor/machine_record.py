@@ -1,4 +1,4 @@
-"""What this process knows of one virtual machine, and how it looks at its process and files."""
+"""The state that `LibvirtHypervisor` keeps for each domain and for its current run."""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -11,17 +11,17 @@ from replica_manager.protocol.identifiers import DomainId
 
 @dataclass(slots=True)
 class MachineRun:
-    """One run of a domain, from its start to its end."""
+    """One run of a domain, from its start until it stops."""
 
     uuid: str
     pid: int | None = None
-    """`None`: not found yet, or on another host."""
+    """The QEMU process. None if it has not been found yet, is on another host, or the domain is a container."""
     reported: DomainState | None = None
     """The last state that was reported as an event."""
     is_up: bool = False
-    """The hypervisor has confirmed the start.  Before, nothing follows from its not knowing the domain."""
+    """Whether the hypervisor has confirmed the start. Until then, absence from its list does not mean a stop."""
     is_ending: bool = False
-    """`destroy` was asked for."""
+    """Whether `destroy` was requested."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     warnings: set[str] = field(default_factory=set)
     """See `DomainObservation.warnings`."""
@@ -31,41 +31,41 @@ class MachineRun:
 
 @dataclass(slots=True)
 class MachineRecord:
-    """One domain that we know.  Invariant: changed in the event loop only, but for `usage`."""
+    """One known domain. Invariant: only the event loop modifies it, except for `usage`."""
 
     domain_id: DomainId
     name: str
-    """In libvirt."""
+    """The domain's name in libvirt."""
     spec: DomainSpec | None
-    """`None` for a domain that a former process left."""
+    """None for a domain that was adopted from an earlier server process."""
     belongings: Belongings
     """Deleted with the domain, unless its disk is kept."""
     life: MachineRun | None = None
-    """`None`: defined or stopped."""
+    """The current run, or None if the domain is only defined or has stopped."""
     was_started: bool = False
     has_files: bool = False
-    """Its disk and directories have been made."""
+    """Whether its disk and directories have been created."""
     weight: float = 1.0
     normal_shares: int | None = None
-    """CPU shares that libvirt gives a normal domain; `None`: unknown, or it controls none."""
+    """The CPU shares that libvirt gives a normal domain. None if unknown, or if libvirt cannot set shares."""
     usage: ProcessUsage = NOTHING_USED
-    """As last seen; its CPU time stays after the end."""
+    """The last observed usage. The CPU time is kept after the domain stops."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
     def resting_state(self) -> DomainState:
-        """The state of a domain without a life."""
+        """The state of the domain while it has no current run."""
         return DomainState.STOPPED if self.was_started else DomainState.DEFINED
 
     def state(self, seen: DomainState | None) -> DomainState:
-        """Return the state, given what the hypervisor says of the present life (`None`: it does not know it)."""
+        """Return the domain's state, given the state that libvirt reports for the current run (None if not listed)."""
         if self.life is None:
             return self.resting_state
         return seen or self.life.reported or DomainState.RUNNING
 
 
 def look_at_process(record: MachineRecord, life: MachineRun | None) -> None:
-    """Note what the domain's process has used in its present life.  Blocks for about 30 µs."""
+    """Update `record.usage` from the process of the run `life`. Blocks for about 30 µs."""
     usage = process_usage(life.pid) if life is not None and life.pid is not None else None
     if usage is not None:
         record.usage = usage

@@ -1,4 +1,4 @@
-"""A process together with its descendants: finding them, stopping them, and adding up what they use.
+"""Finds a process and its descendants, stops them, and sums their resource usage.
 
 Source: proc(5).
 """
@@ -21,7 +21,7 @@ Children = Mapping[int, Sequence[int]]
 
 
 class ProcessTable:
-    """The parents of all processes, for repeated use: only new and orphaned processes are read again."""
+    """Caches the parent of every process, so that repeated calls read only new and orphaned processes."""
 
     def __init__(self) -> None:
         self._parents: dict[int, int] = {}
@@ -40,7 +40,7 @@ class ProcessTable:
         return dict(children)
 
     def usages(self, leaders: Iterable[int]) -> dict[int, ProcessUsage | None]:
-        """Return the `tree_usage` of each of `leaders`.  Blocks for about a millisecond per process."""
+        """Return the `tree_usage` of each of `leaders`. Blocks for about a millisecond per process."""
         children = self.children()
         return {pid: tree_usage(pid, children) for pid in leaders}
 
@@ -66,7 +66,7 @@ def signal_all(pids: Iterable[int], number: signal.Signals) -> None:
 
 
 def stop_tree(pid: int) -> list[int]:
-    """Stop `pid` and its descendants, also those that are being created meanwhile; return them, parents first."""
+    """Send SIGSTOP to `pid` and its descendants, including ones forked meanwhile. Return them, parents first."""
     stopped: list[int] = []
     while new := [member for member in tree_of(pid, read_children()) if member not in stopped]:
         signal_all(new, signal.SIGSTOP)
@@ -75,15 +75,15 @@ def stop_tree(pid: int) -> list[int]:
 
 
 def has_ended(pid: int) -> bool:
-    """Return whether a process is gone, or only waits to be reaped."""
+    """Return whether a process is gone or is a zombie."""
     usage = process_usage(pid)
     return usage is None or usage.state == "Z"
 
 
 def tree_usage(pid: int, children: Children) -> ProcessUsage | None:
-    """Return the use of `pid` and its living descendants, with the state of `pid`; `None`: it does not exist.
+    """Return the total usage of `pid` and its live descendants, with the state of `pid`. None if it does not exist.
 
-    Several processes share much of their memory, so each counts with its proportional share of every page.
+    The processes share much of their memory, so each one counts with its proportional set size (PSS).
     """
     leader = process_usage(pid)
     if leader is None or pid not in children:

@@ -1,7 +1,8 @@
-"""Notices the end of domains' processes, at once and whoever their parent is.
+"""Detects the exit of a domain's process immediately, whether or not it is a child of this process.
 
-libvirt notices the end of a QEMU process when its monitor connection breaks, waits until the process is reaped, and
-reports after 0.2 s at best; a process descriptor is readable in the same millisecond.
+libvirt notices the exit of a QEMU process when its monitor connection breaks, waits until it is reaped, and reports it
+after 0.2 s at best. A pidfd becomes readable within a millisecond.
+
 Source: pidfd_open(2), waitid(2).
 """
 
@@ -22,9 +23,9 @@ class ProcessEnd:
 
     pid: int
     reason: str
-    """`exit status 1`, `killed by SIGKILL`, or `process ended` if it was no child of this process."""
+    """`exit status 1`, `killed by SIGKILL`, or `process ended` if it was not a child of this process."""
     usage: ProcessUsage | None
-    """Its last use, if it could still be read."""
+    """Its final resource usage, if that could still be read."""
 
 
 class ProcessWatch:
@@ -32,15 +33,15 @@ class ProcessWatch:
 
     def __init__(self) -> None:
         self._descriptors: dict[int, int] = {}
-        """Process id to its descriptor."""
+        """Maps each process id to its pidfd."""
 
     def watch(self, pid: int, on_end: Callable[[ProcessEnd], None], *, leads_group: bool = False) -> bool:
-        """Call `on_end` once when `pid` ends; return whether the process is still there to be watched.
+        """Call `on_end` once when `pid` exits. Return False, and watch nothing, if the process is already gone.
 
         Args:
-            pid: A process; need not be a child.
+            pid: Any process; it need not be a child.
             on_end: Called in the event loop.
-            leads_group: It leads a process group, which is to end with it.
+            leads_group: Whether the process leads a process group, which is then killed when the process exits.
         """
         try:
             descriptor = pidfd_open(pid)
@@ -51,7 +52,7 @@ class ProcessWatch:
         return True
 
     def __contains__(self, pid: object) -> bool:
-        """Whether a process is watched, and so will be reaped here."""
+        """Return whether a process is watched, which means that this object will reap it."""
         return pid in self._descriptors
 
     def close(self) -> None:
@@ -67,7 +68,7 @@ class ProcessWatch:
     def _ended(self, pid: int, on_end: Callable[[ProcessEnd], None], leads_group: bool) -> None:
         usage = process_usage(pid)
         if leads_group:
-            # Before the leader is reaped: until then its number cannot become another group's.
+            # Kill the group before reaping its leader. Until then, the id cannot be reused for another group.
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(pid, signal.SIGKILL)
         reason = _reap(self._descriptors[pid])
@@ -76,7 +77,7 @@ class ProcessWatch:
 
 
 def _reap(descriptor: int) -> str:
-    """Take the ended child's status, so that whoever waits for its end sees it gone; return its words."""
+    """Reap the exited child, so that libvirt sees it disappear, and return a description of how it ended."""
     try:
         status = os.waitid(P_PIDFD, descriptor, os.WEXITED | os.WNOHANG)
     except ChildProcessError:

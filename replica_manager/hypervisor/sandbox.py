@@ -1,7 +1,8 @@
-"""Runs a program of an image in private namespaces, on an overlay of the image's root file system.
+"""Runs a program from an image in private namespaces, on an overlay of the image's root file system.
 
-The program has its own mounts, processes, host name and network (only loopback).  It is root of this machine, so this
-keeps a correct service apart from the host; it is no protection against a hostile one.
+The program has its own mounts, PIDs, host name and network (loopback only), but it runs as the host's root user. The
+sandbox keeps a correct service separate from the host. It is no protection against a malicious one.
+
 Source: unshare(1), pivot_root(2), pid_namespaces(7).
 """
 
@@ -24,8 +25,8 @@ GUEST_ENVIRONMENT: Final = {
 }
 _NAMESPACES: Final = ("unshare", "--mount", "--pid", "--net", "--uts", "--ipc", "--fork", "--kill-child=KILL", "--")
 
-# Arguments: the disk, the overlay's options, pairs of host and guest path, `--`, the command.  Paths are bound after
-# the change of root, so that absolute symbolic links in the image lead into the image.
+# The script's arguments are the disk, the overlay options, pairs of host and guest paths, `--`, and the command. Paths
+# are bind-mounted after pivot_root, so that absolute symbolic links in the image resolve inside the image.
 _ENTER: Final = """\
 mkdir -p "$1/root"
 mount -t overlay overlay -o "$2" "$1/root"
@@ -66,21 +67,24 @@ def sandbox_command(
     *,
     is_durable: bool = True,
 ) -> tuple[str, ...]:
-    """Return the command line that runs `command` as process 1 of new namespaces.  It needs root.
+    """Return a command line that runs `command` as PID 1 in new namespaces. Running it requires root.
 
     Args:
-        disk: made by `create_container_disk`.
-        command: a program of the image, and its arguments.
-        environment: besides `GUEST_ENVIRONMENT`.
-        binds: files and directories of this machine, and where the program finds them.  It may write to them.
-        is_durable: whether syncs reach the disk.  If not, `work/work` must be deleted before the disk is used again.
+        disk: a directory created by `create_container_disk`.
+        command: a program in the image, and its arguments.
+        environment: variables in addition to `GUEST_ENVIRONMENT`.
+        binds: maps files and directories of the host to paths in the sandbox. They are mounted writable.
+        is_durable: whether syncs reach the disk. If not, `work/work` must be deleted before the disk is used again.
 
     Raises:
-        DomainRefused: a path cannot be part of the options of a mount.
+        DomainRefused: a path contains a character that cannot appear in mount options.
     """
     options = overlay_options(disk)
     if options.count(",") != 2 or any(character in options.replace(",", "") for character in UNUSABLE_CHARACTERS):
-        raise DomainRefused(f"The path of {disk} or of its image contains one of {UNUSABLE_CHARACTERS}.")
+        raise DomainRefused(
+            f"The path of {disk} or of its image contains one of {UNUSABLE_CHARACTERS}, which an overlay mount "
+            "does not allow; use another directory."
+        )
     bound = (word for host, guest in (binds or {}).items() for word in (str(host.resolve(strict=True)), guest))
     variables = (f"{name}={value}" for name, value in {**GUEST_ENVIRONMENT, **environment}.items())
     script = ("sh", "-ec", _ENTER, "sandbox", str(disk), options if is_durable else f"{options},volatile")
@@ -88,7 +92,7 @@ def sandbox_command(
 
 
 def listen_on(path: Path) -> socket.socket:
-    """Return a listening socket for a wrapper to inherit.  It can be connected before the wrapper runs."""
+    """Return a listening socket for a wrapper to inherit. The server can connect to it before the wrapper starts."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
     try:

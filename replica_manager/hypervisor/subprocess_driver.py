@@ -1,7 +1,7 @@
-"""Domains as child processes of the replica manager: no isolation, for development and micro-benchmarks.
+"""Runs domains as child processes of the server, without isolation, for development and micro-benchmarks.
 
-A domain may read and write whatever the manager may, so nothing that SPARE promises about misbehaving domains holds.
-It is either a command of this machine, or the entry of an image in a `sandbox`.
+A domain can read and write everything that the server can, so none of SPARE's guarantees about faulty domains hold. A
+domain is either a command on this host, or an image's entry command in a `sandbox`.
 """
 
 import asyncio
@@ -50,17 +50,17 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.system.system_calls import spawn_in_session
 
 START_TIMEOUT_S: Final = 60.0
-"""Until the process listens on its channel, where no cell says how long a boot may take."""
+"""How long a process may take to listen on its channel, unless the cell configures a boot timeout."""
 SIGNAL_TIMEOUT_S: Final = 5.0
-"""Until a signal has had its effect; a process in an uninterruptible system call takes it late."""
+"""How long a signal may take to have its effect. An uninterruptible system call delays it."""
 SANDBOX_END_TIMEOUT_S: Final = 120.0
-"""The last process of a sandbox unmounts its overlay, which syncs the file system below."""
+"""How long a sandbox may take to exit. Its last process unmounts the overlay, which syncs the underlying disk."""
 _CHANNEL_DESCRIPTOR: Final = 3
 _POLL_INTERVAL_S: Final = 0.001
 _LISTENING_POLL_INTERVAL_S: Final = 0.01
 
 _LAUNCHER: Final = ("setpriv", "--pdeathsig", "KILL", "--")
-"""The kernel kills the child when its parent ends, however that ends: no orphans stay behind.  Source: prctl(2)."""
+"""Makes the kernel kill the child when its parent exits for any reason, so no orphans remain. Source: prctl(2)."""
 
 
 @dataclass(slots=True)
@@ -69,16 +69,16 @@ class _Child:
 
     spec: DomainSpec
     pid: int | None = None
-    """`None`: defined or stopped."""
+    """None if the domain is only defined or has stopped."""
     was_started: bool = False
     is_ending: bool = False
-    """`destroy` was asked for."""
+    """Whether `destroy` was requested."""
     reported: DomainState = DomainState.DEFINED
     end_reason: str = ""
     weight: float = 1.0
     usage: ProcessUsage = NOTHING_USED
     stopped: list[int] = field(default_factory=list)
-    """The processes of a suspended sandbox.  Servers start sessions of their own, which a group's signal misses."""
+    """The processes of a suspended sandbox. Daemons start their own sessions, so a signal to the group misses them."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     warnings: tuple[str, ...] = ()
 
@@ -88,24 +88,25 @@ class _Child:
 
 
 class SubprocessHypervisor:
-    """Domains as child processes.  Implements `Hypervisor`; use it from the thread that lives as long as the manager.
+    """Runs domains as child processes. Implements `Hypervisor`.
 
-    The kernel counts the end of the *thread* that started a child as the parent's end.
+    Use it only from a thread that lives as long as the server: the kernel kills a child when the *thread* that started
+    it exits.
     """
 
     def __init__(self, *, isolation: Literal["vm", "none"], start_timeout_s: float = START_TIMEOUT_S) -> None:
-        """Prepare.
+        """Create the driver.
 
         Args:
-            isolation: Must be `none`: whoever uses this has to say that they know.
-            start_timeout_s: Until a process listens on its channel, which is most of its boot.
+            isolation: Must be `none`, to confirm that the caller accepts the lack of isolation.
+            start_timeout_s: How long a process may take to listen on its channel, which is most of its boot time.
 
         Raises:
-            DomainRefused: it is not.
+            DomainRefused: `isolation` is not `none`.
         """
         if isolation != "none":
             raise DomainRefused(
-                'Child processes do not isolate domains; say isolation = "none" in [hypervisor] to use them anyway.'
+                'Child processes do not isolate domains; set isolation = "none" in [hypervisor] to use them anyway.'
             )
         self._start_timeout_s = start_timeout_s
         self._children: dict[DomainId, _Child] = {}
@@ -114,11 +115,11 @@ class SubprocessHypervisor:
         self._on_event: Callable[[DomainEvent], None] | None = None
 
     async def open(self, on_event: Callable[[DomainEvent], None]) -> None:
-        """See `Hypervisor.open`; a former process leaves no children."""
+        """See `Hypervisor.open`. There is nothing to adopt, because children exit with their server process."""
         self._on_event = on_event
 
     async def close(self) -> None:
-        """See `Hypervisor.close`; children end with this process."""
+        """See `Hypervisor.close`. The children are killed when this process exits."""
         self._on_event = None
         self._watch.close()
 
@@ -164,7 +165,7 @@ class SubprocessHypervisor:
         child = self._children.get(domain_id)
         if child is None:
             return
-        child.is_ending = True  # a start that holds the lock waits no longer
+        child.is_ending = True  # makes a `start` that holds the lock stop waiting
         async with child.lock:
             if child.pid is not None:
                 inside = tree_of(child.pid, read_children())[1:] if child.is_sandbox else []
@@ -172,7 +173,7 @@ class SubprocessHypervisor:
                 await _until(
                     lambda: child.pid is None and all(map(has_ended, inside)),
                     SANDBOX_END_TIMEOUT_S if inside else SIGNAL_TIMEOUT_S,
-                    f"Domain {domain_id} did not end",
+                    f"Domain {domain_id} did not exit",
                 )
             child.spec.channel_path.unlink(missing_ok=True)
             if not keep_disk:
@@ -180,9 +181,9 @@ class SubprocessHypervisor:
             self._children.pop(domain_id, None)
 
     async def set_cpu_weight(self, domain_id: DomainId, weight: float) -> None:
-        """See `Hypervisor.set_cpu_weight`; without the right to raise a priority again, nothing changes."""
+        """See `Hypervisor.set_cpu_weight`. Has no effect without the privilege to restore the priority later."""
         child = self._known(domain_id)
-        niceness_of(weight)  # refuses a weight out of range before it is remembered
+        niceness_of(weight)  # validates the weight before it is stored
         child.weight = weight
         _apply_weight(child)
 
@@ -236,10 +237,10 @@ class SubprocessHypervisor:
             _apply_weight(child)
 
     async def _wait_for_channel(self, child: _Child) -> None:
-        """Wait until the process listens on its channel, if its command was told of one."""
+        """Wait until the process listens on its channel, if its command contains the `{channel}` placeholder."""
         if not any("{channel}" in word for word in child.spec.command):
             return
-        what = f"Domain {child.spec.domain_id} does not listen on {child.spec.channel_path}"
+        what = f"Domain {child.spec.domain_id} did not listen on {child.spec.channel_path}"
         await _until(
             lambda: child.pid is None or child.is_ending or is_listening(child.spec.channel_path),
             self._start_timeout_s,
@@ -247,10 +248,10 @@ class SubprocessHypervisor:
             _LISTENING_POLL_INTERVAL_S,
         )
         if child.is_ending:
-            raise DomainNotRunning(f"Domain {child.spec.domain_id} was destroyed while it booted.")
+            raise DomainNotRunning(f"Domain {child.spec.domain_id} was destroyed while it was booting.")
         if child.pid is None:
             words = last_words(child.spec.console_path)
-            raise HypervisorError(f"Domain {child.spec.domain_id} ended at its start ({child.end_reason}): {words}.")
+            raise HypervisorError(f"Domain {child.spec.domain_id} exited during startup ({child.end_reason}): {words}.")
 
     async def _signal(self, domain_id: DomainId, number: signal.Signals, wanted: DomainState) -> None:
         child = self._known(domain_id)
@@ -267,10 +268,12 @@ class SubprocessHypervisor:
             await _until(
                 lambda: child.pid is None or _state_of(child.pid) is wanted,
                 SIGNAL_TIMEOUT_S,
-                f"Domain {domain_id} did not take {number.name}",
+                f"Domain {domain_id} did not react to {number.name}",
             )
             if child.pid is None:
-                raise DomainNotRunning(f"Domain {domain_id} ended meanwhile ({child.end_reason}).")
+                raise DomainNotRunning(
+                    f"Domain {domain_id} exited while it was being suspended or resumed ({child.end_reason})."
+                )
             self._report(child, wanted, number.name)
 
     def _on_process_end(self, child: _Child, end: ProcessEnd) -> None:
@@ -315,13 +318,13 @@ def _state_of(pid: int) -> DomainState:
 
 
 def _never_less(usage: ProcessUsage, earlier: ProcessUsage) -> ProcessUsage:
-    """Keep the counters from falling when a process of the domain ends."""
+    """Keep the counters from decreasing when one of the domain's processes exits."""
     written = None if usage.written_bytes is None else max(usage.written_bytes, earlier.written_bytes or 0)
     return replace(usage, cpu_seconds=max(usage.cpu_seconds, earlier.cpu_seconds), written_bytes=written)
 
 
 def _observation(domain_id: DomainId, child: _Child, trees: Mapping[int, ProcessUsage | None]) -> DomainObservation:
-    """Take the use from `trees`, but read the state now: the domain may have been suspended or resumed since."""
+    """Take the usage from `trees`, but read the state again, since the domain may have been suspended or resumed."""
     usage = process_usage(child.pid) if child.pid is not None else None
     if usage is None or usage.state == "Z":
         state = DomainState.STOPPED if child.was_started else DomainState.DEFINED
@@ -355,7 +358,7 @@ async def _until(
     """Wait until `condition` holds.
 
     Raises:
-        HypervisorError: it does not within `timeout_s`; the sentence begins with `what`.
+        HypervisorError: it does not hold within `timeout_s`. The message starts with `what`.
     """
     deadline_s = time.monotonic() + timeout_s
     while not condition():

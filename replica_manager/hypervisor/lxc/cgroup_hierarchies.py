@@ -1,4 +1,4 @@
-"""Which control groups a host has, and which of them containers are put into.
+"""Finds the host's cgroup hierarchies and selects those that containers use.
 
 Source: cgroups(7); proc(5), `mountinfo`.
 """
@@ -10,24 +10,24 @@ from typing import Final
 
 MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
 _NEEDED: Final = ("cpu", "cpuacct", "memory", "devices", "freezer")
-"""Without one of these libvirt starts no container, or we cannot suspend it."""
+"""The required controllers. Without any one of them, libvirt cannot start a container or SPARE cannot suspend it."""
 _USED: Final = frozenset((*_NEEDED, "cpuset", "blkio", "net_cls", "perf_event"))
-"""Every hierarchy in which libvirt expects the partition."""
+"""The controllers in whose hierarchies libvirt expects the partition to exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hierarchy:
-    """One mounted hierarchy."""
+    """One mounted cgroup hierarchy."""
 
     directory: Path
     controllers: frozenset[str]
-    """Those of the first version; empty: a named hierarchy, or the second version."""
+    """Its cgroup v1 controllers. Empty for a named hierarchy and for cgroup v2."""
     is_unified: bool = False
-    """The second version."""
+    """Whether this is the cgroup v2 hierarchy."""
 
 
 def read_hierarchies(mount_table: str) -> list[Hierarchy]:
-    """Return the hierarchies that a process's table of mounts shows.  Source: proc(5), `mountinfo`."""
+    """Return the cgroup hierarchies in the content of a `mountinfo` file."""
     found = []
     for line in mount_table.splitlines():
         place, _, kind = line.partition(" - ")
@@ -40,15 +40,15 @@ def read_hierarchies(mount_table: str) -> list[Hierarchy]:
 
 
 def used_hierarchies(hierarchies: Sequence[Hierarchy]) -> list[Hierarchy]:
-    """Return those that containers are put into: of the first version, or where it has no controllers the second."""
+    """Return the hierarchies that containers use: those of cgroup v1 that have controllers, or else cgroup v2."""
     first = [hierarchy for hierarchy in hierarchies if hierarchy.controllers]
     return first or [hierarchy for hierarchy in hierarchies if hierarchy.is_unified][:1]
 
 
 def missing_controllers(hierarchies: Sequence[Hierarchy]) -> list[str]:
-    """Return the controllers that containers need and that are not there.
+    """Return the controllers that containers need and that are not mounted.
 
-    The second version freezes without a controller; what else it has, libvirt finds out.
+    Nothing is reported for cgroup v2. It freezes without a controller, and libvirt checks the other controllers itself.
     """
     used = used_hierarchies(hierarchies)
     if any(hierarchy.is_unified for hierarchy in used):
@@ -58,10 +58,10 @@ def missing_controllers(hierarchies: Sequence[Hierarchy]) -> list[str]:
 
 
 def unused_hierarchies(hierarchies: Sequence[Hierarchy]) -> list[Path]:
-    """Return the hierarchies that libvirt must not see.
+    """Return the hierarchies that must be hidden from libvirt.
 
-    Beside controllers of the first version it fails on a mounted second one: "Failure in libvirt_lxc startup: Unable to
-    create directory /sys/fs/cgroup/unified: No such file or directory".
+    libvirt fails if cgroup v2 is mounted alongside v1 controllers: "Failure in libvirt_lxc startup: Unable to create
+    directory /sys/fs/cgroup/unified: No such file or directory".
     """
     used = used_hierarchies(hierarchies)
     return [hierarchy.directory for hierarchy in hierarchies if hierarchy not in used]

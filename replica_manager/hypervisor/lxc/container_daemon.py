@@ -1,8 +1,9 @@
-"""The private libvirtd of one server's containers: its own directories, mounts that nobody else sees, no other driver.
+"""Runs a private libvirtd for one server's containers, with its own directories and mounts and only the LXC driver.
 
-It ends with the process that started it; containers live on, and the next one takes them over.  What is mounted for
-containers is mounted in its mount namespace and goes with it: nothing is left on the host after `kill -9`.
-Source: libvirt, "LXC container driver"; mount_namespaces(7); `docs/decisions/0010-lxc-for-native-speed.md`.
+The daemon exits with the server process. Its containers keep running, and the next daemon adopts them. The containers'
+file systems are mounted in the daemon's mount namespace, so no mounts remain on the host after `kill -9`.
+
+Source: libvirt, "LXC container driver"; mount_namespaces(7); docs/decisions.md, 0010.
 """
 
 import asyncio
@@ -31,8 +32,11 @@ _MOUNT_TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.01
 
 ROOTS: Final = Path("/var/lib/libvirt/roots")
-"""Where the daemon sees root file systems.  Every directory above is open to all users, as it has to be: a container
-looks for its root as a user who owns nothing on this host."""
+"""Where root file systems are mounted in the daemon's namespace.
+
+Every parent directory must be accessible to all users, because a container opens its root as a user that owns nothing
+on the host.
+"""
 _PLACES: Final = {
     "run": "/run/libvirt",
     "etc": "/etc/libvirt",
@@ -40,22 +44,22 @@ _PLACES: Final = {
     "log": "/var/log/libvirt",
     "cache": "/var/cache/libvirt",
 }
-"""Directories of ours and where the daemon expects them."""
+"""The subdirectories of the daemon's directory, and the system paths that they are bind-mounted on."""
 _DRIVER: Final = "libvirt_driver_lxc.so"
 _DRIVER_DIRECTORIES: Final = ("/usr/lib/*/libvirt/connection-driver", "/usr/lib*/libvirt/connection-driver")
 _LAUNCHER: Final = ("setpriv", "--pdeathsig", "KILL", "--", "unshare", "--mount", "--propagation", "slave", "--", "sh")
-"""Every one of them becomes the next, so that the process that we start is the daemon."""
+"""Each of these programs execs the next, so the process that is started here becomes the daemon."""
 
 
 class ContainerDaemon:
-    """One daemon below one directory."""
+    """One private libvirtd and its directory."""
 
     def __init__(self, root: Path, used: Iterable[Path] = ()) -> None:
-        """Prepare; nothing is touched before `start`.
+        """Create the object. It has no effect on the host until `start` is called.
 
         Args:
-            root: Its directory; the same for every process that is to find the same containers.
-            used: Directories that it needs beside its own: of images and of disks.
+            root: The daemon's directory. A later process must use the same one to find the same containers.
+            used: The other directories that the daemon needs: those with images and disks.
         """
         self.root = root
         self._used = (root, *used)
@@ -64,7 +68,7 @@ class ContainerDaemon:
 
     @property
     def uri(self) -> str:
-        """What libvirt is opened with."""
+        """The libvirt URI of this daemon."""
         return f"lxc+unix:///system?socket={self._socket}"
 
     @property
@@ -72,11 +76,13 @@ class ContainerDaemon:
         return self.root / "sock/libvirt-sock"
 
     async def start(self) -> None:
-        """Start it unless it runs; on return it can be connected.  From a thread that lives as long as the manager.
+        """Start the daemon unless it is running, and wait until it accepts connections.
+
+        Call this from a thread that lives as long as the server, because the daemon is killed when that thread exits.
 
         Raises:
             DomainRefused: the path of its socket is too long.
-            HypervisorUnavailable: it cannot be started.
+            HypervisorUnavailable: the daemon cannot be started.
         """
         if self._process is not None and self._process.poll() is None:
             return
@@ -89,13 +95,15 @@ class ContainerDaemon:
         deadline_s = time.monotonic() + START_TIMEOUT_S
         while not is_listening(self._socket):
             if self._process.poll() is not None:
-                raise HypervisorUnavailable(f"libvirtd for containers ended at its start: {last_words(log)}.")
+                raise HypervisorUnavailable(f"libvirtd for containers exited during startup: {last_words(log)}.")
             if time.monotonic() > deadline_s:
-                raise HypervisorUnavailable(f"libvirtd for containers does not listen in {START_TIMEOUT_S:.0f} s.")
+                raise HypervisorUnavailable(
+                    f"libvirtd for containers did not listen within {START_TIMEOUT_S:.0f} s; see {log}."
+                )
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def stop(self) -> None:
-        """End it; containers that are left live on."""
+        """Stop the daemon. Remaining containers keep running."""
         process, self._process = self._process, None
         if process is not None:
             process.terminate()
@@ -107,10 +115,10 @@ class ContainerDaemon:
         await asyncio.to_thread(self.partition.remove)
 
     def mount(self, disk: Path, name: str) -> Path:
-        """Make a root file system of a container's disk, unless it is one; return where the daemon sees it.  Blocks.
+        """Mount a container's disk unless it is mounted, and return the mount point in the daemon's namespace. Blocks.
 
         Raises:
-            HypervisorError: it cannot be mounted.
+            HypervisorError: the disk cannot be mounted.
         """
         point = ROOTS / name
         (self.root / "lib/roots" / name).mkdir(exist_ok=True)
@@ -127,11 +135,11 @@ class ContainerDaemon:
         return point
 
     def unmount(self, name: str) -> None:
-        """Take a root file system apart, if it is there.  Blocks."""
+        """Unmount a container's root file system if it is mounted. Blocks."""
         point = ROOTS / name
         if self._is_mounted(point):
             self._inside("umount", "--lazy", str(point))
-        with contextlib.suppress(OSError):  # gone, or a mount of an earlier daemon
+        with contextlib.suppress(OSError):  # already gone, or still mounted by an earlier daemon
             (self.root / "lib/roots" / name).rmdir()
 
     def _is_mounted(self, point: Path) -> bool:
@@ -143,28 +151,28 @@ class ContainerDaemon:
         return False
 
     def _inside(self, *command: str) -> str:
-        """Run a command with the daemon's mounts; return why it failed, or nothing.
+        """Run a command in the daemon's mount namespace. Return its error message, or an empty string on success.
 
         Raises:
-            HypervisorUnavailable: there is no daemon.
+            HypervisorUnavailable: the daemon is not running.
         """
         if self._process is None:
-            raise HypervisorUnavailable("libvirtd for containers does not run.")
+            raise HypervisorUnavailable("libvirtd for containers is not running.")
         enter = ("nsenter", f"--mount=/proc/{self._process.pid}/ns/mnt", "--")
         try:
             done = subprocess.run(
                 [*enter, *command], capture_output=True, text=True, check=False, timeout=_MOUNT_TIMEOUT_S
             )
         except subprocess.TimeoutExpired:
-            return f"{command[0]} has not finished in {_MOUNT_TIMEOUT_S:.0f} s"
+            return f"{command[0]} did not finish within {_MOUNT_TIMEOUT_S:.0f} s"
         return "" if done.returncode == 0 else done.stderr.strip().removesuffix(".") or f"status {done.returncode}"
 
     def _prepare(self) -> None:
         length = len(bytes(self._socket))
         if length > SOCKET_PATH_BYTES_MAX:
             raise DomainRefused(
-                f"The socket {self._socket} of the hypervisor has {length} bytes; a socket's path has at most"
-                f" {SOCKET_PATH_BYTES_MAX}: choose a shorter runtime_dir."
+                f"The hypervisor socket {self._socket} has {length} bytes, but a socket path may have at most "
+                f"{SOCKET_PATH_BYTES_MAX}; choose a shorter runtime_dir."
             )
         for program, package in (("libvirtd", "libvirt-daemon"), ("nsenter", "util-linux")):
             if shutil.which(program, path=_search_path()) is None:
@@ -181,11 +189,13 @@ class ContainerDaemon:
         )
 
     async def _end_former(self) -> None:
-        """End the daemon of a former process, which is about to end by itself: it holds the lock."""
+        """Kill the daemon of an earlier server process. It is about to exit anyway, but still holds the lock."""
         deadline_s = time.monotonic() + STOP_TIMEOUT_S
         while (pid := find_process(str(self.root / "libvirtd.conf"))) is not None:
             if time.monotonic() > deadline_s:
-                raise HypervisorUnavailable(f"libvirtd of a former process (process {pid}) does not end.")
+                raise HypervisorUnavailable(
+                    f"The libvirtd of an earlier server process (process {pid}) did not exit after SIGKILL."
+                )
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -199,7 +209,7 @@ class ContainerDaemon:
             "PATH": _search_path(),
             "LIBVIRT_DRIVER_DIR": str(self.root / "drivers"),
             "LIBVIRT_LOG_OUTPUTS": "3:stderr",
-            # Containers are ours to put into control groups, not the service manager's.
+            # Hide D-Bus, so that libvirt uses SPARE's cgroups instead of asking systemd for new ones.
             "DBUS_SYSTEM_BUS_ADDRESS": f"unix:path={self.root}/no-bus",
         }
         return subprocess.Popen(
@@ -213,10 +223,10 @@ class ContainerDaemon:
 
 
 def find_driver() -> Path:
-    """Return libvirt's driver for containers.
+    """Return the path of libvirt's LXC driver.
 
     Raises:
-        HypervisorUnavailable: it is not installed.
+        HypervisorUnavailable: the driver is not installed.
     """
     for pattern in _DRIVER_DIRECTORIES:
         for directory in Path("/").glob(pattern.removeprefix("/")):
@@ -226,9 +236,9 @@ def find_driver() -> Path:
 
 
 def foreign_mounts(mount_table: str, used: Iterable[Path]) -> list[Path]:
-    """Return mounts that the daemon would keep alive for their owners, who may want to end them.
+    """Return the mounts that the daemon's namespace must drop, because it would keep their owners from releasing them.
 
-    Network namespaces, and disks in files on which nothing of `used` is.
+    These are namespace mounts and loop devices that contain none of the `used` directories.
     """
     wanted = [*used]
     found = []
@@ -243,16 +253,17 @@ def foreign_mounts(mount_table: str, used: Iterable[Path]) -> list[Path]:
 
 
 def daemon_script(root: Path, dropped: Sequence[Path], pids_group: Path | None) -> str:
-    """Return what a shell does in a fresh mount namespace, to become the daemon.  Pure."""
+    """Return the shell script that sets up a new mount namespace and then execs the daemon."""
     lines = [
         "set -e",
-        # A container's controller copies these mounts: so that it lets go of what is unmounted here.
+        # Each container's controller process copies these mounts. Sharing propagates later unmounts to its copy.
         "mount --make-rshared /",
     ]
     for name, place in _PLACES.items():
         lines.append(f"mkdir -p {place}")
         lines.append(f"mount --bind {shlex.quote(str(root / name))} {place}")
-    # Before the daemon starts: it looks at the hierarchies once.  A namespace of others may be gone by now.
+    # Unmount before the daemon starts, because it reads the cgroup hierarchies only once. Another process may have
+    # removed one of these mounts in the meantime.
     for place in (shlex.quote(str(mount)) for mount in dropped):
         lines.append(f"umount --lazy {place} || ! mountpoint --quiet {place}")
     if pids_group is not None:

@@ -1,9 +1,10 @@
-"""From a domain's specification to libvirt's description of a container; pure.
+"""Builds the libvirt XML of a container from a domain's specification.
 
-A container has the image's root file system, its own users, processes, host name, mounts and interprocess
-communication, and no network device but the loopback of a network namespace of its own.
-The channel is no device: the container's first program finds a listening socket open, and the console file too.
-Source: libvirt, "Domain XML format" and "LXC container driver"; design "Hypervisor".
+A container has the image's root file system and its own user, PID, UTS, mount, IPC and network namespaces. Its only
+network device is the loopback. The channel is not a device: the container's init process inherits a listening socket,
+along with the open console file.
+
+Source: libvirt, "Domain XML format" and "LXC container driver".
 """
 
 from dataclasses import dataclass
@@ -14,32 +15,32 @@ from xml.etree import ElementTree
 from replica_manager.hypervisor.interface import DomainSpec
 
 INIT: Final = "/usr/sbin/spare-init"
-"""The image's first program."""
+"""The image's init program."""
 SHELL: Final = ("/bin/busybox", "sh", "-c")
 CHANNEL_DESCRIPTOR: Final = 3
 CONSOLE_DESCRIPTOR: Final = 4
-"""libvirt gives passed descriptors these numbers, in their order."""
+"""libvirt numbers the passed descriptors from 3, in the order in which they are passed."""
 USER_COUNT: Final = 65536
-"""Users and groups that a container knows."""
+"""The number of user and group ids that are mapped into a container."""
 PERIOD_US: Final = 100_000
-"""Within which a container has its processors' time: the kernel's own period."""
+"""The period over which a container's CPU quota applies. This is the kernel's default."""
 _NAMESPACE: Final = "urn:spare:domain"
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerSettings:
-    """What the host adds to a specification."""
+    """The host-specific settings that complete a domain's specification."""
 
     name: str
     """libvirt's name of the domain; unique in its connection."""
     uuid: str
-    """New for every start, so that events of an earlier life can be told apart."""
+    """New for each start, so that late events from an earlier run can be ignored."""
     partition: str
-    """The control group below which libvirt makes the container's own."""
+    """The cgroup below which libvirt creates the container's cgroup."""
     root: Path
-    """Where the daemon sees the root file system."""
+    """The root file system's mount point in the daemon's namespace."""
     first_user: int
-    """The host's user that is root in the container; the next ones follow."""
+    """The host user id that maps to root in the container. The following ids map consecutively."""
 
 
 def container_xml(spec: DomainSpec, settings: ContainerSettings) -> str:
@@ -63,21 +64,21 @@ def container_xml(spec: DomainSpec, settings: ContainerSettings) -> str:
 
 
 def noted_paths(xml: str, kind: str) -> list[Path]:
-    """Return the paths of a `kind` (`disk`, `channel`) that `container_xml` noted in a description."""
+    """Return the paths of one `kind` (`disk` or `channel`) that `container_xml` recorded in the XML metadata."""
     root = ElementTree.fromstring(xml)  # noqa: S314 - libvirt's own
     noted = root.iterfind(f"./metadata/{{{_NAMESPACE}}}domain/{{{_NAMESPACE}}}{kind}")
     return [Path(element.attrib["path"]) for element in noted]
 
 
 def _add_belongings(domain: ElementTree.Element, spec: DomainSpec) -> None:
-    """Note what to delete with the domain: neither disk nor channel is a device of it."""
+    """Record the disk and the channel as metadata, so that they can be deleted later. Neither is a libvirt device."""
     noted = ElementTree.SubElement(ElementTree.SubElement(domain, "metadata"), f"{{{_NAMESPACE}}}domain")
     ElementTree.SubElement(noted, f"{{{_NAMESPACE}}}disk", path=str(spec.disk_path))
     ElementTree.SubElement(noted, f"{{{_NAMESPACE}}}channel", path=str(spec.channel_path))
 
 
 def _add_processor_limit(domain: ElementTree.Element, spec: DomainSpec) -> None:
-    """Bound the time of all processors: libvirt's containers run on all of them whatever `vcpu` says."""
+    """Limit the total CPU time, because a libvirt container runs on all CPUs regardless of `vcpu`."""
     tuning = ElementTree.SubElement(domain, "cputune")
     _leaf(tuning, "period", str(PERIOD_US))
     _leaf(tuning, "quota", str(PERIOD_US * spec.vcpu_count))
@@ -112,7 +113,7 @@ def _add_devices(devices: ElementTree.Element, settings: ContainerSettings) -> N
     root = ElementTree.SubElement(devices, "filesystem", type="mount")
     ElementTree.SubElement(root, "source", dir=str(settings.root))
     ElementTree.SubElement(root, "target", dir="/")
-    # libvirt insists on it ("Only PTY console types are supported"); nothing is written there.
+    # libvirt requires this device ("Only PTY console types are supported"). Nothing is written to it.
     ElementTree.SubElement(devices, "console", type="pty")
 
 

@@ -1,6 +1,7 @@
-"""Domains as containers of libvirt's LXC driver, at the host's speed.  Implements `DomainForm`.
+"""The `DomainForm` for containers under libvirt's LXC driver.
 
-They share the host's kernel: weaker isolation than a virtual machine's, which an operator has to choose.
+Containers run at native speed but share the host's kernel. That isolates less than a virtual machine, so the operator
+has to select this driver explicitly.
 """
 
 import contextlib
@@ -24,14 +25,14 @@ from replica_manager.hypervisor.lxc.container_disk import (
 from replica_manager.hypervisor.lxc.container_xml import ContainerSettings, container_xml, noted_paths
 
 MEMORY_MIB_MIN: Final = 8
-"""With less not even the first program starts."""
+"""With less memory, not even the init process starts."""
 
 
 class Containers:
-    """An image's root file system, a listening socket, a console file; nothing else.  Implements `DomainForm`."""
+    """Containers with only a root file system, a listening socket and a console file. Implements `DomainForm`."""
 
     def __init__(self, daemon: ContainerDaemon) -> None:
-        """Make containers by this daemon, which nobody else starts or stops."""
+        """Run containers under `daemon`. Only this object may start or stop that daemon."""
         self._daemon = daemon
 
     async def reach(self) -> None:
@@ -49,12 +50,15 @@ class Containers:
             raise DomainRefused(f"The root file system {spec.disk_base} of domain {spec.domain_id} does not exist.")
         if spec.disk_base.stat().st_uid == 0:
             raise DomainRefused(
-                f"The root file system {spec.disk_base} of domain {spec.domain_id} belongs to root of this host,"
-                " who would be root of the container too."
+                f"The root file system {spec.disk_base} of domain {spec.domain_id} belongs to root of this host, "
+                "so root in the container would be root on the host."
             )
         for path in (spec.disk_base, spec.disk_path):
             if any(character in str(path) for character in UNUSABLE_CHARACTERS):
-                raise DomainRefused(f"{path} of domain {spec.domain_id} has one of {UNUSABLE_CHARACTERS} in it.")
+                raise DomainRefused(
+                    f"The path {path} of domain {spec.domain_id} contains one of {UNUSABLE_CHARACTERS}, which an "
+                    "overlay mount does not allow; use another directory."
+                )
         if spec.memory_mib < MEMORY_MIB_MIN or spec.vcpu_count < 1:
             raise DomainRefused(
                 f"Domain {spec.domain_id} needs at least {MEMORY_MIB_MIN} MiB and one processor,"
@@ -63,7 +67,7 @@ class Containers:
 
     def make_disk(self, spec: DomainSpec) -> None:
         """See `DomainForm.make_disk`."""
-        assert spec.disk_base is not None, "`check` has looked"
+        assert spec.disk_base is not None, "`check` requires a root file system"
         create_container_disk(spec.disk_base, spec.disk_path, reuse=spec.reuse_disk)
 
     async def describe(self, spec: DomainSpec, name: str, life_uuid: str) -> str:
@@ -74,8 +78,8 @@ class Containers:
     def boot(self, connection: LibvirtConnection, spec: DomainSpec, name: str, xml: str) -> None:
         """See `DomainForm.boot`.
 
-        The wrapper inherits a socket on which we listen: it can be connected before the wrapper runs, and the container
-        sees no directory of this host.
+        The wrapper inherits a socket that is already listening. The server can therefore connect before the wrapper
+        starts, and the container needs access to no directory of the host.
         """
         self._daemon.mount(spec.disk_path, name)
         spec.channel_path.unlink(missing_ok=True)
@@ -85,7 +89,7 @@ class Containers:
                 listener.listen(1)
                 console = os.open(spec.console_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
                 opened.callback(os.close, console)
-                # Programs open /dev/stderr by its name, as a user of the container.
+                # Programs reopen /dev/stderr by name, so a user of the container must own the file.
                 os.fchown(console, _first_user(spec), -1)
                 connection.create(name, xml, (listener.fileno(), console))
                 self._daemon.partition.limit_processes(name)
@@ -101,7 +105,7 @@ class Containers:
         return self._daemon.partition.first_program(name)
 
     def machines(self, connection: LibvirtConnection) -> list[Machine]:
-        """See `DomainForm.machines`; who is frozen is libvirt's word only if it froze them."""
+        """See `DomainForm.machines`. The frozen state comes from the cgroups, because libvirt does not know it."""
         frozen = self._daemon.partition.frozen()
         return [
             replace(one, state=DomainState.SUSPENDED) if one.name in frozen else one for one in connection.machines()
@@ -110,8 +114,9 @@ class Containers:
     def suspend(self, connection: LibvirtConnection, name: str) -> bool:
         """See `DomainForm.suspend`.
 
-        Frozen and thawed by ourselves, not by libvirt: its daemon answers nobody for 0.2 s after the end of a
-        container, which is just when the sleeper beside it has to wake up.  A new daemon also forgets who sleeps.
+        This writes to the cgroup freezer directly instead of calling libvirt. The daemon is unresponsive for 0.2 s
+        after a container exits, which is exactly when the passive replica on the same server must resume. A restarted
+        daemon also forgets which containers are frozen.
         """
         self._daemon.partition.freeze(name)
         return False
@@ -124,8 +129,8 @@ class Containers:
     def end(self, connection: LibvirtConnection, name: str) -> None:
         """See `DomainForm.end`.
 
-        Its processes first: libvirt, which does not know that they are frozen, gives up: "Some processes refused to
-        die".
+        The processes are killed first. libvirt does not know that they may be frozen, and would fail with "Some
+        processes refused to die".
         """
         self._daemon.partition.kill(name)
         connection.destroy(name)
@@ -135,9 +140,9 @@ class Containers:
         return Belongings(noted_paths(xml, "disk"), noted_paths(xml, "channel"))
 
     def used(self, connection: LibvirtConnection, name: str) -> ProcessUsage:
-        """See `DomainForm.used`: of all its processes, ended ones too.
+        """See `DomainForm.used`. Covers all processes of the container, including exited ones.
 
-        What they have had written is added up here: the kernel counts a control group's only where it slows them down.
+        Written bytes are summed per process, because the kernel counts them per cgroup only where it throttles I/O.
         """
         usage = connection.usage(name)
         written = (written_bytes(pid) for pid in self._daemon.partition.processes(name))
@@ -145,7 +150,7 @@ class Containers:
 
     def bury(self, name: str) -> None:
         """See `DomainForm.bury`."""
-        # libvirt has ended its processes; if it could not, nobody else may have its disk.
+        # libvirt should have killed the processes. Make sure, so that none of them can still write to the disk.
         self._daemon.partition.kill(name)
         self._daemon.partition.clear(name)
         self._daemon.unmount(name)
@@ -156,6 +161,6 @@ class Containers:
 
 
 def _first_user(spec: DomainSpec) -> int:
-    """Return the host's user that is root in the container: who owns its root file system."""
-    assert spec.disk_base is not None, "`check` has looked"
+    """Return the host user id that maps to root in the container: the owner of its root file system."""
+    assert spec.disk_base is not None, "`check` requires a root file system"
     return spec.disk_base.stat().st_uid

@@ -1,7 +1,8 @@
-"""The control groups of one server's containers: limits, freezing, and how to find and end what runs in them.
+"""The cgroups of one server's containers: sets limits, freezes containers, and finds and kills their processes.
 
-libvirt makes a group per container below a partition; the partition is ours, named after the server's directory, so
-that whatever ran there is found and ended also after `kill -9` of everything that knew of it.
+libvirt creates one cgroup per container below a partition. SPARE creates that partition and names it after the server's
+directory, so leftover processes can be found and killed even after `kill -9` of the server and its daemon.
+
 Source: cgroups(7); libvirt, "Control Groups".
 """
 
@@ -27,32 +28,34 @@ from replica_manager.hypervisor.lxc.cgroup_hierarchies import (
 from replica_manager.hypervisor.lxc.freezer import freezer_of, text_of
 
 PIDS_MAX: Final = 4096
-"""Processes and threads of one container: one that forks for ever must stop neither the host nor its neighbours."""
+"""The limit on processes and threads per container, so that a fork bomb cannot stop the host or other containers."""
 PARTITION_PIDS_MAX: Final = 6 * PIDS_MAX
-"""Of all containers of a server: two that serve, two next generations, and what they were before they were limited."""
+"""The limit for all containers of a server: two current domains, two replacements, and a margin for new containers
+whose own limit is not set yet.
+"""
 END_TIMEOUT_S: Final = 30.0
-"""Until killed processes are gone; one that waits for a hanging disk ends late."""
+"""How long killed processes may take to exit. A process that waits for a hanging disk exits late."""
 REMOVE_TIMEOUT_S: Final = 5.0
-"""Until groups can be removed that a process was killed in a moment ago."""
+"""How long to keep trying to remove a cgroup whose processes were just killed."""
 _LIMIT_SUFFIX: Final = ".processes"
-"""Of a container's group in the hierarchy that libvirt does not use."""
+"""The suffix of a container's cgroup in the v1 pids hierarchy, which libvirt does not use."""
 _POLL_INTERVAL_S: Final = 0.01
 _FREEZE_POLL_S: Final = 0.0002
 FREEZE_TIMEOUT_S: Final = 10.0
-"""Until the last process has stopped; one that waits for a hanging disk stops late."""
+"""How long freezing may take. A process that waits for a hanging disk freezes late."""
 _INHERITED: Final = ("cpuset.cpus", "cpuset.mems")
-"""Empty in a new group of the first version, and no process may enter it then."""
+"""These files are empty in a new v1 cgroup, and no process can join the cgroup until they are set."""
 
 
 class Partition:
-    """The groups of one server, one in every hierarchy.  Methods block."""
+    """One server's parent cgroup in each hierarchy. All methods block."""
 
     def __init__(self, root: Path, hierarchies: Sequence[Hierarchy] | None = None) -> None:
-        """Name them; nothing is made.
+        """Compute the names of the cgroups without creating them.
 
         Args:
             root: The server's hypervisor directory.
-            hierarchies: Where; `None`: as mounted here.
+            hierarchies: The cgroup hierarchies to use, or None for those mounted on this host.
         """
         place = re.sub("[^a-z0-9-]", "-", "-".join(root.parts[-3:-1]).lower())
         self.name = f"spare-{place}-{hashlib.sha256(os.fsencode(root)).hexdigest()[:8]}"
@@ -62,28 +65,28 @@ class Partition:
 
     @property
     def libvirt_path(self) -> str:
-        """What libvirt calls it."""
+        """The partition's name in libvirt XML."""
         return f"/{self.name}"
 
     @property
     def directories(self) -> list[Path]:
-        """The groups, whether they exist or not.  libvirt adds the ending to a partition's name by itself."""
+        """The cgroup directories, which may not exist yet. libvirt itself appends `.partition` to the name."""
         return [hierarchy.directory / f"{self.name}.partition" for hierarchy in self._hierarchies]
 
     def exists(self) -> bool:
-        """Say whether anything of it is there."""
+        """Return whether any of the partition's cgroups exists."""
         return any(directory.exists() for directory in self.directories)
 
     def make(self) -> None:
-        """Make what is missing of it.
+        """Create the partition's missing cgroups.
 
         Raises:
-            HypervisorUnavailable: this host's control groups are not what containers need, or not ours to use.
+            HypervisorUnavailable: the host lacks a required controller, or this process may not create cgroups.
         """
         if self._missing or not self._hierarchies:
             raise HypervisorUnavailable(
-                f"Containers need control groups, and {', '.join(self._missing) or 'none'} is mounted here: mount them,"
-                " or use virtual machines."
+                "Containers need control groups that are not mounted here "
+                f"({', '.join(self._missing) or 'none is mounted'}); mount them, or use virtual machines."
             )
         try:
             for hierarchy, directory in zip(self._hierarchies, self.directories, strict=True):
@@ -97,24 +100,24 @@ class Partition:
                     (directory / "pids.max").write_text(str(PARTITION_PIDS_MAX))
         except OSError as error:
             raise HypervisorUnavailable(
-                f"The control group {error.filename} cannot be made: {error.strerror} (containers need root)."
+                f"The control group {error.filename} cannot be created: {error.strerror} (containers need root)."
             ) from error
 
     @property
     def pids_group(self) -> Path | None:
-        """The group of the first version that limits the number of processes; `None`: this host has none.
+        """The partition's cgroup in the v1 pids hierarchy, or None if this host has no such hierarchy.
 
-        libvirt does not use it: containers are in it because the daemon that starts them is.  In the second version
-        they are below the limited group anyway, and the daemon must not be in it.
+        libvirt does not use that hierarchy, so the daemon is placed in this cgroup and its containers inherit it. With
+        cgroup v2, containers are below the limited partition anyway, and the daemon must not be in it.
         """
         places = zip(self._hierarchies, self.directories, strict=True)
         return next((directory for hierarchy, directory in places if "pids" in hierarchy.controllers), None)
 
     def limit_processes(self, container: str) -> None:
-        """Bound the processes of a container that has just started.
+        """Limit the number of processes of a container that has just started.
 
         Raises:
-            HypervisorError: the bound cannot be set.
+            HypervisorError: the limit cannot be set.
         """
         try:
             if self.pids_group is not None:
@@ -122,16 +125,16 @@ class Partition:
             for limit in self.process_limits(container):
                 limit.write_text(str(PIDS_MAX))
         except OSError as error:
-            raise HypervisorError(f"The processes of {container} cannot be limited: {error}.") from error
+            raise HypervisorError(f"The process limit of container {container} cannot be set: {error}.") from error
 
     def process_limits(self, container: str) -> list[Path]:
-        """Return the files that bound how many processes a container has."""
+        """Return the `pids.max` files of a container."""
         groups = [*self._groups(container), *([self.pids_group] if self.pids_group is not None else [])]
         files = (group / name for group in groups for name in ("pids.max", f"{container}{_LIMIT_SUFFIX}/pids.max"))
         return [file for file in files if file.exists() and file.parent not in self.directories]
 
     def _move_into(self, group: Path, container: str) -> None:
-        """Put what runs in a container into `group`, where whatever it starts from then on is too."""
+        """Move a container's processes into `group`. Processes that they start later inherit it."""
         group.mkdir(exist_ok=True)
         moved: set[int] = set()
         while waiting := set(self.processes(container)) - moved:
@@ -141,60 +144,63 @@ class Partition:
             moved |= waiting
 
     def containers(self) -> list[str]:
-        """Return libvirt's names of the containers in which a process is left."""
+        """Return the libvirt names of the containers that still have processes."""
         return sorted({_container_of(group) for group in self._groups() if any(_processes_of(group))})
 
     def first_program(self, container: str) -> int | None:
-        """Return the process that is number 1 in a container; `None`: it has ended.
+        """Return the host PID of a container's init process, or None if it has exited.
 
-        A process namespace that the container has made has a number 1 too, one level deeper.
+        A PID namespace that the container has created also has a PID 1, so the nesting depth is checked too.
         """
         depth = len(namespace_pids(os.getpid())) + 1
         numbered = ((pid, namespace_pids(pid)) for pid in self.processes(container))
         return next((pid for pid, numbers in numbered if len(numbers) == depth and numbers[-1] == 1), None)
 
     def frozen(self) -> list[str]:
-        """Return libvirt's names of the containers that are frozen, or about to be."""
+        """Return the libvirt names of the containers that are frozen or freezing."""
         return sorted(
             {_container_of(group) for group in self._groups() if (freezer := freezer_of(group)) and freezer.is_wanted}
         )
 
     def freeze(self, container: str) -> None:
-        """Stop every process of a container; return when all have.
+        """Freeze a container and wait until all its processes are frozen.
 
         Raises:
-            HypervisorError: it has ended, or a process does not stop.
+            HypervisorError: the container has exited, or a process does not freeze in time.
         """
         freezers = [freezer for group in self._groups(container) if (freezer := freezer_of(group)) is not None]
         if not freezers:
-            raise HypervisorError(f"Container {container} cannot be suspended: it has ended.")
+            raise HypervisorError(f"Container {container} cannot be suspended: it has exited.")
         deadline_s = time.monotonic() + FREEZE_TIMEOUT_S
         for freezer in freezers:
             freezer.set(True)
         while not all(freezer.is_done for freezer in freezers):
             if time.monotonic() > deadline_s:
                 self.thaw(container)
-                raise HypervisorError(f"Container {container} has not stopped in {FREEZE_TIMEOUT_S:g} s.")
+                raise HypervisorError(
+                    f"Container {container} did not freeze within {FREEZE_TIMEOUT_S:g} s; a process may be "
+                    "waiting for a hanging disk."
+                )
             time.sleep(_FREEZE_POLL_S)
 
     def _groups(self, container: str | None = None) -> Iterator[Path]:
-        """Yield the groups that libvirt made for all containers, or for one."""
+        """Yield the cgroups that libvirt created for one container, or for all."""
         for directory in self.directories:
             for group in _groups_in(directory, ".libvirt-lxc"):
                 if container in (None, _container_of(group)):
                     yield group
 
     def processes(self, container: str | None = None) -> list[int]:
-        """Return the processes of all containers, or of one, their controllers too."""
+        """Return the processes of one container, or of all, including libvirt's controller processes."""
         return sorted({pid for group in self._groups(container) for pid in _processes_of(group)})
 
     def kill(self, container: str | None = None) -> None:
-        """End every process of all containers, or of one; return when none is left.
+        """Kill the processes of one container, or of all, and wait until they are gone.
 
-        A frozen process takes even SIGKILL only after the thaw.
+        The containers are also thawed, because a frozen process does not act on SIGKILL.
 
         Raises:
-            HypervisorError: they do not end.
+            HypervisorError: the processes do not exit in time.
         """
         deadline_s = time.monotonic() + END_TIMEOUT_S
         while pids := self.processes(container):
@@ -203,18 +209,20 @@ class Partition:
                     os.kill(pid, signal.SIGKILL)
             self.thaw(container)
             if time.monotonic() > deadline_s:
-                raise HypervisorError(f"Processes of containers did not end in {END_TIMEOUT_S:g} s: {pids}.")
+                raise HypervisorError(
+                    f"Container processes did not exit within {END_TIMEOUT_S:g} s after SIGKILL: {pids}."
+                )
             time.sleep(_POLL_INTERVAL_S)
 
     def thaw(self, container: str | None = None) -> None:
-        """Let frozen containers, or one, run."""
+        """Thaw one container, or all."""
         for group in self._groups(container):
             freezer = freezer_of(group)
             if freezer is not None:
                 freezer.set(False)
 
     def clear(self, container: str | None = None) -> None:
-        """Remove the groups of ended containers, or of one; libvirt leaves those that were destroyed frozen."""
+        """Remove the cgroups of one exited container, or of all. libvirt leaves them if it destroys a frozen one."""
         for group in list(self._groups(container)):
             _remove(group)
         for directory in self.directories:
@@ -223,7 +231,7 @@ class Partition:
                     _remove(group)
 
     def remove(self) -> None:
-        """Remove all groups unless a container lives; processes that end have a moment for it."""
+        """Remove the whole partition unless a container is still running. Retries briefly while processes exit."""
         deadline_s = time.monotonic() + REMOVE_TIMEOUT_S
         while self.exists() and not self.processes():
             self.clear()
@@ -236,7 +244,7 @@ class Partition:
 
 
 def thaw_container_of(pid: int) -> None:
-    """Let the container run that a process is in; nothing happens to one that is in none.  For whoever kills it.
+    """Thaw the container that process `pid` is in, if any, so that a SIGKILL can take effect.
 
     Source: cgroups(7), `/proc/PID/cgroup`.
     """
@@ -250,7 +258,7 @@ def thaw_container_of(pid: int) -> None:
 
 
 def _pass_on_controllers(root: Path) -> None:
-    """Let groups below the second version's root have what they are limited by, as far as it has that."""
+    """Enable the available cpu, io, memory and pids controllers for the children of the cgroup v2 root."""
     there = text_of(root / "cgroup.controllers").split()
     for name in ("cpu", "io", "memory", "pids"):
         if name in there:
@@ -263,20 +271,20 @@ def _container_of(group: Path) -> str:
 
 
 def _processes_of(group: Path) -> Iterator[int]:
-    """Yield the processes of a group and of those that its container made below it."""
+    """Yield the processes of a cgroup and of all cgroups below it."""
     for directory, _, _ in os.walk(group):
         yield from map(int, text_of(Path(directory, "cgroup.procs")).split())
 
 
 def _groups_in(directory: Path, suffix: str) -> list[Path]:
-    """Return the groups in `directory` whose names end so; libvirt may remove any of them meanwhile."""
+    """Return the cgroups in `directory` whose names end with `suffix`. libvirt may remove them at any time."""
     with contextlib.suppress(OSError):
         return [directory / name for name in os.listdir(directory) if name.endswith(suffix)]
     return []
 
 
 def _remove(group: Path) -> None:
-    """Remove a group and those below it, as far as no process is in them."""
+    """Remove a cgroup and those below it, except the ones that still have processes."""
     for directory, _, _ in os.walk(group, topdown=False):
         with contextlib.suppress(OSError):
             os.rmdir(directory)

@@ -1,7 +1,7 @@
-"""Decides whether this host runs guests in hardware (KVM) or by translation (TCG).
+"""Decides whether this host runs guests with hardware virtualisation (KVM) or with emulation (TCG).
 
-`/dev/kvm` alone proves nothing: in some nested environments it opens, creates machines, and then no guest ever runs.
-So a host must have the processor flag and must have run a small guest to its end.
+The presence of `/dev/kvm` is not enough. In some nested environments it opens and creates virtual machines, but no
+guest ever runs. KVM is therefore used only if the CPU has the flag and a small probe guest runs to completion.
 """
 
 import asyncio
@@ -19,14 +19,16 @@ from typing import Any, Final, Literal
 from replica_manager.hypervisor.qemu.probe_guest import PROBE_MARK, stopping_guest
 
 Acceleration = Literal["kvm", "qemu"]
-"""libvirt's words: hardware, or QEMU's own translation (TCG)."""
+"""libvirt's names: `kvm` for hardware virtualisation, `qemu` for QEMU's emulation (TCG)."""
 
 PROBE_TIMEOUT_S: Final = 20.0
-"""The guest takes about a second in hardware and 3 s translated; the rest is for a busy host."""
+"""The probe guest takes about 1 s with KVM and 3 s with TCG. The rest is a margin for a busy host."""
 RETRY_S: Final = (0, 60, 600, 3600)
-"""How long a failed probe is believed, by failures in a row: the host may have been busy, but each probe delays a boot.
+"""How long a failed probe stays cached, by the number of consecutive failures.
+
+A failure may only mean that the host was busy, so the probe is retried, but each attempt delays a boot.
 """
-_CONFIGURED: Final = "the configuration says so"
+_CONFIGURED: Final = "set in the configuration"
 _CPU_INFO: Final = Path("/proc/cpuinfo")
 _KVM_FLAGS: Final = frozenset({"svm", "vmx"})
 _KVM_DEVICE: Final = Path("/dev/kvm")
@@ -34,7 +36,7 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 DEFAULT_EMULATOR: Final = next(
     filter(None, map(shutil.which, ("qemu-system-x86_64", "/usr/libexec/qemu-kvm"))), "qemu-system-x86_64"
 )
-"""For the probe, which runs without libvirt: where libvirt looks."""
+"""The QEMU executable for the probe, which runs without libvirt. It is searched for where libvirt would look."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,17 +56,19 @@ OnChoice = Callable[[AccelerationChoice], None]
 
 
 class AccelerationChooser:
-    """Probes until KVM has worked once in this boot of the host; the outcome is shared in a file."""
+    """Probes KVM until it has worked once since the host booted, and shares the result with other processes in
+    a file.
+    """
 
     def __init__(
         self, wanted: Literal["auto", "kvm", "tcg"], cache_file: Path, emulator: str = DEFAULT_EMULATOR
     ) -> None:
-        """Prepare; nothing is probed before `choose`.
+        """Create the chooser. Nothing is probed until `choose` is called.
 
         Args:
-            wanted: The configuration's word; only `auto` probes.
-            cache_file: Remembers a success until the host boots again, and a failure for `RETRY_S`.
-            emulator: QEMU's program.
+            wanted: The configured acceleration. Only `auto` probes.
+            cache_file: Caches a success until the host reboots, and a failure for `RETRY_S`.
+            emulator: The QEMU executable.
         """
         self._wanted = wanted
         self._cache_file = cache_file
@@ -72,10 +76,10 @@ class AccelerationChooser:
         self._choice: AccelerationChoice | None = None
         self._choosing = asyncio.Lock()
         self.on_choice: OnChoice | None = None
-        """Told the first choice, and each one that differs from the one before."""
+        """Called with the first choice, and whenever the choice changes."""
 
     async def choose(self, kernel: Path) -> Acceleration:
-        """Return how a guest with `kernel` is to be run; a call that probes may take `PROBE_TIMEOUT_S`."""
+        """Return the acceleration for a guest with `kernel`. A call that probes may take up to `PROBE_TIMEOUT_S`."""
         return (await self.explain(kernel)).acceleration
 
     async def explain(self, kernel: Path) -> AccelerationChoice:
@@ -92,9 +96,9 @@ class AccelerationChooser:
         if self._wanted != "auto":
             return AccelerationChoice("kvm" if self._wanted == "kvm" else "qemu", _CONFIGURED)
         if not has_virtualisation(_CPU_INFO.read_text()):
-            return AccelerationChoice("qemu", "the processor offers neither svm nor vmx")
+            return AccelerationChoice("qemu", "the CPU has neither the svm nor the vmx flag")
         if not os.access(_KVM_DEVICE, os.R_OK | os.W_OK):
-            return AccelerationChoice("qemu", f"{_KVM_DEVICE} is missing or not permitted")
+            return AccelerationChoice("qemu", f"{_KVM_DEVICE} is missing or not accessible to this user")
         remembered = read_choice(self._cache_file, boot_id())
         if remembered is not None:
             return remembered
@@ -104,13 +108,13 @@ class AccelerationChooser:
 
 
 def has_virtualisation(cpu_info: str) -> bool:
-    """Return whether `/proc/cpuinfo` shows a processor that can run guests."""
+    """Return whether `/proc/cpuinfo` shows a CPU with hardware virtualisation."""
     flags = (line.partition(":")[2].split() for line in cpu_info.splitlines() if line.startswith("flags"))
     return any(_KVM_FLAGS.intersection(words) for words in flags)
 
 
 def boot_id() -> str:
-    """Return the name of the host's present boot."""
+    """Return the kernel's random id for the host's current boot."""
     return _BOOT_ID.read_text().strip()
 
 
@@ -120,10 +124,10 @@ def boot_probe(
     emulator: str = DEFAULT_EMULATOR,
     timeout_s: float = PROBE_TIMEOUT_S,
 ) -> str:
-    """Boot a small guest and wait until a program in it has run and ended it.  Blocks for up to `timeout_s`.
+    """Boot the probe guest and wait until its program has run and stopped it. Blocks for up to `timeout_s`.
 
     Returns:
-        An empty string if it did, else why not, in one sentence without its full stop.
+        An empty string on success, or else the reason for the failure, without a final full stop.
     """
     with tempfile.NamedTemporaryFile(suffix=".cpio") as initrd:
         initrd.write(stopping_guest())
@@ -134,17 +138,17 @@ def boot_probe(
                 command, capture_output=True, stdin=subprocess.DEVNULL, check=False, timeout=timeout_s
             )
         except subprocess.TimeoutExpired:
-            return f"a small guest did not run to its end in {timeout_s:.0f} s"
+            return f"the probe guest did not finish within {timeout_s:.0f} s"
         except OSError as error:
             return f"{emulator} cannot be started: {error.strerror}"
     if PROBE_MARK in done.stdout:
         return ""
     words = done.stderr.decode(errors="replace").strip().splitlines()
-    return f"a small guest did not run: {words[-1] if words else f'exit status {done.returncode}'}"
+    return f"the probe guest did not run: {words[-1] if words else f'exit status {done.returncode}'}"
 
 
 def read_choice(cache_file: Path, boot: str) -> AccelerationChoice | None:
-    """Return what was remembered in this boot and still holds, or `None`."""
+    """Return the cached choice if it is from this boot of the host and has not expired, or else None."""
     document = _read(cache_file, boot)
     acceleration, reason = document.get("acceleration"), document.get("reason")
     if acceleration not in ("kvm", "qemu") or not isinstance(reason, str):
@@ -156,7 +160,7 @@ def read_choice(cache_file: Path, boot: str) -> AccelerationChoice | None:
 
 
 def write_choice(cache_file: Path, boot: str, choice: AccelerationChoice) -> None:
-    """Remember KVM for the rest of this boot, and emulation for `RETRY_S`."""
+    """Cache a choice: KVM until the host reboots, emulation for `RETRY_S`."""
     document: dict[str, Any] = {"boot": boot, "acceleration": choice.acceleration, "reason": choice.reason}
     if choice.acceleration == "qemu":
         former = _read(cache_file, boot).get("failures")
@@ -179,7 +183,7 @@ def _read(cache_file: Path, boot: str) -> dict[str, Any]:
 def _choice_after(failure: str) -> AccelerationChoice:
     if failure:
         return AccelerationChoice("qemu", f"with KVM {failure}")
-    return AccelerationChoice("kvm", "a small guest ran to its end")
+    return AccelerationChoice("kvm", "the probe guest ran successfully")
 
 
 def _probe_command(kernel: Path, initrd: Path, accelerator: str, emulator: str) -> list[str]:

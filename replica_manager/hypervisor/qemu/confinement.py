@@ -1,7 +1,8 @@
-"""Which user a QEMU of the embedded driver runs as, and how it is confined.
+"""Chooses the user that a QEMU process of the embedded driver runs as, and confines the process.
 
-libvirt starts QEMU as the manager's user.  QEMU opens its files, and before the guest's first instruction it changes
-its root to an empty directory and becomes an unprivileged user.  So no file or directory has to be opened up for it.
+libvirt starts QEMU as the server's user. QEMU opens its files, and then, before the guest's first instruction, chroots
+into an empty directory and switches to an unprivileged user. That user needs no access to any file or directory.
+
 Source: qemu(1), `-run-with`, `-sandbox`; QEMU, "Removed features"; capabilities(7); user_namespaces(7).
 """
 
@@ -16,16 +17,16 @@ from urllib.parse import urlsplit
 from replica_manager.hypervisor.interface import DomainRefused
 
 AUTO: Final = "auto"
-"""`qemu_user`: a user id of its own for every machine, where the host allows it."""
+"""The value of `qemu_user` that gives each virtual machine its own user id, if the host allows it."""
 
 OWN_IDS: Final = range(0x7100_0000, 0x7200_0000)
-"""Above the ids of accounts, of subordinate users, of systemd's containers and of our own."""
+"""The user ids for `AUTO`: above those of accounts, subordinate ids, systemd's containers and SPARE's containers."""
 _NOBODY: Final = 65534
 _NEEDED_CAPABILITIES: Final = {"CAP_SETGID": 6, "CAP_SETUID": 7, "CAP_SYS_CHROOT": 18}
 _RUN_WITH_CHROOT_SINCE: Final = 8_001_000
 _RUN_WITH_USER_SINCE: Final = 9_001_000
 _SANDBOX: Final = "on,obsolete=deny,spawn=deny,resourcecontrol=deny"
-"""libvirt's system call filter without `elevateprivileges=deny`, which forbids giving privileges up as well."""
+"""libvirt's seccomp filter without `elevateprivileges=deny`, which would also forbid dropping privileges."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,22 +39,22 @@ class Account:
 
 @dataclass(frozen=True, slots=True)
 class Privileges:
-    """What a process may do to confine its children."""
+    """The privileges of a process that determine whether it can confine its children."""
 
     uid: int
     capabilities: int
     user_ids: tuple[range, ...]
-    """Those that exist in its user namespace."""
+    """The user ids that are mapped in its user namespace."""
     group_ids: tuple[range, ...]
 
     @classmethod
     def own(cls) -> "Privileges":
-        """Return those of this process."""
+        """Return the privileges of this process."""
         capabilities = int(_status(os.getpid())["CapEff"], 16)
         return cls(os.geteuid(), capabilities, _mapped_ids("uid_map"), _mapped_ids("gid_map"))
 
     def obstacle(self, account: Account) -> str:
-        """Return why a QEMU that this process starts cannot become `account`; empty if it can."""
+        """Return why a QEMU started by this process cannot switch to `account`, or an empty string if it can."""
         if self.uid != 0:
             return "the server does not run as root"
         missing = [name for name, bit in _NEEDED_CAPABILITIES.items() if not self.capabilities >> bit & 1]
@@ -66,17 +67,17 @@ class Privileges:
 
 
 def choose_account(qemu_user: str, privileges: Privileges) -> tuple[Account | None, str]:
-    """Return the user that a machine's QEMU is to become; or `None`, and why it stays the manager's user.
+    """Return the account that QEMU should switch to, or None and the reason why it keeps the server's user.
 
     Args:
         qemu_user: `AUTO`, or the name of a user.
-        privileges: the manager's.
+        privileges: those of the server process.
 
     Raises:
-        DomainRefused: the named user does not exist, or QEMU cannot become it.
+        DomainRefused: the named user does not exist, or QEMU cannot switch to it.
     """
     if qemu_user == AUTO:
-        # Machines of one user could send each other signals.
+        # Use a separate id for each QEMU, because processes of the same user could signal each other.
         own = secrets.choice(OWN_IDS)
         for account in (Account(own, own), Account(_NOBODY, _NOBODY)):
             if not (obstacle := privileges.obstacle(account)):
@@ -87,7 +88,7 @@ def choose_account(qemu_user: str, privileges: Privileges) -> tuple[Account | No
     except (KeyError, ValueError):
         raise DomainRefused(f"QEMU cannot run as `{qemu_user}`: this machine has no such user.") from None
     if entry.pw_uid == privileges.uid:
-        return None, f'the configuration says qemu_user = "{qemu_user}"'
+        return None, f'the configuration sets qemu_user = "{qemu_user}"'
     account = Account(entry.pw_uid, entry.pw_gid)
     if obstacle := privileges.obstacle(account):
         raise DomainRefused(f"QEMU cannot run as `{qemu_user}`: {obstacle}.")
@@ -95,12 +96,12 @@ def choose_account(qemu_user: str, privileges: Privileges) -> tuple[Account | No
 
 
 def confining_arguments(account: Account | None, empty_directory: Path, qemu_version: int) -> list[str]:
-    """Return QEMU's arguments for the system call filter and, with an `account`, for the change of root and user.
+    """Return QEMU's arguments for the seccomp filter and, given an `account`, for the chroot and the user switch.
 
     Args:
-        account: see `choose_account`.
-        empty_directory: becomes its root.
-        qemu_version: as libvirt counts: 7.2.1 is 7_002_001.
+        account: the result of `choose_account`.
+        empty_directory: the directory to chroot into.
+        qemu_version: in libvirt's encoding, where 7.2.1 is 7_002_001.
     """
     if account is None:
         return ["-sandbox", f"{_SANDBOX},elevateprivileges=deny"]
@@ -114,19 +115,22 @@ def confining_arguments(account: Account | None, empty_directory: Path, qemu_ver
 
 
 def is_system_daemon(uri: str) -> bool:
-    """Return whether `uri` leads to a privileged libvirtd, which confines QEMU as its own qemu.conf says."""
+    """Return whether `uri` refers to a privileged libvirtd, which confines QEMU according to its own qemu.conf."""
     parts = urlsplit(uri)
     return parts.scheme in ("qemu", "qemu+unix") and parts.path == "/system"
 
 
 def exposure(uid: int, cause: str) -> str:
-    """Return the warning for a QEMU that runs as root or as the manager's user."""
+    """Return the warning for a QEMU that runs as root or as the server's user."""
     user = "root" if uid == 0 else "the server's user"
-    return f"QEMU runs as {user}, so a guest that breaks out of it gets the keys, the log and the other domain: {cause}"
+    return (
+        f"QEMU runs as {user}, so a guest that escapes from it can access the keys, the log and the other domain: "
+        f"{cause}"
+    )
 
 
 def user_of(pid: int) -> int | None:
-    """Return the effective user id of a process; `None`: it has ended."""
+    """Return the effective user id of a process, or None if it has exited."""
     try:
         return int(_status(pid)["Uid"].split()[1])
     except (FileNotFoundError, ProcessLookupError):

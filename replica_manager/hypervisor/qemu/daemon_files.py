@@ -1,7 +1,8 @@
-"""Gives a machine's files to a system libvirtd, whose QEMU runs as a user that may not enter our directories.
+"""Passes a virtual machine's files to a system libvirtd, whose QEMU user cannot enter the server's directories.
 
-The disks are passed as open descriptors, and kernel and initrd as copies.  libvirt makes QEMU's user the owner of every
-file that it is given by path; this way it gets no file of an image, which all domains share.
+Disks are passed as open descriptors, and the kernel and initrd as copies. libvirt chowns every file that it receives by
+path to QEMU's user, and that must not happen to the files of an image, which all domains share.
+
 Source: libvirt, "QEMU driver", section "POSIX users/groups"; "API reference", `virDomainFDAssociate`.
 """
 
@@ -22,14 +23,14 @@ from replica_manager.hypervisor.qemu.domain_xml import (
     with_descriptor_groups,
 )
 
-_COPIES_BELOW: Final = "/dev/shm"  # noqa: S108 - below it is a directory with a random name
-"""Every user may enter it, and it has room when the disks are full."""
+_COPIES_BELOW: Final = "/dev/shm"  # noqa: S108 - the copies go into a subdirectory with a random name
+"""Every user can enter this directory, and it has space even when the disks are full."""
 _PREFIX: Final = "spare-boot-"
 _ABANDONED_AFTER_S: Final = 3600
 
 
 def start_in_daemon(connection: LibvirtConnection, spec: DomainSpec, name: str, xml: str) -> None:
-    """Start the described machine.  QEMU has read the copies when this returns, and they are deleted.
+    """Start the virtual machine. When this returns, QEMU has read the copies and they have been deleted.
 
     Raises:
         HypervisorError: a file cannot be opened or copied, or libvirt refuses.
@@ -43,7 +44,7 @@ def start_in_daemon(connection: LibvirtConnection, spec: DomainSpec, name: str, 
             )
             groups = _open_disks(spec, stack) if connection.takes_descriptors() else []
         except OSError as error:
-            raise HypervisorError(f"The files of domain {name} cannot be given to libvirtd: {error}.") from error
+            raise HypervisorError(f"The files of domain {name} cannot be passed to libvirtd: {error}.") from error
         if groups:
             connection.create_with_descriptors(name, with_descriptor_groups(xml), groups)
         else:
@@ -53,7 +54,8 @@ def start_in_daemon(connection: LibvirtConnection, spec: DomainSpec, name: str, 
 def _directory_for_copies(spec: DomainSpec, stack: ExitStack) -> Path:
     """Return a new directory whose path ends with the server's runtime directory.
 
-    That puts the runtime directory into QEMU's arguments, by which `spare cell down` finds a killed server's machines.
+    QEMU's arguments then contain the runtime directory, which is how `spare cell down` finds the virtual machines of a
+    killed server.
     """
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=_PREFIX, dir=_COPIES_BELOW)))
     directory.chmod(0o711)
@@ -65,7 +67,7 @@ def _directory_for_copies(spec: DomainSpec, stack: ExitStack) -> Path:
 
 
 def _delete_abandoned_copies() -> None:
-    """Delete what processes of this user left that were killed during a start."""
+    """Delete old copies left by processes of this user that were killed while starting a domain."""
     for directory in Path(_COPIES_BELOW).glob(f"{_PREFIX}*"):
         with suppress(OSError):
             status = directory.lstat()

@@ -1,4 +1,4 @@
-"""The disk of one domain: a qcow2 overlay over an image's read-only disk.
+"""The disk of a virtual machine: a qcow2 overlay on an image's read-only disk.
 
 Source: QEMU, docs/interop/qcow2.txt (header); qemu-img(1).
 """
@@ -17,38 +17,38 @@ _HEADER: Final = struct.Struct(">4sIQI")
 """Magic, version, offset and length of the backing file's name."""
 _MAGIC: Final = b"QFI\xfb"
 _FEATURES: Final = struct.Struct(">4xI64xQ")
-"""Version, and from version 3 on the incompatible features."""
+"""The version and, from version 3 on, the bits for incompatible features."""
 _EXTERNAL_DATA_FILE: Final = 1 << 2
 _BACKING_NAME_BYTES_MAX: Final = 1023
 _QEMU_IMG_TIMEOUT_S: Final = 60.0
-"""An overlay takes 10 ms; a minute means that the storage hangs."""
+"""Creating an overlay takes 10 ms, so a minute means that the storage hangs."""
 
 
 def create_overlay(base: Path, overlay: Path, *, reuse: bool) -> None:
-    """Create `overlay` over the qcow2 disk `base`, with mode 0600.  Blocks for about 10 ms.
+    """Create `overlay`, with mode 0600, on the qcow2 disk `base`. Blocks for about 10 ms.
 
     Args:
-        base: A disk that nobody writes to while overlays stand on it.
-        overlay: The file to create; its directories are made too.
-        reuse: Keep the overlay that is there; without, it is replaced.
+        base: The backing disk. It must not be modified while overlays use it.
+        overlay: The file to create, along with its parent directories.
+        reuse: Keep an existing overlay instead of replacing it.
 
     Raises:
-        DomainRefused: the file to be reused is no overlay over `base`.
-        HypervisorError: the file cannot be made, or qemu-img failed.
+        DomainRefused: the file to be reused is not an overlay on `base`.
+        HypervisorError: the file cannot be created, or qemu-img failed.
         HypervisorUnavailable: qemu-img is not installed.
     """
     base = base.resolve()
     if reuse and overlay.exists():
         found = backing_file(overlay)
         if found != base:
-            raise DomainRefused(f"{overlay} exists and is no overlay over {base} but over {found}.")
-        # Former releases made it with the process's umask.  It is another user's if a libvirt that gives disks to its
-        # own user was killed.
+            raise DomainRefused(f"{overlay} cannot be reused: it is not an overlay on {base} (found: {found}).")
+        # Earlier releases created the file with the process's umask. It can belong to another user if a libvirt that
+        # had chowned it to its QEMU user was killed.
         with contextlib.suppress(PermissionError):
             overlay.chmod(PRIVATE)
         return
     overlay.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # A crash in the middle must not leave a file that looks complete.
+    # Use a temporary name, so that a crash cannot leave a partial file that looks complete.
     unfinished = overlay.with_name(overlay.name + ".new")
     _begin_private(unfinished)
     _qemu_img("create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", str(base), str(unfinished))
@@ -56,16 +56,16 @@ def create_overlay(base: Path, overlay: Path, *, reuse: bool) -> None:
 
 
 def _begin_private(path: Path) -> None:
-    """Make an empty file for qemu-img, which keeps its mode; one of its own could be read by everybody."""
+    """Create an empty private file for qemu-img, which keeps its mode. qemu-img's own would be world-readable."""
     try:
         path.unlink(missing_ok=True)
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE))
     except OSError as error:
-        raise HypervisorError(f"The disk {path} cannot be made: {error.strerror}.") from error
+        raise HypervisorError(f"The disk {path} cannot be created: {error.strerror}.") from error
 
 
 def backing_file(overlay: Path) -> Path | None:
-    """Return the file that the qcow2 file `overlay` stands on, or `None` if it stands alone or is no qcow2 file."""
+    """Return the backing file of `overlay`, or None if it has none or is not a qcow2 file."""
     with overlay.open("rb") as file:
         header = file.read(_HEADER.size)
         if len(header) < _HEADER.size:
@@ -78,14 +78,14 @@ def backing_file(overlay: Path) -> Path | None:
 
 
 def require_self_contained(overlay: Path) -> None:
-    """Refuse an overlay that keeps its data in another file.
+    """Refuse an overlay whose header names an external data file.
 
-    A QEMU that a guest has taken over can write any header.  The next QEMU would open the file that is named there for
-    writing, before it gives up its privileges.
+    A guest that has compromised its QEMU can write any header. The next QEMU would open the file named there for
+    writing, before it drops its privileges.
 
     Raises:
-        DomainRefused: it does.
-        HypervisorError: it cannot be read.
+        DomainRefused: the header names an external data file.
+        HypervisorError: the overlay cannot be read.
     """
     try:
         with overlay.open("rb") as file:
@@ -93,7 +93,9 @@ def require_self_contained(overlay: Path) -> None:
     except OSError as error:
         raise HypervisorError(f"The disk {overlay} cannot be read: {error.strerror}.") from error
     if version >= 3 and features & _EXTERNAL_DATA_FILE:
-        raise DomainRefused(f"The disk {overlay} names an external data file; it was changed and is not booted.")
+        raise DomainRefused(
+            f"The disk {overlay} names an external data file, so it has been tampered with and will not be booted."
+        )
 
 
 def _qemu_img(*arguments: str) -> None:
@@ -104,6 +106,8 @@ def _qemu_img(*arguments: str) -> None:
     except FileNotFoundError as error:
         raise HypervisorUnavailable("qemu-img is not installed; install the package qemu-utils.") from error
     except subprocess.TimeoutExpired as error:
-        raise HypervisorError(f"qemu-img {arguments[0]} has not finished in {_QEMU_IMG_TIMEOUT_S:.0f} s.") from error
+        raise HypervisorError(
+            f"qemu-img {arguments[0]} did not finish within {_QEMU_IMG_TIMEOUT_S:.0f} s; the storage may be hanging."
+        ) from error
     if done.returncode:
         raise HypervisorError(f"qemu-img {arguments[0]} {arguments[-1]} failed: {done.stderr.strip()}.")

@@ -1,8 +1,9 @@
-"""From a domain's specification to libvirt's description of a QEMU machine; pure.
+"""Builds the libvirt XML of a QEMU virtual machine from a domain's specification.
 
-A machine has one disk, one serial console to a file, one virtio-serial port to its replica manager and no network
-card, memory balloon, USB or video: what is not there cannot be attacked from inside.
-Source: libvirt, "Domain XML format"; design "Servers, domains, networks".
+A virtual machine has one disk, a serial console that writes to a file, a virtio-serial port to its server, and a random
+number generator. To keep the attack surface small, it has no network card, memory balloon, USB or video.
+
+Source: libvirt, "Domain XML format".
 """
 
 from collections.abc import Iterable
@@ -15,57 +16,57 @@ from replica_manager.hypervisor.channel import check_channel_path
 from replica_manager.hypervisor.interface import DomainRefused, DomainSpec
 
 CHANNEL_NAME: Final = "org.spare.0"
-"""The name of the virtio-serial port by which the wrapper finds it in the guest."""
+"""The name under which the wrapper finds the virtio-serial port in the guest."""
 
 
 KERNEL_CMDLINE_BYTES_MAX: Final = 2047
-"""`COMMAND_LINE_SIZE` of x86 is 2048 with the closing zero; the kernel cuts a longer line off without a word."""
+"""`COMMAND_LINE_SIZE` on x86 is 2048 including the terminating NUL. The kernel silently truncates a longer line."""
 
 MEMORY_MIB_MIN: Final = 64
-"""A kernel with its initial file system does not boot with less."""
+"""A kernel with its initramfs does not boot with less memory."""
 
 _BASE_CMDLINE: Final = "console=ttyS0 quiet panic=1 random.trust_cpu=on net.ifnames=0"
-"""`panic=1`: a broken guest restarts after 1 s, which ends the machine, so that its manager notices."""
+"""With `panic=1`, a guest reboots 1 s after a kernel panic. That stops the virtual machine, so the server notices."""
 
 OVERLAY_GROUP: Final = "overlay"
 BASE_GROUP: Final = "base"
-"""Names under which libvirt is given the descriptors of a machine's disk and of its image's disk."""
+"""The names under which libvirt receives the descriptors of a domain's overlay and of its base disk."""
 
 _QEMU_NAMESPACE: Final = "{http://libvirt.org/schemas/domain/qemu/1.0}"
 
 DomainType = Literal["kvm", "qemu", "test"]
-"""libvirt's word for the acceleration: hardware, TCG, or libvirt's own test driver."""
+"""libvirt's domain type: `kvm` for hardware virtualisation, `qemu` for TCG emulation, `test` for its test driver."""
 
 DiskCache = Literal["none", "writeback", "unsafe"]
 
 
 @dataclass(frozen=True, slots=True)
 class MachineSettings:
-    """What the host adds to a specification."""
+    """The host-specific settings that complete a domain's specification."""
 
     name: str
     """libvirt's name of the domain; unique in its connection."""
     uuid: str
-    """New for every start, so that events of an earlier life can be told apart."""
+    """New for each start, so that late events from an earlier run can be ignored."""
     domain_type: DomainType
     disk_cache: DiskCache = "writeback"
     emulator: str = ""
-    """QEMU's program; empty: libvirt knows where its distribution has it."""
+    """The QEMU executable. If empty, libvirt uses the distribution's default."""
 
 
 def disk_cache_of(durability: Literal["sync", "async", "none"]) -> DiskCache:
-    """Return the cache mode under which a guest's flush means what the configuration promises.
+    """Return the disk cache mode that provides the configured durability.
 
-    `writeback` passes flushes on to the host's disk; only `unsafe` swallows them.
+    `writeback` passes a guest's flushes on to the host's disk. `unsafe` ignores them.
     """
     return "unsafe" if durability == "none" else "writeback"
 
 
 def check_spec(spec: DomainSpec) -> None:
-    """Refuse what no machine can be made of.
+    """Check that a virtual machine can be created from `spec`.
 
     Raises:
-        DomainRefused: one sentence with the value and its limit.
+        DomainRefused: it cannot. The message names the offending value and its limit.
     """
     check_channel_path(spec)
     if spec.kernel is None:
@@ -81,19 +82,19 @@ def check_spec(spec: DomainSpec) -> None:
     length = len(kernel_cmdline(spec).encode())
     if length > KERNEL_CMDLINE_BYTES_MAX:
         raise DomainRefused(
-            f"The kernel command line of domain {spec.domain_id} has {length} bytes;"
-            f" at most {KERNEL_CMDLINE_BYTES_MAX} reach the kernel."
+            f"The kernel command line of domain {spec.domain_id} has {length} bytes, but the kernel accepts at "
+            f"most {KERNEL_CMDLINE_BYTES_MAX}."
         )
 
 
 def kernel_cmdline(spec: DomainSpec) -> str:
-    """Return the whole kernel command line: the host's part, the names, the image's part."""
+    """Return the kernel command line: the base options, the image and domain names, and the image's own options."""
     parts = [_BASE_CMDLINE, f"spare.image={spec.image}", f"spare.domain={spec.domain_id}", spec.cmdline]
     return " ".join(part for part in parts if part)
 
 
 def domain_xml(spec: DomainSpec, settings: MachineSettings) -> str:
-    """Return libvirt's XML for `spec`, which `check_spec` has accepted."""
+    """Return the libvirt XML for `spec`, which must have passed `check_spec`."""
     domain = ElementTree.Element("domain", type=settings.domain_type)
     _leaf(domain, "name", settings.name)
     _leaf(domain, "uuid", settings.uuid)
@@ -108,8 +109,8 @@ def domain_xml(spec: DomainSpec, settings: MachineSettings) -> str:
 
 
 def with_arguments(xml: str, arguments: Iterable[str]) -> str:
-    """Return a result of `domain_xml` with more arguments for QEMU."""
-    domain = ElementTree.fromstring(xml)  # noqa: S314 - our own
+    """Add QEMU command-line arguments to XML from `domain_xml`."""
+    domain = ElementTree.fromstring(xml)  # noqa: S314 - generated by this module
     line = ElementTree.SubElement(domain, f"{_QEMU_NAMESPACE}commandline")
     for argument in arguments:
         ElementTree.SubElement(line, f"{_QEMU_NAMESPACE}arg", value=argument)
@@ -117,8 +118,8 @@ def with_arguments(xml: str, arguments: Iterable[str]) -> str:
 
 
 def with_boot_files(xml: str, kernel: Path | None, initrd: Path | None) -> str:
-    """Return a result of `domain_xml` with other paths for the kernel and the initrd that it has."""
-    domain = ElementTree.fromstring(xml)  # noqa: S314 - our own
+    """Replace the kernel and initrd paths in XML from `domain_xml`."""
+    domain = ElementTree.fromstring(xml)  # noqa: S314 - generated by this module
     for tag, path in (("kernel", kernel), ("initrd", initrd)):
         for element in domain.iterfind(f"./os/{tag}"):
             element.text = str(path)
@@ -126,8 +127,8 @@ def with_boot_files(xml: str, kernel: Path | None, initrd: Path | None) -> str:
 
 
 def with_descriptor_groups(xml: str) -> str:
-    """Return a result of `domain_xml` whose disks are opened through `OVERLAY_GROUP` and `BASE_GROUP`."""
-    domain = ElementTree.fromstring(xml)  # noqa: S314 - our own
+    """Change XML from `domain_xml` so that its disks are opened through `OVERLAY_GROUP` and `BASE_GROUP`."""
+    domain = ElementTree.fromstring(xml)  # noqa: S314 - generated by this module
     for place, group in (("source", OVERLAY_GROUP), ("backingStore/source", BASE_GROUP)):
         for source in domain.iterfind(f"./devices/disk/{place}"):
             source.set("fdgroup", group)
@@ -135,13 +136,13 @@ def with_descriptor_groups(xml: str) -> str:
 
 
 def disk_paths(xml: str) -> list[Path]:
-    """Return the files behind the disks of a domain that libvirt describes, to delete them with it."""
+    """Return the disk files in a domain's XML, so that they can be deleted with the domain."""
     sources = ElementTree.fromstring(xml).iterfind("./devices/disk[@type='file']/source")  # noqa: S314 - libvirt's own
     return [Path(source.attrib["file"]) for source in sources if "file" in source.attrib]
 
 
 def channel_paths(xml: str) -> list[Path]:
-    """Return the sockets of the channels of a domain that libvirt describes."""
+    """Return the channel sockets in a domain's XML."""
     sources = ElementTree.fromstring(xml).iterfind("./devices/channel/source")  # noqa: S314 - libvirt's own
     return [Path(source.attrib["path"]) for source in sources if "path" in source.attrib]
 
@@ -172,7 +173,7 @@ def _add_devices(devices: ElementTree.Element, spec: DomainSpec, settings: Machi
     if spec.disk_base is not None:
         _add_disk(devices, spec.disk_path, spec.disk_base, settings.disk_cache)
     ElementTree.SubElement(devices, "controller", type="usb", model="none")
-    # Appending lets the host cut the file when a guest floods it; without, QEMU would go on at its old offset.
+    # Append mode lets the host truncate a flooded file. Otherwise QEMU would keep writing at its old offset.
     console = ElementTree.SubElement(devices, "serial", type="file")
     ElementTree.SubElement(console, "source", path=str(spec.console_path), append="on")
     ElementTree.SubElement(console, "target", type="isa-serial", port="0")
@@ -188,11 +189,11 @@ def _add_disk(devices: ElementTree.Element, overlay: Path, base: Path, cache: Di
     disk = ElementTree.SubElement(devices, "disk", type="file", device="disk")
     ElementTree.SubElement(disk, "driver", name="qemu", type="qcow2", cache=cache)
     ElementTree.SubElement(disk, "source", file=str(overlay))
-    # Stated here, since the overlay's header says what the last QEMU wrote there.
+    # Name the backing file explicitly. The overlay's header cannot be trusted, because the last QEMU could write to it.
     backing = ElementTree.SubElement(disk, "backingStore", type="file")
     ElementTree.SubElement(backing, "format", type="qcow2")
     shared = ElementTree.SubElement(backing, "source", file=str(base))
-    ElementTree.SubElement(shared, "seclabel", model="dac", relabel="no")  # or QEMU's user becomes its owner
+    ElementTree.SubElement(shared, "seclabel", model="dac", relabel="no")  # or libvirt would chown the shared base disk
     ElementTree.SubElement(backing, "backingStore")
     ElementTree.SubElement(disk, "target", dev="vda", bus="virtio")
 

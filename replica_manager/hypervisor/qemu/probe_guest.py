@@ -1,6 +1,6 @@
-"""The smallest guest there is: an initial file system with one hand-made program, built without a compiler.
+"""A minimal guest for the KVM probe: an initramfs with one program, built without a compiler.
 
-It needs nothing but a kernel, so that "can this host run a guest?" is answered before any image was looked into.
+It needs only a kernel, so the probe can test whether this host runs guests without using an image's root file system.
 The program is x86-64 machine code in a static ELF file of less than 300 bytes.
 """
 
@@ -8,7 +8,7 @@ import struct
 from typing import Final
 
 PROBE_MARK: Final = b"spare-guest-ran"
-"""What the guest prints on its console as soon as a program of its own runs."""
+"""The guest prints this on its console as soon as its program runs."""
 
 _LOAD_ADDRESS: Final = 0x400000
 _ELF_HEADER_BYTES: Final = 64
@@ -19,11 +19,11 @@ _SYS_WRITE: Final = 1
 _SYS_NANOSLEEP: Final = 35
 _SYS_REBOOT: Final = 169
 _REBOOT_MAGIC: Final = (0xFEE1DEAD, 0x28121969, 0x01234567)
-"""`LINUX_REBOOT_MAGIC1`, `LINUX_REBOOT_MAGIC2`, `LINUX_REBOOT_CMD_RESTART`.  Source: reboot(2)."""
+"""`LINUX_REBOOT_MAGIC1`, `LINUX_REBOOT_MAGIC2`, `LINUX_REBOOT_CMD_RESTART`. Source: reboot(2)."""
 
 
 def stopping_guest() -> bytes:
-    """Return an initial file system that prints `PROBE_MARK` and restarts (QEMU's `-no-reboot` ends there)."""
+    """Return an initramfs that prints `PROBE_MARK` and reboots, which makes a QEMU with `-no-reboot` exit."""
     magic1, magic2, command = _REBOOT_MAGIC
     code = (
         _print_mark()
@@ -40,7 +40,7 @@ def stopping_guest() -> bytes:
 
 
 def busy_guest() -> bytes:
-    """Return an initial file system that prints `PROBE_MARK` and then works for ever, with rests of 5 ms."""
+    """Return an initramfs that prints `PROBE_MARK` and then alternates a busy loop with 5 ms of sleep forever."""
     work = b"\xb9" + struct.pack("<I", 200_000) + b"\xff\xc9\x75\xfc"  # mov ecx, n; dec ecx; jnz -4
     rest = (
         b"\x6a\x00"  # push 0, which becomes nanoseconds
@@ -84,7 +84,7 @@ def _system_call(number: int) -> bytes:
 
 
 def _print_mark() -> bytes:
-    """Write the mark, whose address `_with_mark` puts into rbx, to standard output."""
+    """Return code that writes the mark to standard output. `_with_mark` puts the mark's address into rbx."""
     length = len(PROBE_MARK) + 1
     return (
         b"\xbf\x01\x00\x00\x00"  # mov edi, 1
@@ -96,7 +96,7 @@ def _print_mark() -> bytes:
 
 
 def _with_mark(code: bytes) -> bytes:
-    """Put the mark behind `code` and its address into rbx before it."""
+    """Append the mark to `code`, and prepend an instruction that loads its address into rbx."""
     address = _CODE_ADDRESS + 5 + len(code)
     return b"\xbb" + struct.pack("<I", address) + code + PROBE_MARK + b"\n"  # mov ebx, address
 

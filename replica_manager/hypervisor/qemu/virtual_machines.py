@@ -1,4 +1,4 @@
-"""Domains as virtual machines of QEMU.  Implements `DomainForm`."""
+"""The `DomainForm` for QEMU virtual machines."""
 
 import os
 from collections.abc import Awaitable, Callable
@@ -33,7 +33,7 @@ from replica_manager.hypervisor.qemu.domain_xml import (
 
 
 class VirtualMachines:
-    """One disk, one console, one virtio-serial port; nothing else.  Implements `DomainForm`."""
+    """Virtual machines with one disk, one console and one virtio-serial port. Implements `DomainForm`."""
 
     def __init__(
         self,
@@ -41,19 +41,19 @@ class VirtualMachines:
         disk_cache: DiskCache = "writeback",
         qemu_user: str = AUTO,
     ) -> None:
-        """Make machines.
+        """Store the settings for all virtual machines.
 
         Args:
-            choose_type: Tells how a guest with this kernel is to be accelerated.
-            disk_cache: What a guest's flush means.
-            qemu_user: Who QEMU runs as with the embedded driver; a daemon has its own setting.
+            choose_type: Returns the acceleration for a guest with the given kernel.
+            disk_cache: The cache mode, which determines whether a guest's flush reaches the disk.
+            qemu_user: The user that QEMU runs as with the embedded driver. A daemon uses its own setting.
         """
         self._choose_type = choose_type
         self._disk_cache: DiskCache = disk_cache
         self._qemu_user = qemu_user
 
     async def reach(self) -> None:
-        """See `DomainForm.reach`: the embedded driver begins with the connection, daemons are somebody else's."""
+        """Do nothing: the embedded driver starts with the connection, and SPARE does not manage other daemons."""
 
     async def leave(self) -> None:
         """See `DomainForm.leave`."""
@@ -68,8 +68,8 @@ class VirtualMachines:
             create_overlay(spec.disk_base, spec.disk_path, reuse=spec.reuse_disk)
 
     async def describe(self, spec: DomainSpec, name: str, life_uuid: str) -> str:
-        """See `DomainForm.describe`; may take long, to try the host's acceleration."""
-        assert spec.kernel is not None, "`check_spec` has looked"
+        """See `DomainForm.describe`. May be slow, because it can probe the host's acceleration."""
+        assert spec.kernel is not None, "`check_spec` requires a kernel"
         domain_type = await self._choose_type(spec.kernel)
         return domain_xml(spec, MachineSettings(name, life_uuid, domain_type, self._disk_cache))
 
@@ -87,7 +87,7 @@ class VirtualMachines:
             connection.create(name, xml)
 
     def warnings(self, connection: LibvirtConnection, pid: int) -> list[str]:
-        """See `DomainForm.warnings`: of what the kernel says, whatever was asked for."""
+        """See `DomainForm.warnings`. Checks the user that the process really runs as, not the configured one."""
         uid = user_of(pid)
         if uid is None or uid not in (0, os.geteuid()):
             return []
@@ -97,7 +97,7 @@ class VirtualMachines:
             _, cause = choose_account(self._qemu_user, Privileges.own())
         except DomainRefused:
             cause = ""
-        return [exposure(uid, cause or "an earlier process of the server started it so")]
+        return [exposure(uid, cause or "an earlier server process started it as that user")]
 
     def init_process(self, name: str) -> int | None:
         """See `DomainForm.init_process`: a virtual machine is one process."""
@@ -126,12 +126,12 @@ class VirtualMachines:
         return Belongings(disk_paths(xml), channel_paths(xml))
 
     def used(self, connection: LibvirtConnection, name: str) -> ProcessUsage:
-        """See `DomainForm.used`: as libvirt on its host says."""
+        """See `DomainForm.used`. Returns what libvirt on the domain's host reports."""
         usage = connection.usage(name)
         return ProcessUsage(usage.cpu_seconds, usage.memory_bytes, "")
 
     def bury(self, name: str) -> None:
-        """See `DomainForm.bury`: libvirt takes everything apart itself."""
+        """Do nothing: libvirt releases a virtual machine's resources itself."""
 
     def delete_disk(self, disk: Path) -> None:
         """See `DomainForm.delete_disk`."""

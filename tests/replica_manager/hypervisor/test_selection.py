@@ -96,5 +96,5 @@ def test_a_child_process_has_the_time_to_boot_that_the_cell_gives(tmp_path: Path
             await hypervisor.destroy(spec.domain_id)
             await hypervisor.close()
 
-    with pytest.raises(HypervisorError, match=r"does not listen on .* within 1 s"):
+    with pytest.raises(HypervisorError, match=r"did not listen on .* within 1 s"):
         asyncio.run(boot())

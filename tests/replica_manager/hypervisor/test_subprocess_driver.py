@@ -263,7 +263,7 @@ def test_a_boot_that_hangs_is_not_waited_for_by_who_destroys_it(tmp_path: Path) 
         start = asyncio.create_task(hypervisor.start(spec.domain_id))
         await runs.wait()
         await asyncio.wait_for(hypervisor.destroy(spec.domain_id), WAIT_TIMEOUT_S)
-        with pytest.raises(HypervisorError, match="destroyed while it booted"):
+        with pytest.raises(HypervisorError, match="destroyed while it was booting"):
             await start
         assert not await hypervisor.observe()
         await hypervisor.close()

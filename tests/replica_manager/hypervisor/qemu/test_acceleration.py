@@ -44,7 +44,7 @@ def test_a_configured_acceleration_is_not_probed(tmp_path: Path, wanted: str, ch
 
 def test_a_choice_is_remembered_for_one_boot(tmp_path: Path) -> None:
     """After the next boot the host may be another one."""
-    choice = AccelerationChoice("kvm", "a small guest ran to its end")
+    choice = AccelerationChoice("kvm", "the probe guest ran successfully")
     file = tmp_path / "host" / "acceleration.json"
     write_choice(file, "boot-1", choice)
     assert read_choice(file, "boot-1") == choice
@@ -86,7 +86,7 @@ def emulator(directory: Path, script: str) -> str:
 def test_a_guest_that_hangs_is_given_up(tmp_path: Path) -> None:
     """`/dev/kvm` may open and still run no guest: the probe has a time limit."""
     reason = boot_probe(tmp_path, "kvm", emulator(tmp_path, "exec sleep 600"), timeout_s=0.2)
-    assert "did not run to its end" in reason
+    assert "did not finish within" in reason
 
 
 def test_an_emulator_that_fails_is_quoted(tmp_path: Path) -> None:

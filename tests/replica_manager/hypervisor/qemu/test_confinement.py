@@ -75,7 +75,7 @@ def test_what_the_host_cannot_do_is_a_cause_by_default_and_an_error_if_asked_for
 def test_the_operator_can_name_the_user() -> None:
     """Root too, as release 0.1.0 had it."""
     assert choose_account("nobody", ROOT) == (Account(NOBODY.pw_uid, NOBODY.pw_gid), "")
-    assert choose_account("root", ROOT) == (None, 'the configuration says qemu_user = "root"')
+    assert choose_account("root", ROOT) == (None, 'the configuration sets qemu_user = "root"')
     with pytest.raises(DomainRefused, match="no such user"):
         choose_account("no-such-user", ROOT)
 

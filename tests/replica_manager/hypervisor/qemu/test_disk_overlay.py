@@ -56,7 +56,7 @@ def test_a_fresh_domain_does_not_inherit_an_old_disk(base: Path, tmp_path: Path)
 
 
 def test_a_restarted_domain_keeps_its_disk(base: Path, tmp_path: Path) -> None:
-    """A cell restart boots every domain from its own disk (design 5.1)."""
+    """A cell restart boots every domain from its own disk."""
     overlay = tmp_path / "s0.g1.qcow2"
     create_overlay(base, overlay, reuse=True)
     write_sector(overlay, 7)
@@ -80,7 +80,7 @@ def test_a_file_that_is_no_overlay_of_the_base_is_not_reused(base: Path, tmp_pat
     """Neither a damaged file nor a disk over another image may be booted as if it were the domain's."""
     overlay = tmp_path / "s0.g1.qcow2"
     overlay.write_bytes(content)
-    with pytest.raises(DomainRefused, match="no overlay"):
+    with pytest.raises(DomainRefused, match="not an overlay"):
         create_overlay(base, overlay, reuse=True)
     assert overlay.read_bytes() == content
 
