@@ -1,8 +1,9 @@
-"""Where client connections end and requests begin.
+"""The client-facing listeners, which turn connections into requests. Shared by the server and the proxy.
 
-In:     bytes of clients: HTTP/1.1, or the framed protocol with client ids.
-Out:    `Submission`s to the replica manager, replies to clients.
-Owns:   connections, message boundaries, limits per connection.
-Never:  interprets a body, alters a byte of a request, answers with anything but a stable reply or its own error.
-Source: SPARE §4.3.1; RFC 9112 for HTTP/1.1 framing; design "Operator's view".
+In:     bytes from clients: HTTP/1.1 (`http_listener`), or the framed protocol with client ids (`framed_listener`).
+Out:    `Submission`s to an `IntakePort`, and replies to clients.
+Owns:   connections, TLS, message boundaries, forwarded headers, and the limits on slow clients and on memory.
+Never:  interprets a body; changes a request after submitting it; sends any reply other than the cell's or its own
+        error.
+Source: SPARE §4.3.1; RFC 9112 for HTTP/1.1 framing; docs/front-door.md.
 """

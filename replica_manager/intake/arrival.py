@@ -1,17 +1,17 @@
-"""What clients have sent and no request is made of yet: bounded in time per request, in bytes over all clients.  Pure.
+"""Limits incomplete requests: the time that each may take, and their total size over all clients. No I/O.
 
-A limit per connection alone would allow their product: with thousands of connections more than any memory.
+A size limit per connection would not be enough, because thousands of connections together could exhaust the memory.
 """
 
 HELD_BYTES_MAX = 256 * 1024 * 1024
-"""Bytes over all connections of a listener."""
+"""The limit on buffered request bytes, summed over all connections of a listener."""
 PARTIAL_MS_MAX = 60_000
-"""A request must be complete this long after its first byte, and a second for each `BYTES_PER_S_MIN` that came."""
+"""A request must be complete this long after its first byte, plus one second per `BYTES_PER_S_MIN` bytes received."""
 BYTES_PER_S_MIN = 8 * 1024
 
 
 class HeldBytes:
-    """Counts for one listener."""
+    """The buffered request bytes of all connections of one listener."""
 
     def __init__(self, bytes_max: int = HELD_BYTES_MAX, spooled_bytes_max: int = HELD_BYTES_MAX) -> None:
         """Allow `bytes_max` bytes in memory at a time, and `spooled_bytes_max` in files."""
@@ -22,16 +22,16 @@ class HeldBytes:
 
     @property
     def excess(self) -> str:
-        """Why a connection ends whose `Arrival.hold` has failed."""
+        """The reason for closing a connection whose `Arrival.hold` has returned False."""
         limit = self.bytes_max if self.byte_count > self.bytes_max else self.spooled_bytes_max
         return f"more than {limit} bytes of incomplete requests"
 
 
 class Arrival:
-    """Of one connection: what it holds, and since when the newest request is incomplete."""
+    """Tracks one connection's buffered bytes, and when its incomplete request began."""
 
     def __init__(self, held: HeldBytes) -> None:
-        """Hold nothing yet of `held`."""
+        """Start with no buffered bytes. `held` is the listener's total."""
         self._held = held
         self._byte_count = 0
         self._spooled_bytes = 0
@@ -39,7 +39,7 @@ class Arrival:
         self._read_ms = 0.0
 
     def hold(self, byte_count: int, spooled_bytes: int = 0) -> bool:
-        """Note how many bytes the connection holds, and how many of them in files; say whether that is allowed."""
+        """Record the connection's buffered bytes and how many are in files. Return whether the limits still hold."""
         held = self._held
         held.byte_count += byte_count - spooled_bytes - self._byte_count
         held.spooled_bytes += spooled_bytes - self._spooled_bytes
@@ -47,11 +47,11 @@ class Arrival:
         return held.byte_count <= held.bytes_max and held.spooled_bytes <= held.spooled_bytes_max
 
     def note(self, *, is_partial: bool, is_new: bool, now_ms: float) -> None:
-        """The connection was read from.
+        """Record a read from the connection.
 
         Args:
             is_partial: whether the newest request is incomplete.
-            is_new: whether another one was completed, so that this one has just begun.
+            is_new: whether this read completed an earlier request, so that the newest one has just begun.
             now_ms: monotonic time.
         """
         self._read_ms = now_ms
@@ -61,12 +61,16 @@ class Arrival:
             self._began_ms = now_ms
 
     def restart_clock(self, now_ms: float) -> None:
-        """The connection was not read from for a while: that is not the client's slowness."""
+        """Restart the timeout after the server paused reading, because that delay was not the client's fault."""
         if self._began_ms is not None:
             self._began_ms = self._read_ms = now_ms
 
     def is_late(self, now_ms: float, timeout_ms: int = PARTIAL_MS_MAX, bytes_per_s_min: int = BYTES_PER_S_MIN) -> bool:
-        """Whether the newest request has paused for `timeout_ms`, or is that far behind the rate, if there is one."""
+        """Return whether the incomplete request has timed out.
+
+        It times out when no byte has arrived for `timeout_ms`, or when it is `timeout_ms` behind the rate
+        `bytes_per_s_min`. A rate of 0 disables the second check.
+        """
         if self._began_ms is None:
             return False
         since_ms = self._read_ms
@@ -76,5 +80,5 @@ class Arrival:
         return now_ms - since_ms > timeout_ms
 
     def end(self) -> None:
-        """The connection is gone; idempotent."""
+        """Release the bytes of a closed connection. Idempotent."""
         self.hold(0)

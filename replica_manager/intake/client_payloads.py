@@ -1,6 +1,6 @@
-"""Keeps framed clients from sending the generic adapter's operator requests.  Pure.
+"""Prevents framed clients from sending the generic adapter's operator requests. No I/O.
 
-A cell that listens for HTTP needs no such filter: it orders only HTTP requests, and an operator request is not one.
+A cell that serves HTTP needs no such filter. It orders only HTTP requests, and an operator request is not valid HTTP.
 """
 
 from exec_wrapper.adapters.operator_requests import PREFIX
@@ -9,10 +9,10 @@ from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 
 class ClientPayloads:
-    """Lets every payload through except an operator request; an `IntakePort` before another one."""
+    """An `IntakePort` that refuses operator requests and passes all other payloads to the next port."""
 
     def __init__(self, port: IntakePort) -> None:
-        """Stand before `port`."""
+        """Wrap `port`."""
         self._port = port
         self.open_client = port.open_client
         self.forget = port.forget

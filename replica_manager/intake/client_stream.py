@@ -1,7 +1,7 @@
-"""The bytes of one HTTP client below HTTP: a PROXY protocol header, then TLS, where these are configured.
+"""The layers below HTTP on a client connection: an optional PROXY protocol header, then optional TLS.
 
-TLS runs over memory buffers instead of the event loop's own layer, which cannot begin behind a header that arrived in
-the same read.  A connection also counts against the listener's limits from its first byte that way.
+TLS runs on memory buffers because asyncio's own TLS layer cannot start after a header that arrived in the same read.
+This also makes a connection count against the listener's limits from its first byte.
 """
 
 import asyncio
@@ -21,46 +21,48 @@ _RECORD_BYTES_MAX = 16 * 1024
 
 
 class StreamError(Exception):
-    """Raised when a client's bytes are no PROXY protocol header or no TLS: its fault.  The connection must end."""
+    """Raised when a client sends an invalid PROXY protocol header or invalid TLS. The caller must close the
+    connection.
+    """
 
 
 class ClientStream:
-    """Plain bytes to and from one client."""
+    """The plaintext byte stream to and from one client."""
 
     def __init__(self, transport: asyncio.Transport, door: FrontDoor) -> None:
-        """Begin a connection that was just accepted."""
+        """Wrap a connection that was just accepted."""
         self._transport = transport
         is_needed = door.forwards_headers or door.has_proxy_protocol
         self.origin = Origin(peer_of(transport) if is_needed else None, is_https=door.certificate is not None)
-        """Final when the first plain byte is returned."""
+        """The client's address and scheme. Final once `receive` has returned the first plaintext byte."""
         self._header = b"" if door.has_proxy_protocol and door.trusts(self.origin.address) else None
-        """What has come of a PROXY protocol header; None: none is expected."""
+        """The part of the PROXY protocol header received so far, or None if no header is expected."""
         self._tls = None if door.certificate is None else _Tls(door.certificate.context)
         self.writer = PacedWriter(transport, bytes if self._tls is None else self._tls.encrypt)
 
     @property
     def is_open(self) -> bool:
-        """Whether header and handshake are complete."""
+        """Whether the PROXY protocol header and the TLS handshake are complete."""
         return self._header is None and (self._tls is None or self._tls.is_open)
 
     @property
     def has_client_ended(self) -> bool:
-        """Whether the client has said within TLS that it sends no more."""
+        """Whether the client has sent a TLS `close_notify`."""
         return self._tls is not None and self._tls.has_client_ended
 
     @property
     def queued_bytes(self) -> int:
-        """What the kernel holds and the client has not acknowledged.  Source: tcp(7), SIOCOUTQ."""
+        """The bytes in the kernel's send queue that the client has not acknowledged. Source: tcp(7), SIOCOUTQ."""
         link = self._transport.get_extra_info("socket")
         if link is None or link.fileno() < 0:
             return 0
         return int(struct.unpack("i", fcntl.ioctl(link.fileno(), termios.TIOCOUTQ, bytes(4)))[0])
 
     def receive(self, data: bytes) -> bytes:
-        """Take bytes of the connection; return the plain bytes that they complete.
+        """Process received bytes, and return the plaintext that is now available.
 
         Raises:
-            StreamError: close the connection; the client was told what it can be told.
+            StreamError: the caller must close the connection. Any error reply or TLS alert has already been sent.
         """
         if self._header is not None:
             data = self._behind_header(self._header + data)
@@ -70,7 +72,7 @@ class ClientStream:
             return self._tls.decrypt(data)
         except ssl.SSLError as error:
             if error.reason == "HTTP_REQUEST":
-                self._transport.write(error_reply(400, "this address speaks HTTPS", is_last=True))
+                self._transport.write(error_reply(400, "this address requires HTTPS", is_last=True))
             raise StreamError(f"TLS failed: {error.reason or 'protocol error'}") from error
         finally:
             self._transport.write(self._tls.take_output())
@@ -89,20 +91,20 @@ class ClientStream:
         return data[length:]
 
     def close(self) -> None:
-        """End the connection behind everything that was written."""
+        """Close the connection after all written data has been handed to the transport."""
         self.writer.when_drained(self._close_now)
 
     def _close_now(self) -> None:
-        self._say_end()
+        self._send_close_notify()
         self._transport.close()
 
     def write_eof(self) -> None:
-        """Send no more; everything that was written has left."""
-        self._say_end()
-        with contextlib.suppress(OSError):  # the client has reset it
+        """Shut down the sending side. All written data must already have been sent."""
+        self._send_close_notify()
+        with contextlib.suppress(OSError):  # the client has reset the connection
             self._transport.write_eof()
 
-    def _say_end(self) -> None:
+    def _send_close_notify(self) -> None:
         if self._tls is not None and self._tls.is_open and not self._transport.is_closing():
             self._transport.write(self._tls.shut_down())
 
@@ -134,7 +136,7 @@ class _Tls:
         return b"".join(records)
 
     def encrypt(self, data: bytes) -> bytes:
-        """Nothing can be said before the handshake, or after the end."""
+        """Encrypt `data`. It is dropped before the handshake is complete and after the session has ended."""
         if self.is_open and data:
             with contextlib.suppress(ssl.SSLError):  # the client has ended the session with an alert
                 self._session.write(data)
@@ -144,8 +146,8 @@ class _Tls:
         return self._outgoing.read()
 
     def shut_down(self) -> bytes:
-        """Return `close_notify`, by which a client tells a reply that ends with its connection from a truncated one."""
+        """Return `close_notify`, which shows the client that a reply without a length was not truncated."""
         self.is_open = False
-        with contextlib.suppress(ssl.SSLError):  # the client's own is not waited for
+        with contextlib.suppress(ssl.SSLError):  # do not wait for the client's `close_notify`
             self._session.unwrap()
         return self.take_output()

@@ -1,4 +1,4 @@
-"""Clients whose machine or network went without a word: no end of their connection ever comes.
+"""Uses TCP keepalive to drop clients whose host or network failed without closing the connection.
 
 Source: tcp(7).
 """
@@ -7,18 +7,20 @@ import socket
 from typing import Final
 
 IDLE_S: Final = 60
-"""Nothing heard for so long: the client's system is asked whether the connection is still there."""
+"""The idle time before the first keepalive probe."""
 PROBE_INTERVAL_S: Final = 10
 PROBES: Final = 6
-"""Without an answer to so many the connection ends, two minutes after the last word.  A network that is gone for less
-costs nobody a connection."""
+"""The connection is dropped after this many unanswered probes, two minutes after the last packet.
+
+A shorter network outage does not drop any connection.
+"""
 
 
 def drop_dead_clients(listening: socket.socket) -> None:
-    """Have the connections that `listening` accepts end when nobody is at their other end any more.
+    """Enable TCP keepalive for all connections that `listening` accepts.
 
-    A client that is there and says nothing keeps its connection: its system answers.  Linux gives an accepted socket
-    what was set at the listening one, so this costs nothing per connection.
+    An idle but live client keeps its connection, because its kernel answers the probes. On Linux, accepted sockets
+    inherit these options from the listening socket, so there is no cost per connection.
     """
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, IDLE_S)

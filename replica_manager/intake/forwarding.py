@@ -1,9 +1,9 @@
-"""Tells the service the client's address and scheme.  Pure.
+"""Adds headers that tell the service the client's address and scheme. No I/O.
 
-Every request gets exactly one `X-Forwarded-For` with one address, and one `X-Forwarded-Proto`.  A single address is
-right whether a service reads the first or the last of a list.  What a client says in such headers is removed, unless
-the client is a trusted proxy.  The lines are added once, before the request is ordered or handed to the failing-over
-client, so every replica and every repetition has the same bytes.
+Each request gets exactly one `X-Forwarded-For`, with a single address, and one `X-Forwarded-Proto`. A single address is
+correct whether the service reads the first or the last item of the list. Such headers from the client are removed, and
+their values are used only if the client is a trusted proxy. The headers are added once, before the request is ordered
+or passed to the failover client, so every replica and every retry sees the same bytes.
 
 Source: RFC 7239 sections 1 and 8.1.
 """
@@ -17,27 +17,27 @@ IpAddress = IPv4Address | IPv6Address
 IpNetwork = IPv4Network | IPv6Network
 
 ADDED_BYTES_MAX = 128
-"""Of both lines, with the longest address."""
+"""An upper bound for the size of both added lines, with the longest address."""
 
 _FOR, _PROTO = b"x-forwarded-for", b"x-forwarded-proto"
 _CLAIM = re.compile(
     rb"(?:forwarded|x[-_]forwarded(?:[-_][^:]*)?|x[-_]real[-_]ip|(?:x[-_]|true[-_])?client[-_]ip):", re.IGNORECASE
 )
-"""Headers in which proxies tell of the client.  CGI makes no difference between `-` and `_` in a name."""
+"""Matches the headers in which proxies describe the client. CGI treats `-` and `_` in a header name as equal."""
 _KEPT_OF_PROXY = (b"x-forwarded-host", b"x-forwarded-port", b"x-forwarded-prefix")
 _WITH_PORT = re.compile(r"\[(.+)\](?::[0-9]+)?|([0-9.]+):[0-9]+")
 
 
 class Origin(NamedTuple):
-    """The other end of a connection, or the client that a PROXY protocol header names."""
+    """The peer of a connection, or the client named in its PROXY protocol header."""
 
     address: IpAddress | None
-    """None: unknown."""
+    """None if unknown."""
     is_https: bool = False
 
 
 def parse_ip(text: str) -> IpAddress | None:
-    """Return the address in `text` without port, zone or the IPv6 form of an IPv4 address; None: there is none."""
+    """Return the IP address in `text`, or None. Drops a port and a zone, and unwraps an IPv4-mapped IPv6 address."""
     if (found := _WITH_PORT.fullmatch(text)) is not None:
         text = found[1] or found[2]
     try:
@@ -53,21 +53,21 @@ def is_among(address: IpAddress | None, networks: Sequence[IpNetwork]) -> bool:
 
 
 def without_claims(lines: list[bytes]) -> list[bytes]:
-    """Return the header lines that say nothing about the client's address or scheme."""
+    """Return the header lines without those that claim a client address or scheme."""
     return [line for line in lines if _CLAIM.match(line) is None]
 
 
 class ForwardedHeaders:
-    """Edits the header lines of the requests of one connection; an `EditHeaders`."""
+    """An `EditHeaders` that sets the forwarded headers in the requests of one connection."""
 
     def __init__(self, origin: Origin, trusted: Sequence[IpNetwork]) -> None:
-        """Believe what `origin` says of its own clients if it is among `trusted`."""
+        """Use the forwarded headers that `origin` sends only if its address is in `trusted`."""
         self._origin = origin
         self._trusted = trusted
         self._direct = None if is_among(origin.address, trusted) else _lines_of(origin)
 
     def __call__(self, lines: list[bytes]) -> list[bytes]:
-        """Return the lines that are ordered."""
+        """Return the header lines to submit for ordering."""
         if self._direct is not None:
             return without_claims(lines) + self._direct
         kept = [line for line in lines if _CLAIM.match(line) is None or _name_of(line) in _KEPT_OF_PROXY]
@@ -76,7 +76,9 @@ class ForwardedHeaders:
         return kept + _lines_of(Origin(self._client_among(_values_of(lines, _FOR)), is_https))
 
     def _client_among(self, chain: list[str]) -> IpAddress | None:
-        """Each proxy appends its own client: everything left of the last untrusted address may be forged."""
+        """Return the rightmost untrusted address. Each proxy appends its peer, so anything further left may be
+        forged.
+        """
         client = self._origin.address
         for text in reversed(chain):
             address = parse_ip(text)

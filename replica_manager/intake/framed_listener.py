@@ -1,4 +1,4 @@
-"""Listens for clients that speak the framed protocol."""
+"""The listener for clients that use the framed protocol."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -25,19 +25,21 @@ from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, Submission
 
 SILENT_MS_MAX = 300_000
-"""After so long a connection that has never said anything is ended if its place is needed.  Not before: clients keep
-one to every server, and talk to another one only when theirs has died."""
+"""A connection that has not sent any message for this long since it opened is closed if the listener is full.
+
+Silent connections are normal: a client connects to every server, but uses another one only when its own has failed.
+"""
 
 
 MESSAGES_PER_TURN = 256
-"""Of one connection; behind these everything else has its turn first.  A read has room for 36,000 of the smallest."""
+"""How many messages of one connection are handled before yielding to the event loop. One read can hold 36,000."""
 
 
 class FramedConnection(asyncio.Protocol):
     """One client connection; a `ReplySink`."""
 
     def __init__(self, listener: "FramedListener") -> None:
-        """Serve a connection of `listener`."""
+        """Create the protocol for one connection of `listener`."""
         self._listener = listener
         self._splitter = FrameSplitter(listener.request_bytes_max + HEADER_BYTES_MAX, listener.door.new_buffer)
         self._port = listener.port
@@ -45,15 +47,15 @@ class FramedConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._out: list[bytes] = []
         self._postponed: Sequence[bytes] = ()
-        """Messages that wait for the next turn; until then nothing is read."""
+        """Messages deferred to the next iteration of the event loop. Reading is paused until they are handled."""
         self._backlog = Backlog()
         self._began_ms = listener.now_ms()
-        self._has_spoken = False
+        self._has_sent_message = False
 
     # -- asyncio.Protocol --------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin."""
+        """Admit the connection, or abort it if the listener is full."""
         if not self._listener.admit(self):
             cast(asyncio.Transport, transport).abort()
             return
@@ -63,15 +65,15 @@ class FramedConnection(asyncio.Protocol):
         self._port = self._listener.port_for(peer_of(transport))
 
     def pause_writing(self) -> None:
-        """The client is behind."""
+        """Stop sending, because the transport's write buffer is full."""
         self._writer.pause()
 
     def resume_writing(self) -> None:
-        """The client has caught up."""
+        """Continue sending, because the transport's write buffer has drained."""
         self._writer.resume()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End."""
+        """Release the connection's buffers and unregister it."""
         self._arrival.end()
         if self._transport is not None:
             self._transport = None
@@ -79,7 +81,7 @@ class FramedConnection(asyncio.Protocol):
             self._listener.release(self)
 
     def data_received(self, data: bytes) -> None:
-        """Order every complete request."""
+        """Submit every complete message. Close the connection on a protocol error."""
         if self._transport is None:
             return
         error: FramedError | None = None
@@ -95,7 +97,7 @@ class FramedConnection(asyncio.Protocol):
             self._note_arrival(is_new=bool(bodies))
 
     def _take_some(self, bodies: Sequence[bytes]) -> bool:
-        """Handle as many messages as one turn allows; return whether the connection goes on."""
+        """Handle up to `MESSAGES_PER_TURN` messages and defer the rest. Return False if the connection was rejected."""
         assert self._transport is not None
         try:
             for body in bodies[:MESSAGES_PER_TURN]:
@@ -106,11 +108,11 @@ class FramedConnection(asyncio.Protocol):
         if len(bodies) > MESSAGES_PER_TURN:
             self._postponed = bodies[MESSAGES_PER_TURN:]
             self._transport.pause_reading()
-            asyncio.get_running_loop().call_soon(self._go_on)
+            asyncio.get_running_loop().call_soon(self._take_postponed)
         return True
 
-    def _go_on(self) -> None:
-        """The next turn has come."""
+    def _take_postponed(self) -> None:
+        """Handle the deferred messages, and resume reading once none is left."""
         if self._transport is None:
             return
         postponed, self._postponed = self._postponed, ()
@@ -125,47 +127,49 @@ class FramedConnection(asyncio.Protocol):
 
     def _take(self, body: bytes) -> None:
         message = decode_to_server(body)
-        self._has_spoken = True
+        self._has_sent_message = True
         if isinstance(message, OpenClient):
             self._port.open_client(self, message.token)
         else:
             self._port.submit(self, Submission(ClientId(bytes(message.client)), message.number, message.payload))
 
     def reject(self, reason: str) -> None:
-        """End a connection that breaks the protocol."""
+        """Abort the connection and report `reason`."""
         if self._transport is not None:
             self._listener.on_rejected(reason)
             self._transport.abort()
 
     def sweep(self, now_ms: float, *, is_place_needed: bool) -> None:
-        """End the connection if a request takes too long to come, or replies too long to be read, or for its place."""
+        """Abort the connection if it leaves replies unread, sends too slowly, or is unused while the listener
+        is full.
+        """
         self._backlog.look(self.unread_bytes, 0, now_ms)
         if self._backlog.is_stuck(now_ms):
             self.reject(STUCK)
         elif self._arrival.is_late(now_ms):
             self.reject("a request was not completed in time")
-        elif is_place_needed and not self._has_spoken and now_ms - self._began_ms > SILENT_MS_MAX:
-            self.reject("it has never said anything, and its place is needed")
+        elif is_place_needed and not self._has_sent_message and now_ms - self._began_ms > SILENT_MS_MAX:
+            self.reject("the client has never sent a message, and the connection limit is reached")
 
     @property
     def unread_bytes(self) -> int:
-        """Replies that the client has not taken."""
+        """The reply bytes that are still buffered in this process."""
         return 0 if self._transport is None else self._writer.unsent_bytes
 
     @property
     def spooled_bytes(self) -> int:
-        """What of them is in files."""
+        """The part of `unread_bytes` that is in files."""
         return 0 if self._transport is None else self._writer.spooled_bytes
 
     def close(self) -> None:
-        """The server stops."""
+        """Abort the connection, because the server is stopping."""
         if self._transport is not None:
             self._transport.abort()
 
     # -- ReplySink ---------------------------------------------------------------------------------------------
 
     def client_opened(self, token: int, client: ClientId | None) -> None:
-        """Send the id."""
+        """Send the new client id, which is empty if none could be issued."""
         self._send(ClientOpened(token, client or b""))
 
     def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
@@ -180,7 +184,7 @@ class FramedConnection(asyncio.Protocol):
         self._out += frame_parts(message)
 
     def flush(self, now_ms: float) -> None:
-        """Write what was to be sent in this turn of the event loop."""
+        """Write the replies that were queued in this iteration of the event loop."""
         if self._transport is not None:
             self._writer.write_all(self._out)
             self._backlog.look(self.unread_bytes, sum(map(len, self._out)), now_ms)
@@ -189,7 +193,7 @@ class FramedConnection(asyncio.Protocol):
 
 
 class FramedListener:
-    """Accepts connections on given sockets."""
+    """The factory for framed connections. Enforces the limits that they share."""
 
     def __init__(
         self,
@@ -200,19 +204,19 @@ class FramedListener:
         now_ms: Callable[[], float],
         door: FrontDoor | None = None,
     ) -> None:
-        """Make a listener.
+        """Create the listener.
 
         Args:
-            port: where requests go.
-            request_bytes_max: bytes of one request's payload.
-            connections_max: connections at a time; more are refused.
-            on_rejected: hears why a connection was ended.
+            port: receives the requests.
+            request_bytes_max: the maximum payload size of one request.
+            connections_max: the maximum number of concurrent connections. Further ones are refused.
+            on_rejected: called with the reason when a connection is refused or aborted.
             now_ms: monotonic clock.
-            door: how clients are received.
+            door: the listener settings.
         """
         self.port = port
         self.port_for: Callable[[IpAddress | None], IntakePort] = lambda _peer: self.port
-        """Where the requests of a connection from an address go; its owner may set it."""
+        """Returns the port for a connection from the given address. The listener's owner may replace it."""
         self.request_bytes_max = request_bytes_max
         self.on_rejected = on_rejected
         self.now_ms = now_ms
@@ -228,7 +232,7 @@ class FramedListener:
         return FramedConnection(self)
 
     def admit(self, connection: FramedConnection) -> bool:
-        """Whether one more connection is served."""
+        """Register a connection. Return False if the connection limit is reached."""
         if len(self.connections) >= self._connections_max:
             self.on_rejected(f"more than {self._connections_max} connections")
             return False
@@ -236,13 +240,13 @@ class FramedListener:
         return True
 
     def release(self, connection: FramedConnection) -> None:
-        """A connection ended."""
+        """Unregister a closed connection."""
         self.connections.discard(connection)
         self.unread.forget(connection)
         self.port.forget(connection)
 
     def flush_soon(self, connection: FramedConnection) -> None:
-        """Have a connection write after this turn of the event loop; one callback serves all that have replies."""
+        """Flush `connection` after this iteration of the event loop. One callback flushes all such connections."""
         if not self._unflushed:
             asyncio.get_running_loop().call_soon(self._flush)
         self._unflushed.append(connection)
@@ -254,12 +258,12 @@ class FramedListener:
             connection.flush(now_ms)
 
     def sweep(self) -> None:
-        """End connections that wait for their client too long; call every few seconds."""
+        """Abort the connections that have timed out. Call this every few seconds."""
         now_ms, is_full = self.now_ms(), len(self.connections) >= self._connections_max
         for connection in list(self.connections):
             connection.sweep(now_ms, is_place_needed=is_full)
 
     def close(self) -> None:
-        """End every connection."""
+        """Abort all connections."""
         for connection in list(self.connections):
             connection.close()

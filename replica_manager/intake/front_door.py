@@ -1,4 +1,4 @@
-"""How a server or the proxy receives its clients: `[http]` of the configuration, and where large values wait."""
+"""The settings with which a server or the proxy accepts clients: the `[http]` section, and where to buffer values."""
 
 import asyncio
 from collections.abc import Sequence
@@ -18,12 +18,12 @@ IDLE_MS_MAX = 300_000
 
 @dataclass(frozen=True, slots=True)
 class FrontDoor:
-    """Settings of a listener; by default plain HTTP, passed on as it comes."""
+    """The settings of a listener. The default is plain HTTP without forwarded headers."""
 
     forwards_headers: bool = False
     trusted_proxies: Sequence[IpNetwork] = ()
     has_proxy_protocol: bool = False
-    """Whether connections of trusted proxies begin with a PROXY protocol header."""
+    """Whether connections from trusted proxies start with a PROXY protocol header."""
     certificate: SiteCertificate | None = None
     new_buffer: NewBuffer = MemoryBuffer
     spool_bytes_max: int = 1024 * 1024 * 1024
@@ -34,10 +34,10 @@ class FrontDoor:
 
     @classmethod
     def of(cls, config: Config, new_buffer: NewBuffer = MemoryBuffer) -> "FrontDoor":
-        """Return what a checked configuration says.
+        """Build the settings from a validated configuration.
 
         Raises:
-            CertificateUnusable: it names a certificate that cannot be used.
+            CertificateUnusable: the configured certificate cannot be used.
         """
         http = config.http
         certificate = SiteCertificate(Path(http.tls_certificate), Path(http.tls_key)) if http.tls_certificate else None
@@ -60,11 +60,11 @@ class FrontDoor:
         return is_among(address, self.trusted_proxies)
 
     def editor(self, origin: Origin) -> EditHeaders | None:
-        """Return what changes the header lines of requests from `origin`; None: nothing does."""
+        """Return the header editor for requests from `origin`, or None if forwarded headers are off."""
         return ForwardedHeaders(origin, self.trusted_proxies) if self.forwards_headers else None
 
 
 def peer_of(transport: asyncio.BaseTransport) -> IpAddress | None:
-    """Return the address of the other end; None: the connection is gone already."""
+    """Return the peer's address, or None if the connection is already closed."""
     name = transport.get_extra_info("peername")
     return parse_ip(name[0]) if isinstance(name, tuple) else None

@@ -1,7 +1,7 @@
-"""Reads a chunked request body strictly, and gives it the form in which it is ordered.  Pure.
+"""Parses a chunked request body strictly, and produces the bytes that are ordered. No I/O.
 
-Chunks are passed on byte for byte, with two exceptions.  Trailers are dropped, as nginx drops them.  From the
-`CHUNKS_MAX`th small chunk on, data is merged into large chunks, so that what is ordered is cheap to read again.
+Chunks are passed on unchanged, with two exceptions. Trailers are dropped, as in nginx. From the `CHUNKS_MAX`th small
+chunk on, the data is merged into large chunks, so that the ordered request is cheap to parse again.
 
 Source: RFC 9112 section 7.1.
 """
@@ -11,7 +11,7 @@ import re
 from replica_manager.intake.http_head import HEADER_LINE, HttpRejected
 
 CHUNKS_MAX = 8192
-"""Small chunks of one ordered request: a megabyte in single bytes took 0.15 s to check."""
+"""The limit on small chunks in one ordered request. Checking a megabyte of one-byte chunks would take 0.15 s."""
 SMALL_CHUNK_BYTES = 512
 MERGED_CHUNK_BYTES = 64 * 1024
 _CHUNK_LINE_BYTES_MAX = 256
@@ -21,25 +21,25 @@ _SMALL_CHUNK_LINE = re.compile(rb"([1-9A-Fa-f][0-9A-Fa-f]?)\r\n")
 
 
 class ChunkedBody:
-    """The body of one request."""
+    """The incremental parser for the chunked body of one request."""
 
     def __init__(self, output: bytearray) -> None:
-        """Append the ordered form to `output`."""
+        """Append the normalised body to `output`."""
         self._output = output
         self._is_in_chunk = False
         self._is_in_trailers = False
         self._small_chunks = 0
         self._merged = bytearray()
         self.due_bytes = 0
-        """Data that the last chunk line has announced, and that has not been read."""
+        """The bytes of the current chunk that have not been read yet."""
         self.is_complete = False
         self.is_verbatim = True
-        """Whether the body as it was sent may be ordered."""
+        """Whether the body is acceptable for ordering exactly as the client sent it."""
 
     def read(self, buffer: bytearray, bytes_max: int) -> int:
-        """Read from the start of `buffer`; return the number of bytes read.
+        """Parse from the start of `buffer`, and return the number of bytes consumed.
 
-        Stops early once the bytes read and `due_bytes` together exceed `bytes_max`.
+        Stops early once the consumed bytes plus `due_bytes` exceed `bytes_max`.
 
         Raises:
             HttpRejected: the body is malformed.
@@ -58,7 +58,7 @@ class ChunkedBody:
         return position
 
     def _read_small_chunks(self, buffer: bytearray, start: int) -> int:
-        """Pass on a run of complete small chunks in one loop: step by step they take three times as long."""
+        """Copy consecutive complete small chunks in one loop, which is three times as fast as the general path."""
         end, count = start, self._small_chunks
         while count < CHUNKS_MAX - 1 and (found := _SMALL_CHUNK_LINE.match(buffer, end)) is not None:
             data_end = found.end() + int(found[1], 16)
@@ -126,7 +126,7 @@ class ChunkedBody:
 
 
 def _line_end(buffer: bytearray, start: int, bytes_max: int) -> int:
-    """Return the position behind the line that begins at `start`, or `start` if it is incomplete."""
+    """Return the position after the line that starts at `start`, or `start` if the line is incomplete."""
     end = buffer.find(b"\r\n", start, start + bytes_max)
     if end < 0 and len(buffer) - start >= bytes_max:
         raise HttpRejected(400, "a line of the chunked body is too long")

@@ -1,9 +1,9 @@
-"""Finds where one HTTP/1.1 request ends and the next begins, strictly.  Pure.
+"""Splits a byte stream into HTTP/1.1 requests, strictly. No I/O.
 
-`http_head` and `http_chunks` say what may change in a request.  Every replica must see the same message
-boundaries, so anything two parsers could read differently is refused: bare line feeds, folded lines, several or signed
-lengths, a length beside a transfer coding, codings other than `chunked`.  A request must pass two independent readers:
-this one and `httptools` (llhttp in strict mode).
+Every replica must see the same message boundaries, so anything that two parsers could read differently is refused: bare
+line feeds, folded lines, multiple or signed lengths, a length together with a transfer coding, and codings other than
+`chunked`. A request must also pass a second, independent parser: `httptools` (llhttp in strict mode). `http_head` and
+`http_chunks` describe how a request is normalised.
 
 Source: RFC 9112 sections 2, 6, 7.1, 11.2.
 """
@@ -35,7 +35,7 @@ _NO_LINE_END = re.compile(rb"\x00|(?<!\r)\n")
 
 
 class HttpFramer:
-    """Cuts one client's byte stream into requests."""
+    """Splits one client's byte stream into requests."""
 
     def __init__(
         self,
@@ -44,13 +44,13 @@ class HttpFramer:
         edit: EditHeaders | None = None,
         limits: HeadLimits = DEFAULT_LIMITS,
     ) -> None:
-        """Accept requests of at most `request_bytes_max` bytes as the client sends them, head included.
+        """Create a framer for one connection.
 
         Args:
-            request_bytes_max: the limit.
-            new_buffer: collects a long body while it arrives.
-            edit: changes the header lines of every request.
-            limits: of a head.
+            request_bytes_max: the maximum size of a request as the client sends it, including its head.
+            new_buffer: creates the buffer that collects a long body.
+            edit: applied to the header lines of every request.
+            limits: the limits for a request head.
         """
         self._limits = limits
         self._request_bytes_max = request_bytes_max
@@ -58,17 +58,17 @@ class HttpFramer:
         self.edit = edit
         self._buffer = bytearray()
         self._request: _Request | None = None
-        # Where to go on when more bytes come: read again from the start for every piece, a head in small pieces costs
-        # the square of its size.
+        # How far the buffer has been searched for the end of the head. Searching from the start each time would take
+        # quadratic time for a head that arrives in small pieces.
         self._head_searched = 0
         self.wants_continue = False
-        """Whether the client waits for `100 Continue`; the reader of this clears it."""
+        """Whether the client is waiting for `100 Continue`. The caller clears this when it sends that reply."""
         self.is_verbatim = True
-        """Whether every byte so far is passed on as it came."""
+        """Whether all bytes so far were passed on unchanged."""
 
     @property
     def is_between_requests(self) -> bool:
-        """Whether no request has begun."""
+        """Whether no part of a further request has been received."""
         return not self.pending_bytes
 
     @property
@@ -78,20 +78,20 @@ class HttpFramer:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of the request that is not complete."""
+        """The bytes received but not yet returned as a request."""
         return len(self._buffer) + (0 if self._request is None else self._request.taken_bytes)
 
     @property
     def spooled_bytes(self) -> int:
-        """Those of them that occupy no memory."""
+        """The part of `pending_bytes` that is in files, not in memory."""
         collected = None if self._request is None else self._request.collected
         return 0 if collected is None else len(collected) - collected.memory_bytes
 
     def feed(self, data: bytes, count_max: int | None = None) -> list[HttpRequest]:
-        """Take bytes; return the requests that are complete, at most `count_max`: what is behind these is not read yet.
+        """Add received bytes and return the complete requests, at most `count_max`. Further bytes stay unparsed.
 
         Raises:
-            HttpRejected: no request that is forwarded, behind its `requests`; feed nothing more.
+            HttpRejected: a request is invalid. Its `requests` holds the valid ones before it. Do not call `feed` again.
         """
         self._buffer += data
         requests: list[HttpRequest] = []
@@ -140,25 +140,25 @@ class HttpFramer:
         buffer, limits = self._buffer, self._limits
         if len(buffer) >= limits.head_bytes_max:
             if _UNENDED_TARGET.fullmatch(buffer, 0, limits.head_bytes_max):
-                raise HttpRejected(414, f"the target exceeds {limits.target_bytes_max} bytes")
-            raise HttpRejected(431, f"the head exceeds {limits.head_bytes_max} bytes")
+                raise HttpRejected(414, f"the request target exceeds {limits.target_bytes_max} bytes")
+            raise HttpRejected(431, f"the request head exceeds {limits.head_bytes_max} bytes")
         if _NO_LINE_END.search(buffer, begin):
             raise HttpRejected(400, "a line does not end in CR LF")
 
 
 class _Request:
-    """A request whose head is read."""
+    """A request whose head has been parsed and whose body may still be arriving."""
 
     __slots__ = ("_bytes_max", "_chunks", "_due_bytes", "_piece", "_reader", "collected", "head", "taken_bytes")
 
     def __init__(self, head: Head, head_bytes: int, bytes_max: int) -> None:
         self.head = head
         self.taken_bytes = head_bytes
-        """What the client has sent of it before the start of the framer's buffer."""
+        """The bytes of this request that have been consumed from the framer's buffer."""
         self.collected: ValueBuffer | None = None
         self._bytes_max = bytes_max
         self._piece = bytearray(head.raw)
-        """What is read and not collected yet."""
+        """Parsed bytes that have not been moved to `collected` yet."""
         self._chunks = ChunkedBody(self._piece) if head.body_bytes == CHUNKED else None
         self._due_bytes = max(0, head.body_bytes)
         self._reader = _SecondReader()
@@ -168,9 +168,9 @@ class _Request:
         return self._chunks is None or self._chunks.is_verbatim
 
     def take(self, buffer: bytearray, new_buffer: NewBuffer) -> bytes | None:
-        """Remove from `buffer` what belongs to this request; return the request if that completes it."""
+        """Consume this request's bytes from `buffer`. Return the request if it is now complete."""
         is_complete = self._read_body(buffer)
-        # As soon as it is known to be too large, however its bytes arrive.
+        # Refuse as soon as the announced size is too large, regardless of how the bytes are split across reads.
         if self.taken_bytes + self._due_bytes > self._bytes_max:
             raise HttpRejected(413, f"the request exceeds {self._bytes_max} bytes")
         if not is_complete and len(self._piece) < PIECE_BYTES:
@@ -208,7 +208,7 @@ class _Completions:
 
 
 class _SecondReader:
-    """Reads one request, piece by piece."""
+    """Cross-checks one request with llhttp, piece by piece."""
 
     def __init__(self) -> None:
         self._completions = _Completions()
@@ -217,7 +217,7 @@ class _SecondReader:
 
     def check(self, piece: bytes, *, is_complete: bool) -> None:
         if not self._has_begun and not piece.startswith((b"GET ", b"POST ")):
-            # llhttp knows a fixed list of methods.  None that is served changes where a request ends.
+            # llhttp accepts only a fixed list of methods. Substituting is safe: no served method affects the framing.
             piece = b"PUT" + piece[piece.index(b" ") :]
         self._has_begun = True
         try:

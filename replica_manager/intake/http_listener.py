@@ -1,9 +1,7 @@
-"""Listens for HTTP clients.  Each connection is a client; its requests are ordered one after another.
+"""The listener for HTTP clients. Each connection gets one client id, and its requests are ordered one at a time.
 
-A connection that breaks loses its identity: a request in flight then has an unknown outcome.  Only the framed
-protocol, or a proxy that speaks it, makes retries safe.
-
-Source: design "Operator's view", Plain HTTP clients.
+The id is lost with the connection, so the outcome of a request in flight is then unknown. Retries are safe only with
+the framed protocol, or through a proxy that uses it.
 """
 
 import asyncio
@@ -24,22 +22,24 @@ from replica_manager.protocol.large_values import is_view
 from replica_manager.protocol.requests import Outcome, Submission
 
 PIPELINED_MAX = 16
-"""Requests of one connection that wait for their turn; above that nothing more is read, or taken for a request: a read
-has room for thousands, and all clients would wait while they are looked at."""
+"""How many pipelined requests may wait on one connection before reading and parsing pause.
+
+One read can hold thousands of requests, and parsing them all at once would delay every other client.
+"""
 IDLE_MS_MAX = front_door.IDLE_MS_MAX
 """The default of `FrontDoor.idle_timeout_ms`."""
 LINGER_MS_MAX = 5_000
-"""So long a client may go on sending after it was told why its connection ends."""
+"""How long a client may keep sending after its final error reply before the connection is aborted."""
 
 _LATE = "a request was not completed in time"
-_STOPPING = "not executed, since this address is being closed; try again"
+_STOPPING = "not executed, because this listener is shutting down; try again"
 
 
 class HttpConnection(asyncio.Protocol):
     """One client connection; a `ReplySink`."""
 
     def __init__(self, listener: "HttpListener") -> None:
-        """Serve a connection of `listener`."""
+        """Create the protocol for one connection of `listener`."""
         self._listener = listener
         self._framer = HttpFramer(
             listener.request_bytes_max, listener.door.new_buffer, limits=listener.door.head_limits
@@ -48,16 +48,16 @@ class HttpConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._waiting: deque[HttpRequest] = deque()
         self._is_paused = False
-        """Whether there are as many as may wait: the framer may hold further ones."""
+        """Whether parsing is paused because `PIPELINED_MAX` is exceeded. The framer may hold further requests."""
         self._client: ClientId | None = None
         self._number = 0
         self._current: HttpRequest | None = None
         self._is_retried = False
         self._rejection: bytes | None = None
-        """What the connection ends with, behind the replies that are due, maybe nothing; `None`: requests are taken."""
+        """The error reply, possibly empty, to send after the pending replies. None while requests are accepted."""
         self._has_client_ended = False
         self._is_ending = False
-        """Whether the last reply is written."""
+        """Whether the last reply has been written."""
         self._is_lingering = False
         self._backlog = Backlog()
         self._active_ms = listener.now_ms()
@@ -65,7 +65,7 @@ class HttpConnection(asyncio.Protocol):
     # -- asyncio.Protocol --------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin."""
+        """Admit the connection, or reply with 503 if the listener is full."""
         # Not isinstance: uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         self._stream = ClientStream(self._transport, self._listener.door)
@@ -74,28 +74,28 @@ class HttpConnection(asyncio.Protocol):
             self._transport.close()
             self._transport = None
         elif self._listener.is_finishing:
-            self.finish()  # it was accepted just before
+            self.finish()  # accepted just before the listener began to shut down
         elif not self._stream.is_open:
             self._arrival.note(is_partial=True, is_new=True, now_ms=self._active_ms)
 
     def pause_writing(self) -> None:
-        """The client is behind."""
+        """Stop sending, because the transport's write buffer is full."""
         self._stream.writer.pause()
 
     def resume_writing(self) -> None:
-        """The client has caught up."""
+        """Continue sending, because the transport's write buffer has drained."""
         self._stream.writer.resume()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End."""
+        """Release the connection's buffers and unregister it."""
         self._transport = None
         self._stream.writer.discard()
-        self._framer = HttpFramer(0)  # the cell may hold on to this connection until its request is decided
+        self._framer = HttpFramer(0)  # free the buffer: a pending request may keep this object alive
         self._arrival.end()
         self._listener.release(self)
 
     def data_received(self, data: bytes) -> None:
-        """Order every complete request."""
+        """Parse the received bytes, and submit the next request if none is in flight."""
         if self._rejection is not None or self._transport is None:
             return
         self._active_ms = self._listener.now_ms()
@@ -118,7 +118,7 @@ class HttpConnection(asyncio.Protocol):
         self._maybe_submit()
 
     def _take(self, data: bytes) -> None:
-        """Cut as many requests as may wait."""
+        """Parse requests until the pipeline is full."""
         try:
             requests: Sequence[HttpRequest] = self._framer.feed(data, PIPELINED_MAX + 1 - len(self._waiting))
         except HttpRejected as rejected:
@@ -139,18 +139,18 @@ class HttpConnection(asyncio.Protocol):
         return self._arrival.hold(held, spooled)
 
     def _reject(self, rejected: HttpRejected) -> None:
-        """Answer what came before, then this, then nothing more."""
+        """Stop reading, and close with an error reply after the earlier requests have been answered."""
         self._listener.on_rejected(rejected.reason)
         self._stop_reading(error_reply(rejected.status, rejected.reason, is_last=True))
 
     def _stop_reading(self, rejection: bytes) -> None:
         self._rejection = rejection
-        # Nothing more is parsed, and the connection may stay for a while: it holds no part of a request meanwhile.
+        # The connection may stay open for a while, so free the partial request, which will never be parsed.
         self._framer = HttpFramer(self._listener.request_bytes_max)
         self._hold()
 
     def eof_received(self) -> bool:
-        """The client sends no more: answer what it sent, then close."""
+        """Answer the requests that the client has already sent, then close."""
         self._has_client_ended = True
         if self._is_lingering:
             return False
@@ -158,7 +158,7 @@ class HttpConnection(asyncio.Protocol):
         self._maybe_submit()
         return True
 
-    # -- one request after another -----------------------------------------------------------------------------
+    # -- one request at a time ---------------------------------------------------------------------------------
 
     def _maybe_submit(self) -> None:
         if self._current is not None or self._transport is None or self._is_ending:
@@ -167,7 +167,7 @@ class HttpConnection(asyncio.Protocol):
             if self._rejection is not None:
                 self._end(self._rejection)
             elif self._framer.wants_continue:
-                # Only now: before the replies to earlier requests it would be read as belonging to the first of them.
+                # Not earlier: the client would take it for an interim reply to a request that is still pending.
                 self._framer.wants_continue = False
                 self._stream.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
                 self._arrival.restart_clock(self._listener.now_ms())
@@ -176,11 +176,11 @@ class HttpConnection(asyncio.Protocol):
         self._hold()
         self._is_retried = False
         if self._is_paused:
-            self._go_on_reading()
+            self._resume_reading()
         self._submit_current()
 
-    def _go_on_reading(self) -> None:
-        """One more may wait: it may have been read already."""
+    def _resume_reading(self) -> None:
+        """Parse buffered requests now that the pipeline has space, and resume reading if it still has."""
         assert self._transport is not None
         self._is_paused = False
         if self._rejection is None:
@@ -190,28 +190,26 @@ class HttpConnection(asyncio.Protocol):
             self._arrival.restart_clock(self._listener.now_ms())
 
     def _end(self, rejection: bytes) -> None:
-        """End the connection behind the last reply, and behind a rejection unless that is empty."""
+        """Send `rejection`, which may be empty, after the last reply, and close the connection."""
         self._is_ending = True
         self._stream.writer.write(rejection)
         if rejection and not self._has_client_ended:
-            # One turn later, when the system has taken the rejection.
+            # Wait one iteration of the event loop, so that the rejection has been handed to the kernel.
             asyncio.get_running_loop().call_soon(self._linger)
         else:
             self._stream.close()
 
     def _linger(self) -> None:
-        """Send nothing more, but go on reading, and throw it away, until the client ends too or `sweep` ends it.
+        """Stop sending, and discard further input until the client closes or `sweep` aborts the connection.
 
-        The system answers the rest of an upload to a closed connection with a reset: most clients would never get to
-        read why they were rejected.
-
-        Source: RFC 9112 section 9.6.
+        After a full close, the kernel would answer the rest of an upload with a reset, and most clients would never
+        read the error reply. Source: RFC 9112 section 9.6.
         """
         if self._transport is None:
             return
         if self.unread_bytes or self._has_client_ended:
-            # The client leaves earlier replies unread.  asyncio would end the stream behind them by itself, and nobody
-            # could catch the error if the client resets the connection just then: it would end the server.
+            # Earlier replies are still buffered, so asyncio would shut down the socket later on its own. If the client
+            # reset the connection just then, the error could not be caught and would stop the server.
             self._stream.close()
             return
         self._is_lingering = True
@@ -228,7 +226,7 @@ class HttpConnection(asyncio.Protocol):
             self._listener.port.submit(self, Submission(self._client, self._number, self._current.raw))
 
     def client_opened(self, token: int, client: ClientId | None) -> None:
-        """The connection has an identity (or not now)."""
+        """Submit the current request under the new client id, or refuse it if no id could be issued."""
         if self._transport is None or self._current is None:
             return
         self._client, self._number = client, 0
@@ -245,7 +243,7 @@ class HttpConnection(asyncio.Protocol):
             case Outcome.ANSWERED:
                 self._answer(reply)
             case Outcome.UNKNOWN_CLIENT:
-                # The connection was silent for so long that its id was evicted; the request was surely not executed.
+                # The client id was evicted while the connection was idle. The request was not executed, so retry.
                 self._client = None
                 self._maybe_retry()
             case _:
@@ -259,10 +257,10 @@ class HttpConnection(asyncio.Protocol):
             self._submit_current()
 
     def _refuse(self, status: int, text: str) -> None:
-        """Answer the current request without the cell's help."""
+        """Answer the current request with an error reply from the listener itself."""
         reply = error_reply(status, text, is_last=False)
         if self._is_head_request:
-            # A client that asked for the head takes no body (RFC 9110, 9.3.2): it would read one as the next reply.
+            # A reply to HEAD has no body (RFC 9110, 9.3.2). The client would read a body as the next reply.
             reply = reply[: reply.index(b"\r\n\r\n") + 4]
         self._answer(reply)
 
@@ -285,22 +283,22 @@ class HttpConnection(asyncio.Protocol):
 
     @property
     def unread_bytes(self) -> int:
-        """Replies that the client has not taken."""
+        """The reply bytes that are still buffered in this process."""
         return 0 if self._transport is None else self._stream.writer.unsent_bytes
 
     @property
     def spooled_bytes(self) -> int:
-        """What of them is in files."""
+        """The part of `unread_bytes` that is in files."""
         return 0 if self._transport is None else self._stream.writer.spooled_bytes
 
     def reject(self, reason: str) -> None:
-        """End the connection, and say why."""
+        """Abort the connection and report `reason`."""
         if self._transport is not None:
             self._listener.on_rejected(reason)
             self._transport.abort()
 
     def sweep(self, now_ms: float) -> None:
-        """End the connection if its client was silent, or left its replies unread, too long."""
+        """Close the connection if its client has been idle, sent too slowly or left replies unread for too long."""
         if self._transport is None:
             return
         door = self._listener.door
@@ -310,14 +308,14 @@ class HttpConnection(asyncio.Protocol):
         if self._backlog.is_stuck(now_ms):
             self.reject(STUCK)
         elif self._current is not None:
-            return  # it waits for the cell
+            return  # the client is waiting for the cell
         elif self._rejection is None and self._is_late(now_ms):
             self._time_out(now_ms)
         elif now_ms - self._active_ms > (LINGER_MS_MAX if self._is_lingering else door.idle_timeout_ms):
             self._transport.abort()
 
     def _is_late(self, now_ms: float) -> bool:
-        """A head must be complete in time; by default a body must only keep coming, as with nginx."""
+        """Return whether the request has timed out. By default a body only must not stall, as in nginx."""
         door = self._listener.door
         bytes_per_s_min = door.body_bytes_per_s_min if self._framer.is_in_body else BYTES_PER_S_MIN
         return self._arrival.is_late(now_ms, door.client_timeout_ms, bytes_per_s_min)
@@ -331,7 +329,7 @@ class HttpConnection(asyncio.Protocol):
         self._maybe_submit()
 
     def finish(self) -> None:
-        """Submit nothing more; end the connection behind the reply that it waits for, or at once."""
+        """Stop submitting requests, and close the connection after the reply to the request in flight, if any."""
         if self._transport is None or self._is_ending:
             return
         if self._waiting or self._framer.pending_bytes:
@@ -342,17 +340,17 @@ class HttpConnection(asyncio.Protocol):
         elif self._rejection is None:
             self._rejection = b""
         else:
-            return  # it ends already
+            return  # already closing
         self._maybe_submit()
 
     def close(self) -> None:
-        """The server stops."""
+        """Abort the connection, because the server is stopping."""
         if self._transport is not None:
             self._transport.abort()
 
 
 class HttpListener:
-    """Accepts connections on given sockets."""
+    """The factory for HTTP connections. Enforces the limits that they share."""
 
     def __init__(
         self,
@@ -363,15 +361,15 @@ class HttpListener:
         now_ms: Callable[[], float],
         door: FrontDoor | None = None,
     ) -> None:
-        """Make a listener.
+        """Create the listener.
 
         Args:
-            port: where requests go.
-            request_bytes_max: bytes of one request, head included.
-            connections_max: connections at a time; more are answered 503.
-            on_rejected: hears why a connection was ended.
+            port: receives the requests.
+            request_bytes_max: the maximum size of one request, including its head.
+            connections_max: the maximum number of concurrent connections. Further ones get a 503 reply.
+            on_rejected: called with the reason when a connection or request is refused.
             now_ms: monotonic clock.
-            door: how clients are received.
+            door: the listener settings.
         """
         self.port = port
         self.request_bytes_max = request_bytes_max
@@ -382,7 +380,7 @@ class HttpListener:
         self.unread = UnreadReplies(spooled_bytes_max=self.door.spool_bytes_max)
         self._connections_max = connections_max
         self.is_finishing = False
-        """Whether requests are not taken any more."""
+        """Whether the listener is shutting down and accepts no more requests."""
         self.connections: set[HttpConnection] = set()
 
     def connection(self) -> HttpConnection:
@@ -390,7 +388,7 @@ class HttpListener:
         return HttpConnection(self)
 
     def admit(self, connection: HttpConnection) -> bool:
-        """Whether one more connection is served."""
+        """Register a connection. Return False if the connection limit is reached."""
         if len(self.connections) >= self._connections_max:
             self.on_rejected(f"more than {self._connections_max} connections")
             return False
@@ -398,28 +396,27 @@ class HttpListener:
         return True
 
     def release(self, connection: HttpConnection) -> None:
-        """A connection ended."""
+        """Unregister a closed connection."""
         self.connections.discard(connection)
         self.unread.forget(connection)
         self.port.forget(connection)
 
     def sweep(self) -> None:
-        """End connections that were silent too long; call every few seconds."""
+        """Close the connections that have timed out. Call this every few seconds."""
         now_ms = self.now_ms()
         for connection in list(self.connections):
             connection.sweep(now_ms)
 
     def finish(self) -> None:
-        """Take no more requests; `connections` is empty when all clients have what they wait for.
+        """Start a graceful shutdown. `connections` becomes empty once all pending replies have been sent.
 
-        Replies are the service's and are not changed, so none of them says `Connection: close`: a client learns it from
-        the end of the connection.
+        The service's replies are never modified, so they do not get `Connection: close`. Clients just see the close.
         """
         self.is_finishing = True
         for connection in list(self.connections):
             connection.finish()
 
     def close(self) -> None:
-        """End every connection."""
+        """Abort all connections."""
         for connection in list(self.connections):
             connection.close()

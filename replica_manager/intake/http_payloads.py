@@ -1,7 +1,7 @@
-"""Framed requests to a service that speaks HTTP: each payload must be what the HTTP listener would have ordered.  Pure.
+"""Checks that a framed request to an HTTP service is exactly what the HTTP listener would have ordered. No I/O.
 
-Every replica must see the same message boundaries.  Without this check a framed client could order bytes that the
-strict HTTP framing refuses, and have a domain's web server read two requests where the cell ordered one.
+Every replica must see the same message boundaries. Without this check, a framed client could submit bytes that the
+strict HTTP framing refuses, and make a domain's web server read two requests where the cell ordered one.
 """
 
 from replica_manager.intake.forwarding import without_claims
@@ -12,14 +12,14 @@ from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer, piece
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 _CHECK_BYTES = 8 * 1024
-"""Read in one step; the check ends with the step in which a payload has too many small chunks."""
+"""The bytes parsed per step. The check stops after the step in which a payload exceeds the limit on small chunks."""
 
 
 class HttpPayloads:
-    """Lets exactly one HTTP request per submission through; an `IntakePort` before another one."""
+    """An `IntakePort` that passes a submission to the next port only if it is exactly one HTTP request."""
 
     def __init__(self, port: IntakePort, request_bytes_max: int, limits: HeadLimits = DEFAULT_LIMITS) -> None:
-        """Stand before `port`, which refuses requests of more than `request_bytes_max` bytes itself."""
+        """Wrap `port`, which must itself refuse requests of more than `request_bytes_max` bytes."""
         self._port = port
         self._limits = limits
         self._request_bytes_max = request_bytes_max
@@ -29,7 +29,7 @@ class HttpPayloads:
         self._port.open_client(sink, token)
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
-        """See `IntakePort.submit`; a payload that is no HTTP request is refused here, and the connection stays."""
+        """See `IntakePort.submit`. Any other payload is answered with `MALFORMED`; the connection stays open."""
         if len(submission.payload) > self._request_bytes_max:
             self._port.submit(sink, submission)
         elif is_one_request(submission.payload, self._request_bytes_max, self._limits):
@@ -46,15 +46,16 @@ class HttpPayloads:
 
 
 class UntrustedPayloads(HttpPayloads):
-    """Also removes what a framed client that is no trusted proxy says about the address and scheme of its clients.
+    """Also removes the forwarded headers from the requests of a framed client that is not a trusted proxy.
 
-    Its own address is not put in their place: it may differ from server to server, and a repetition must not.
+    The client's own address is not inserted instead. It may differ from server to server, and a retry on another server
+    must have the same bytes.
     """
 
     def __init__(
         self, port: IntakePort, request_bytes_max: int, new_buffer: NewBuffer, limits: HeadLimits = DEFAULT_LIMITS
     ) -> None:
-        """As `HttpPayloads`; a large request is copied to a buffer."""
+        """See `HttpPayloads`. `new_buffer` creates the buffer into which a large request is copied."""
         super().__init__(port, request_bytes_max, limits)
         self._new_buffer = new_buffer
 
@@ -70,9 +71,9 @@ class _Discarding(MemoryBuffer):
 
 
 def is_one_request(payload: bytes, request_bytes_max: int, limits: HeadLimits = DEFAULT_LIMITS) -> bool:
-    """Return whether `payload` is one HTTP request from its first to its last byte.
+    """Return whether `payload` is exactly one HTTP request that needs no normalisation.
 
-    What follows the first request is not read: the server stands still meanwhile, and a megabyte has room for 55,000.
+    Parsing stops after the first request, because it blocks the event loop and a megabyte can hold 55,000 requests.
     """
     framer, read_bytes = HttpFramer(request_bytes_max, _Discarding, limits=limits), 0
     try:

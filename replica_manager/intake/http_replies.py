@@ -1,23 +1,26 @@
-"""The replies that the intake gives by itself, and what it needs to know of the service's.  Pure."""
+"""Builds the listener's own HTTP error replies, and finds out whether a service's reply ends the connection. No I/O."""
 
 import re
 
 from replica_manager.protocol.requests import Outcome
 
 REPLY_HEAD_BYTES_MAX = 64 * 1024
-"""The connection ends behind a reply whose head is longer: that is right whatever the head says."""
+"""The connection is closed after a reply with a longer head. That is safe whatever the head contains."""
 
 NOT_EXECUTED = (503, "not executed; try again")
 REFUSALS = {
     Outcome.TOO_LARGE: (413, "the request is too large"),
     Outcome.SKIPPED: (500, "an operator skipped this request; it changed nothing"),
-    Outcome.MALFORMED: (400, "the servers do not take this for one HTTP request"),
+    Outcome.MALFORMED: (400, "the servers refused the request because it is not exactly one valid HTTP request"),
     Outcome.REPLY_LOST: (502, "executed, but its reply is no longer kept"),
     Outcome.VOID: (502, "not executed: the replicas did not agree on its effects"),
     Outcome.DISPUTED: (502, "executed; the replicas disagree on the reply"),
-    Outcome.UNDECIDED: (504, "no server answered in time; the request may have been executed, or may be yet"),
+    Outcome.UNDECIDED: (
+        504,
+        "no server answered in time; the request may have been executed, or may still be executed",
+    ),
 }
-"""Status and text for an outcome without a reply; `NOT_EXECUTED` for the others."""
+"""The HTTP status and text for each outcome that has no reply. Outcomes not listed here use `NOT_EXECUTED`."""
 
 _REASONS = {
     400: "Bad Request",
@@ -40,7 +43,7 @@ _HAS_LENGTH = re.compile(rb"\r\n(?:content-length:|transfer-encoding:[^\r]*chunk
 
 
 def error_reply(status: int, text: str, *, is_last: bool) -> bytes:
-    """Return a whole HTTP reply that the intake gives by itself."""
+    """Return a complete HTTP error reply. `is_last` adds `Connection: close`."""
     body = f"{status} {_REASONS[status]}: {text}\n".encode()
     retry = "Retry-After: 1\r\n" if status == 503 else ""
     ending = "Connection: close\r\n" if is_last else ""
@@ -49,7 +52,7 @@ def error_reply(status: int, text: str, *, is_last: bool) -> bytes:
 
 
 def ends_connection(reply: bytes, *, is_head_request: bool) -> bool:
-    """Return whether a client that gets `reply` waits for the end of the connection, or expects it.
+    """Return whether the connection must be closed after `reply`, because it says so or has no length.
 
     Source: RFC 9112 sections 6.3 and 9.3.
     """

@@ -1,4 +1,4 @@
-"""Writes to a transport without copying large values into its buffer: they leave piece by piece, as it takes them."""
+"""Writes large values to a transport piece by piece as it drains, instead of copying them into its buffer."""
 
 import asyncio
 from collections import deque
@@ -8,27 +8,27 @@ from replica_manager.protocol.large_values import LARGE_BYTES, PIECE_BYTES, view
 
 
 class PacedWriter:
-    """The sending side of one connection; its protocol passes on `pause_writing` and `resume_writing`."""
+    """The sending side of one connection. Its protocol must forward `pause_writing` and `resume_writing` to it."""
 
     def __init__(self, transport: asyncio.Transport, encrypt: Callable[[bytes], bytes] = bytes) -> None:
-        """Write to `transport` what `encrypt` makes of each piece."""
+        """Write to `transport`, passing each piece through `encrypt` first."""
         self._transport = transport
         self._encrypt = encrypt
         self._queue: deque[tuple[bytes, bool]] = deque()
-        """What is left of each value, and whether it is a view of a file."""
+        """The unsent rest of each value, and whether it is a view of a file."""
         self._queued_bytes = 0
         self.spooled_bytes = 0
-        """Unsent bytes that occupy no memory."""
+        """The unsent bytes that are in files, not in memory."""
         self._is_paused = False
         self._on_drained: Callable[[], None] | None = None
 
     @property
     def unsent_bytes(self) -> int:
-        """What was written and is still in this process."""
+        """The bytes that were written but are still buffered in this process."""
         return self._queued_bytes + self._transport.get_write_buffer_size()
 
     def write(self, data: bytes) -> None:
-        """Send `data` behind everything that was written before."""
+        """Send `data` after everything that was written earlier."""
         if not self._queue and len(data) <= LARGE_BYTES:
             self._transport.write(self._encrypt(data))
             return
@@ -39,7 +39,7 @@ class PacedWriter:
         self._drain()
 
     def write_all(self, parts: Iterable[bytes]) -> None:
-        """Send the parts in order; small ones that follow each other leave in one write."""
+        """Send the parts in order. Consecutive small parts are combined into one write."""
         small: list[bytes] = []
         for part in parts:
             if len(part) > LARGE_BYTES:
@@ -51,22 +51,22 @@ class PacedWriter:
         self.write(b"".join(small))
 
     def when_drained(self, action: Callable[[], None]) -> None:
-        """Call `action` as soon as the transport has been handed everything."""
+        """Call `action` as soon as all queued data has been handed to the transport."""
         self._on_drained = action
         self._drain()
 
     def pause(self) -> None:
-        """The transport's buffer is full."""
+        """Stop writing, because the transport's buffer is full."""
         self._is_paused = True
 
     def resume(self) -> None:
-        """The transport takes more."""
+        """Continue writing, because the transport's buffer has drained."""
         self._is_paused = False
-        # Later: a transport that is closed from within its own write callback reports its end twice (asyncio).
+        # Deferred: if a transport is closed from within its own write callback, asyncio reports the loss twice.
         asyncio.get_running_loop().call_soon(self._drain)
 
     def discard(self) -> None:
-        """The connection is gone."""
+        """Drop all queued data, because the connection has closed."""
         self._queue.clear()
         self._queued_bytes = self.spooled_bytes = 0
         self._on_drained = None

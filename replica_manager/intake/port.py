@@ -1,4 +1,4 @@
-"""The border between listeners and the replica manager's core."""
+"""The interface through which listeners submit requests to a server or to the proxy."""
 
 from typing import Protocol
 
@@ -7,20 +7,22 @@ from replica_manager.protocol.requests import ReplySink, Submission
 
 
 class IntakePort(Protocol):
-    """What a listener calls.  All calls return at once."""
+    """Receives the requests of a listener. No method blocks."""
 
     def open_client(self, sink: ReplySink, token: int) -> None:
-        """Order an `OpenClient`; `sink.client_opened(token, …)` follows."""
+        """Request a new client id by ordering an `OpenClient`. The result arrives as `sink.client_opened(token, …)`."""
         ...
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
-        """Order and answer a request; `sink.replied(…)` follows exactly once unless `forget(sink)` comes first.
+        """Submit a request. `sink.replied(…)` is called exactly once, unless `forget(sink)` is called first.
 
-        Of several submissions of one request that are under way together only the newest one's sink is answered.
+        If the same request is submitted again while it is pending, only the newest submission's sink gets the reply.
         """
         ...
 
     def forget(self, sink: ReplySink) -> None:
-        """The connection is gone.  Requests already ordered still execute; replies to `sink` may still come once
-        and must be ignored by it."""
+        """Report that the connection of `sink` has closed.
+
+        Requests that were already ordered still execute. A reply may still reach `sink`, which must ignore it.
+        """
         ...

@@ -1,4 +1,4 @@
-"""Reads the header with which a load balancer begins a connection: PROXY protocol, versions 1 and 2.  Pure.
+"""Parses the PROXY protocol header (versions 1 and 2) that a load balancer sends first on a connection. No I/O.
 
 Source: HAProxy, "The PROXY protocol", sections 2.1 and 2.2.
 """
@@ -16,22 +16,22 @@ _V2_START = b"\r\n\r\n\x00\r\nQUIT\n"
 _V2_HEAD = struct.Struct(">12sBBH")
 _V2_LOCAL, _V2_PROXY = 0x20, 0x21
 _V2_ADDRESS_BYTES = {0x1: 4, 0x2: 16}
-"""By address family.  The source's address comes first, then the destination's, then both ports."""
+"""The address size by address family. The source address comes first, then the destination, then both ports."""
 _TLV_HEAD = struct.Struct(">BH")
 _TLV_SSL, _CLIENT_SSL = 0x20, 0x01
 
 
 class ProxyHeaderError(Exception):
-    """Raised when a connection of a trusted proxy begins with no valid header: the proxy's configuration is wrong."""
+    """Raised when a connection from a trusted proxy does not start with a valid header. The proxy is misconfigured."""
 
 
 def read_proxy_header(data: bytes) -> tuple[Origin, int] | None:
-    """Return the client that the header at the start of `data` names, and the header's length; None: it is incomplete.
+    """Parse the header at the start of `data`. Return the client and the header's length, or None if it is incomplete.
 
-    The address is None if the proxy speaks for itself, as in a health check.
+    The client's address is None if the proxy connects on its own behalf, as in a health check.
 
     Raises:
-        ProxyHeaderError: `data` starts with something else.
+        ProxyHeaderError: `data` does not start with a valid header.
     """
     if _V1_START.startswith(data[: len(_V1_START)]):
         return _read_version_1(data)

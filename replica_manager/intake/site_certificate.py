@@ -1,7 +1,7 @@
-"""The operator's certificate for HTTPS, read again when its files change.
+"""The operator's HTTPS certificate, which is reloaded when its files change.
 
-A connection keeps the certificate with which it began.  Files that cannot be used change nothing: the former
-certificate stays, and the operator is told.
+An open connection keeps the certificate that it started with. If the new files cannot be used, the previous certificate
+stays in use and the error is reported.
 """
 
 import asyncio
@@ -21,10 +21,10 @@ class SiteCertificate:
     """A certificate chain and its key, as PEM files."""
 
     def __init__(self, certificate: Path, key: Path) -> None:
-        """Read the files.
+        """Load the files.
 
         Raises:
-            CertificateUnusable: they are missing, damaged, or do not belong together.
+            CertificateUnusable: a file is missing or damaged, or the key does not match the certificate.
         """
         self._files = (certificate, key)
         self._read = self._seen = self._stamps()
@@ -34,12 +34,12 @@ class SiteCertificate:
         return [_stamp_of(file) for file in self._files]
 
     def maybe_reload(self) -> bool:
-        """Read the files if they have changed, and not since the last call; return whether the certificate is new.
+        """Reload the files if they have changed and have been stable since the last call. Return whether it did.
 
-        The pause lets a renewal replace both files before either is read.
+        Waiting for one call lets a renewal replace both files before either is read.
 
         Raises:
-            CertificateUnusable: the new files cannot be used; once for each change.
+            CertificateUnusable: the new files cannot be used. Raised once for each change.
         """
         former, self._seen = self._seen, self._stamps()
         if self._seen != former or self._seen == self._read:
@@ -52,7 +52,7 @@ class SiteCertificate:
         return True
 
     async def watch(self, on_reloaded: Callable[[str], object], on_refused: Callable[[str], object]) -> None:
-        """Follow the files for ever; report until when a new certificate is valid, or why it is not used."""
+        """Poll the files forever. Report a new certificate's expiry time, or the reason why it was refused."""
         while True:
             await asyncio.sleep(LOOK_INTERVAL_S)
             try:
@@ -71,7 +71,7 @@ def _stamp_of(file: Path) -> _Stamp:
 
 
 def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime]:
-    from cryptography import x509  # here: it costs megabytes, and a manager without HTTPS does not need it
+    from cryptography import x509  # imported late: it uses megabytes of memory, and only HTTPS needs it
 
     def refuse_passphrase() -> bytes:
         raise CertificateUnusable(key, "the key is encrypted")
@@ -81,7 +81,7 @@ def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime]:
     except OSError as error:
         raise CertificateUnusable(certificate, error.strerror or str(error)) from error
     except (ValueError, x509.InvalidVersion) as error:
-        raise CertificateUnusable(certificate, "it holds no certificate in PEM format") from error
+        raise CertificateUnusable(certificate, "it contains no certificate in PEM format") from error
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
@@ -90,7 +90,7 @@ def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime]:
         context.load_cert_chain(certificate, key, refuse_passphrase)
     except ssl.SSLError as error:
         detail = error.reason or "no key in PEM format, or an incomplete chain"
-        raise CertificateUnusable(key, f"it is no usable key of {certificate} ({detail})") from error
+        raise CertificateUnusable(key, f"it contains no usable key for {certificate} ({detail})") from error
     except OSError as error:
         raise CertificateUnusable(key, error.strerror or str(error)) from error
     return context, expires

@@ -1,59 +1,66 @@
-"""Replies that clients have not read, over all connections of a listener: bounded together.
+"""Limits the total size of the replies that the clients of one listener have not read yet.
 
-A limit per connection would allow their product, with thousands of connections more than any memory; and it would cut
-off clients that read as fast as they can, since a proxy has the replies to all its clients come over one connection.
+A size limit per connection would not work. Thousands of connections together could still exhaust the memory. It would
+also disconnect clients that read at full speed, because a proxy receives the replies for all its clients over one
+connection.
 """
 
 from collections.abc import Callable
 from typing import Protocol
 
 UNREAD_BYTES_MAX = 256 * 1024 * 1024
-"""Over all connections of a listener; above it those that are furthest behind end."""
+"""The limit over all connections of a listener. Above it, the connections with the most unread bytes are aborted."""
 BACKLOG_BYTES_MAX = 8 * 1024 * 1024
-"""Of one connection; above it the client has to go on reading."""
+"""A connection with more unread bytes than this must keep reading, or it is aborted after `PAUSE_MS_MAX`."""
 PAUSE_MS_MAX = 120_000
-"""For so long it may seem to read nothing then.  The system takes replies from here in lumps of up to 2 MB: of a client
-that steadily reads 20 kB a second nothing is seen for a minute and a half."""
-STUCK = f"more than {BACKLOG_BYTES_MAX} bytes of replies not read, and none for {PAUSE_MS_MAX // 1000} s"
-"""Why a connection ended."""
+"""How long such a connection may show no progress.
+
+The kernel accepts data in bursts of up to 2 MB, so a client that steadily reads 20 kB/s shows none for about 90 s.
+"""
+STUCK = (
+    f"more than {BACKLOG_BYTES_MAX} bytes of replies not read, and the client has read nothing for "
+    f"{PAUSE_MS_MAX // 1000} s"
+)
+"""The reason that is reported when such a connection is aborted."""
 
 
 class Reader(Protocol):
-    """A connection whose client reads replies, or does not."""
+    """A connection that may have unread replies."""
 
     @property
     def unread_bytes(self) -> int:
-        """What was written and is still here."""
+        """The reply bytes that are still buffered in this process."""
         ...
 
     @property
     def spooled_bytes(self) -> int:
-        """What of that is in files."""
+        """The part of `unread_bytes` that is in files."""
         ...
 
     def reject(self, reason: str) -> None:
-        """End the connection."""
+        """Abort the connection and report `reason`."""
         ...
 
 
 class Backlog:
-    """Of one connection: whether its client takes the replies that wait for it."""
+    """Tracks whether the client of one connection is reading its replies."""
 
     def __init__(self) -> None:
-        """Nothing waits yet."""
+        """Start without unread replies."""
         self._unread_bytes = 0
         self._queued_bytes = 0
         self._good_ms = 0.0
-        """When the client was last seen to read, or had no more to read than it may leave."""
+        """When the client was last seen reading, or last had a backlog within `BACKLOG_BYTES_MAX`."""
 
     def look(self, unread_bytes: int, written_bytes: int, now_ms: float, queued_bytes: int = 0) -> bool:
-        """Note what waits; say whether the client has read anything since the last look.
+        """Record the current backlog. Return whether the client has read anything since the last call.
 
         Args:
-            unread_bytes: what was written and is still here.
-            written_bytes: what of it was written just now.  It may be above the limit, and is not the client's fault.
+            unread_bytes: the reply bytes that are still buffered in this process.
+            written_bytes: the part of them that was just written. It does not count against the client yet.
             now_ms: monotonic time.
-            queued_bytes: what waits in the kernel, if known; it shows a reader too slow to move `unread_bytes`.
+            queued_bytes: the bytes in the kernel's send queue, if known. They reveal a client that reads too slowly to
+                change `unread_bytes`.
         """
         former_bytes = unread_bytes - written_bytes
         has_read = former_bytes < self._unread_bytes or 0 < queued_bytes < self._queued_bytes
@@ -63,12 +70,12 @@ class Backlog:
         return has_read
 
     def is_stuck(self, now_ms: float) -> bool:
-        """Whether the client has left too much unread for too long."""
+        """Return whether the client has had too large a backlog, without reading, for `PAUSE_MS_MAX`."""
         return now_ms - self._good_ms > PAUSE_MS_MAX
 
 
 class UnreadReplies:
-    """Counts for one listener: replies in memory, and replies in files."""
+    """The unread replies of one listener, with separate limits for memory and for files."""
 
     def __init__(self, bytes_max: int = UNREAD_BYTES_MAX, spooled_bytes_max: int = UNREAD_BYTES_MAX) -> None:
         """Allow `bytes_max` bytes in memory at a time, and `spooled_bytes_max` in files."""
@@ -77,17 +84,17 @@ class UnreadReplies:
 
     @property
     def byte_count(self) -> int:
-        """Of all, as far as was looked: what was read since may be in it."""
+        """The total unread bytes as last measured. Clients may have read some of them since."""
         return self._in_memory.byte_count + self._in_files.byte_count
 
     def note(self, reader: Reader) -> None:
-        """Something was written to `reader`; end the one that is furthest behind if it is too much of all together."""
+        """Record a write to `reader`. While a limit is exceeded, abort the connection with the most unread bytes."""
         self._in_memory.note(reader)
         if reader.spooled_bytes:
             self._in_files.note(reader)
 
     def forget(self, reader: Reader) -> None:
-        """Its connection has ended."""
+        """Stop counting a closed connection."""
         self._in_memory.forget(reader)
         self._in_files.forget(reader)
 

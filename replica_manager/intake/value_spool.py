@@ -1,8 +1,8 @@
-"""Keeps large values in temporary files, so that the memory of a process does not grow with their number.
+"""Keeps large values in temporary files, so that the process's memory does not grow with their number.
 
-A file has no name, and the system frees it when the last view of it is gone, or the process.  The pages that were read
-through a mapping count as resident memory of the process; they are released shortly afterwards, and stay in the page
-cache for as long as the system can afford it.
+The files have no names, so the kernel frees each one when its last view is released or the process exits. Pages that
+are read through a mapping count as resident memory. They are unmapped shortly afterwards, and stay in the page cache
+until the kernel needs the memory.
 
 Source: mmap(2); madvise(2), `MADV_DONTNEED`; open(2), `O_TMPFILE`.
 """
@@ -23,15 +23,15 @@ RELEASE_INTERVAL_S = 0.05
 
 
 class ValueSpool:
-    """Makes the buffers of one process."""
+    """Creates the file-backed buffers of one process."""
 
     def __init__(self, directory: Path | None, on_failure: Callable[[str], None]) -> None:
-        """Keep files in `directory` (None: the temporary directory); `on_failure` is told why one cannot be written."""
+        """Keep files in `directory`, or in the default temporary directory. `on_failure` receives write errors."""
         self.directory = directory
         self.on_failure = on_failure
         self._lock = threading.Lock()
         self._mappings: list[weakref.ref[mmap.mmap]] = []
-        """A thread releases their pages for as long as this is not empty."""
+        """The live mappings. A background thread releases their pages for as long as this list is not empty."""
 
     def new_buffer(self) -> "FileBuffer":
         """Return an empty buffer."""
@@ -51,7 +51,7 @@ class ValueSpool:
         return view_of(cast(bytes, mapping))
 
     def _release_pages(self) -> None:
-        """In a thread, because one turn of the event loop may read several values."""
+        """Release mapped pages periodically. Runs in a thread, since one loop iteration may read several values."""
         is_needed = True
         while is_needed:
             time.sleep(RELEASE_INTERVAL_S)
@@ -61,20 +61,20 @@ class ValueSpool:
 
 
 def _release(mapping: mmap.mmap | None) -> bool:
-    """Take the pages of a mapping out of the resident memory; return whether it still exists."""
+    """Remove a mapping's pages from resident memory. Return whether the mapping still exists."""
     if mapping is not None:
         mapping.madvise(mmap.MADV_DONTNEED)
     return mapping is not None
 
 
 class FileBuffer:
-    """A `ValueBuffer` that moves to a file when it becomes large, and back to memory if the file fails."""
+    """A `ValueBuffer` that spills to a file when it becomes large, and falls back to memory after a file error."""
 
     def __init__(self, spool: ValueSpool) -> None:
         """Start empty, in memory."""
         self._spool = spool
         self._memory = MemoryBuffer()
-        """The bytes behind those in the file."""
+        """The bytes that follow those in the file."""
         self._descriptor: int | None = None
         self._file_bytes = 0
         self._has_failed = False
@@ -85,7 +85,7 @@ class FileBuffer:
 
     @property
     def memory_bytes(self) -> int:
-        """How many of them occupy memory."""
+        """How many of the collected bytes are in memory."""
         return len(self._memory)
 
     def append(self, data: bytes) -> None:
@@ -112,7 +112,7 @@ class FileBuffer:
             return file.read(self._file_bytes) + self._memory.value()
 
     def _write(self) -> None:
-        """Move what is in memory to the file.  Not through a mapping: there a full disk would be a SIGBUS."""
+        """Move the in-memory bytes to the file. Uses `pwrite`, because with a mapping a full disk raises SIGBUS."""
         if self._has_failed:
             return
         rest = view_of(self._memory.value())
@@ -136,4 +136,6 @@ class FileBuffer:
     def _fail(self, error: OSError) -> None:
         self._has_failed = True
         directory = self._spool.directory or tempfile.gettempdir()
-        self._spool.on_failure(f"a large value stays in memory: {directory}: {error.strerror or error}")
+        self._spool.on_failure(
+            f"a large value is kept in memory because it cannot be spooled to {directory}: {error.strerror or error}"
+        )

@@ -252,7 +252,7 @@ def test_a_connection_that_never_said_anything_is_ended_when_its_place_is_needed
         await opened(speaking[-1])
         served.sweep_after(1)
         assert await silent.rest() == b""
-        assert served.rejected == ["it has never said anything, and its place is needed"]
+        assert served.rejected == ["the client has never sent a message, and the connection limit is reached"]
         for client in (*speaking, await served.connect()):
             await opened(client)
 

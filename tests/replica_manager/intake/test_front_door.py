@@ -152,7 +152,7 @@ def test_by_default_headers_pass_unchanged() -> None:
 def test_a_plain_client_of_an_https_address_is_told_so(tmp_path: Path) -> None:
     issue(tmp_path)
     reply, rejected = talk(sending(GET), certificate=certificate_in(tmp_path))
-    assert reply.endswith(b"this address speaks HTTPS\n")
+    assert reply.endswith(b"this address requires HTTPS\n")
     assert rejected == ["TLS failed: HTTP_REQUEST"]
 
 
