@@ -9,7 +9,7 @@ from typing import Any
 
 from benchmarks.chaos.fault_kinds import FaultKind, Sign
 from benchmarks.chaos.schedule import Target
-from replica_manager.core.domain_answers import WRAPPER_FAILED
+from replica_manager.protocol.reasons import WRAPPER_FAILED
 
 Event = Mapping[str, Any]
 

@@ -38,6 +38,7 @@ from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import StateDigests, Votes
+from replica_manager.protocol.reasons import SNAPSHOT_TOO_LONG, UNREQUESTED, WRAPPER_ERROR
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.state_digest import StateOrderError, StateReader
 
@@ -45,9 +46,6 @@ REPEATED_PARTS = 512
 """Digests of a state that one repetition covers; the next one covers more."""
 STATE_CREDIT = 4
 """Parts that may be on their way: hides a round trip without filling anybody's memory."""
-
-WRAPPER_FAILED = "the wrapper gave up"
-"""How the reason begins when a domain says itself that it cannot go on: nobody has caught it at anything."""
 
 
 class DomainAnswers:
@@ -120,11 +118,11 @@ class DomainAnswers:
             case StatePart():
                 self._on_state_part(feed, frame, output)
             case Failed(text=text):
-                raise FeedMisuse(f"{WRAPPER_FAILED}: {text}")
+                raise FeedMisuse(WRAPPER_ERROR.format(text=text))
             case Pong() | StateSet():
                 self._repair.on_frame(feed.domain, frame, output)
             case WrapperHello():
-                raise FeedMisuse(f"sent {type(frame).__name__} without being asked")
+                raise FeedMisuse(UNREQUESTED.format(kind=type(frame).__name__))
 
     def _note_work(self, feed: Feed) -> None:
         now_ms = self._voter.now_ms
@@ -161,7 +159,7 @@ class DomainAnswers:
             return
         reader = self._readers.get(feed.domain)
         if reader is None:
-            raise StateOrderError("sent state without being asked")
+            raise StateOrderError(UNREQUESTED.format(kind="state"))
         reader.take(part)
         feed.state_part_count += 1
         self._refuse_excess(part)
@@ -226,7 +224,7 @@ class DomainAnswers:
         is_counted = self._cell.is_counted
         vote.judge(self._cell.threshold, self._cell.f_prime, is_counted, is_counted)
         if vote.is_whole and part.index >= len(vote.agreed):
-            raise StateOrderError(f"gave part {part.index} at {part.point}, beyond the end of the agreed state")
+            raise StateOrderError(SNAPSHOT_TOO_LONG.format(number=part.index, point=part.point))
 
     def forget(self, domain: DomainId) -> None:
         """A domain is gone: what it was giving is not wanted any more."""

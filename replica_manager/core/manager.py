@@ -35,6 +35,7 @@ from replica_manager.protocol.peer_messages import (
     ManagerMessage,
     Part,
 )
+from replica_manager.protocol.reasons import BOOT_FAILED
 from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.version import FRAGMENTS_SINCE
 
@@ -189,7 +190,7 @@ class ManagerCore(Components):
 
     def on_boot_failed(self, domain: DomainId, reason: str) -> None:
         """A fresh domain could not be booted."""
-        self.on_domain_gone(domain, f"it could not be booted: {reason}")
+        self.on_domain_gone(domain, BOOT_FAILED.format(text=reason))
 
     def on_power_done(self, domain: DomainId, action: PowerAction) -> None:
         """The hypervisor has completed an action from `CoreOutput.power`."""

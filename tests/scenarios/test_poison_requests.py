@@ -10,12 +10,13 @@ import pytest
 from agreement.paxos.messages import ServerLeft
 from exec_wrapper.protocol.wire import Execute, Executed, ToWrapper
 from replica_manager.core.cell.entries import Resolve, VersionRaised
-from replica_manager.core.cell.poison import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN, TOO_FEW_LEFT, Death, Poison
+from replica_manager.core.cell.poison import Death, Poison
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import Position
+from replica_manager.protocol.reasons import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN, TOO_FEW_LEFT
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import FAULTS, LockstepCell, RecordingSink

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from benchmarks.linearizability.checker import check
-from replica_manager.core.cell.settlement import DISSENT
+from replica_manager.protocol.reasons import DISSENT
 from tests.power_loss.cell import BOOT_S
 from tests.simulation.cell.registers import RegisterModel
 from tests.vm.probe_cell import STORES, ProbeCell, RegisterClients, Writers, probe_cell, repeating

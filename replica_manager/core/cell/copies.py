@@ -10,6 +10,7 @@ Source: `docs/decisions/0030-keeping-state.md`.
 """
 
 from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX
 from replica_manager.protocol.roles import DomainRecord, Role
 
 
@@ -44,4 +45,4 @@ def _proven_faulty(cell: CellState, server: int) -> int:
     vacant = len(cell.mode.first_roles) - sum(record.server == server for record in copies(cell))
     retired = [record for record in cell.domains_of(server) if record.role is Role.RETIRED]
     newest = sorted(retired, key=lambda record: -record.since)[: max(0, vacant)]
-    return sum(record.reason.startswith("convicted") for record in newest)
+    return sum(record.reason.startswith(PROVEN_FAULTY_PREFIX) for record in newest)

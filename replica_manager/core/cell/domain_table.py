@@ -9,6 +9,14 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 
 from replica_manager.core.cell.effects import DomainSuspected, RoleChanged
 from replica_manager.protocol.identifiers import DomainId, domain_id, generation_of, server_of
+from replica_manager.protocol.reasons import (
+    ABANDONED,
+    BOOTSTRAPPED,
+    REPLACED,
+    REPLACED_SUSPECT,
+    SERVER_JOINED,
+    SERVER_LEFT,
+)
 from replica_manager.protocol.roles import DomainRecord, Role
 
 RETIRED_KEPT = 6
@@ -70,7 +78,7 @@ class DomainTable:
             for generation, role in enumerate(roles, 1):
                 name = domain_id(server, generation)
                 is_active = role is Role.ACTIVE
-                self.records[name] = DomainRecord(name, role, True, "start of the cell", was_active=is_active)
+                self.records[name] = DomainRecord(name, role, True, BOOTSTRAPPED, was_active=is_active)
 
     # -- looking -----------------------------------------------------------------------------------------------
 
@@ -175,7 +183,8 @@ class DomainTable:
             kept = min(clean, key=lambda record: (record.was_active, -generation_of(record.domain)))
             for record in own:
                 if record.role is Role.PASSIVE and record.domain != kept.domain:
-                    reason = f"replaced by {kept.domain}" + (f": {record.suspicion}" if record.suspicion else "")
+                    template = REPLACED_SUSPECT if record.suspicion else REPLACED
+                    reason = template.format(domain=kept.domain, reason=record.suspicion)
                     yield self.change(record, Role.RETIRED, reason, position)
 
     def leave(self, server: int, position: int) -> Iterator[RoleChanged]:
@@ -183,7 +192,7 @@ class DomainTable:
         for record in self.of_server(server):
             was_retired = record.role is Role.RETIRED
             # What one was retired for before is still what an operator wants to know: a conviction, above all.
-            reason = record.reason if was_retired else f"server {server} left"
+            reason = record.reason if was_retired else SERVER_LEFT.format(server=server)
             changed = self.mark_proven_faulty(record, reason, position)
             if not was_retired:
                 yield changed
@@ -192,13 +201,13 @@ class DomainTable:
         """A server is back with filled domains for these roles; what it began to fill and gave up is retired."""
         for record in self.of_server(server):
             if record.role is Role.STARTING and record.domain not in names:
-                yield self.change(record, Role.RETIRED, "given up", position)
+                yield self.change(record, Role.RETIRED, ABANDONED, position)
         # One that died since it was named stays retired, for ever; the other one takes its place.
         alive = [DomainId(name) for name in names if not self._is_retired(DomainId(name))]
         for name, role in zip(alive, roles, strict=False):
             known = self.records.get(name)
             image, state_format = ("", 0) if known is None else (known.image, known.state_format)
-            reason, was_active = f"server {server} joined", role is Role.ACTIVE
+            reason, was_active = SERVER_JOINED.format(server=server), role is Role.ACTIVE
             yield self._add(DomainRecord(name, role, True, reason, position, "", was_active, image, state_format))
 
     def _is_retired(self, name: DomainId) -> bool:

@@ -13,11 +13,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-NO_FRESH_DOMAIN = "every domain has executed it, so skipping it would leave no state to go on from"
-TOO_FEW_LEFT = "too few domains have not executed it for the cell to go on without the others"
-MEMBERS_CHANGED = "servers left, joined or started again meanwhile; ask again"
-IS_STABLE = "it is stable on server {}, or may have been answered by one that has left or started again since"
-OVERTAKEN = "another order about it came after this one"
+from replica_manager.protocol.reasons import IS_STABLE, MEMBERS_CHANGED, NO_FRESH_DOMAIN, OVERTAKEN, TOO_FEW_LEFT
 
 
 class Death(NamedTuple):

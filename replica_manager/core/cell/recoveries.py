@@ -10,6 +10,7 @@ Source: SPARE §4.5; design "Proactive recovery".
 from dataclasses import astuple, dataclass, field
 
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import DOMAIN_ENDED, SUCCESSOR_ENDED
 from replica_manager.protocol.roles import Role
 
 LIGHTWEIGHT = "lightweight"
@@ -150,7 +151,7 @@ class Recoveries:
             if domain == renewal.old:
                 current.finish(renewal)
             elif domain == renewal.successor:
-                current.skip_server(renewal, f"{domain} ended before it could take over")
+                current.skip_server(renewal, SUCCESSOR_ENDED.format(domain=domain))
             elif domain == renewal.fresh:
                 self._note_fresh_gone(current, renewal)
 
@@ -159,7 +160,7 @@ class Recoveries:
         if renewal.is_leaving:
             return  # it sleeps already; redundancy is repaired as ever
         if current.point or current.place or renewal.boots >= BOOTS_MAX:
-            current.skip_server(renewal, f"{renewal.fresh} ended")
+            current.skip_server(renewal, DOMAIN_ENDED.format(domain=renewal.fresh))
         else:
             renewal.fresh = ""
 

@@ -17,6 +17,7 @@ from replica_manager.core.cell.ended_domains import End
 from replica_manager.core.cell.entries import Ended, Paused, RebootWanted, Stopped
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.protocol.identifiers import DomainId, generation_of
+from replica_manager.protocol.reasons import BOOTED_AGAIN, IMAGE_UNWANTED
 from replica_manager.protocol.roles import DomainRecord, Role
 
 
@@ -111,7 +112,7 @@ def revive(cell: CellState, sequence: int) -> list[Effect]:
     revival.wanted_at, revival.paused = 0, {}
     effects: list[Effect] = []
     for record in revivable(cell):
-        effects.append(cell.table.change(record, Role.PASSIVE, "booted again", sequence))
+        effects.append(cell.table.change(record, Role.PASSIVE, BOOTED_AGAIN, sequence))
         if not record.suspicion and not _has_trusted_image(cell, record):
-            effects.append(cell.table.suspect(cell.domains[record.domain], "its image is not wanted any more"))
+            effects.append(cell.table.suspect(cell.domains[record.domain], IMAGE_UNWANTED))
     return effects

@@ -14,6 +14,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from replica_manager.protocol.reasons import (
+    WAITS_FOR_ACTIVE,
+    WAITS_FOR_FILLING,
+    WAITS_FOR_JOINING,
+    WAITS_FOR_PASSIVE,
+    WAITS_FOR_SERVER,
+)
 from replica_manager.protocol.roles import DomainRecord, Role
 
 FIRST_STATE_FORMAT = 1
@@ -221,16 +228,16 @@ def plan_roll_out(
         place = _misplaced(roll_out, server, own)
         if place is not None:
             if roll_out.needs_proof(server) and f_prime < 1:
-                return Waiting("a server is away, and no fault is tolerated")
+                return Waiting(WAITS_FOR_SERVER)
             objection = _lacking_sleeper(present, live_servers)
             return Waiting(objection) if objection else RollStep(server, place, roll_out.wanted(server))
         if roll_out.needs_proof(server):
-            return Waiting(f"server {server} has no active domain")
+            return Waiting(WAITS_FOR_ACTIVE.format(server=server))
         coming = _coming_on_another(roll_out, server, records)
         if coming and awaits_coming:
-            return Waiting(f"{coming}, which booted another image, is being filled")
+            return Waiting(WAITS_FOR_FILLING.format(domain=coming))
     if joining and awaits_coming:
-        return Waiting(f"{joining}, which booted another image, is to join the cell")
+        return Waiting(WAITS_FOR_JOINING.format(domain=joining))
     return Done()
 
 
@@ -251,4 +258,4 @@ def _lacking_sleeper(present: Sequence[DomainRecord], live_servers: Sequence[int
     """Repair goes first: what misbehaves is replaced by what sleeps."""
     sleeping = {one.server for one in present if one.is_clean_passive}
     lacking = sorted(set(live_servers) - sleeping)
-    return f"server {lacking[0]} has no clean passive domain" if lacking else ""
+    return WAITS_FOR_PASSIVE.format(server=lacking[0]) if lacking else ""

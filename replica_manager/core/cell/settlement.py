@@ -12,10 +12,7 @@ from dataclasses import dataclass
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import Effect, RequestDecided
 from replica_manager.core.cell.entries import Dissented, Settle, Void
-
-DISSENT = "its results differ from the agreed ones"
-"""The suspicion of a dissenter.  Part of the cell state, and so of the wire format."""
-VOIDED_AUTOMATICALLY = "this cell voids such a request by itself"
+from replica_manager.protocol.reasons import DISSENT
 
 
 @dataclass(slots=True)

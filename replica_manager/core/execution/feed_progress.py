@@ -8,6 +8,15 @@ from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.open_answers import OpenAnswers
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import (
+    CURSOR_INVALID,
+    CURSOR_TOO_HIGH,
+    EARLY_BATCH,
+    SYNC_OUT_OF_RANGE,
+    UNREQUESTED,
+    WRONG_ANSWER,
+    WRONG_BATCH,
+)
 from replica_manager.protocol.roles import Role
 
 
@@ -124,9 +133,9 @@ class FeedProgress:
         if delivered is not None:
             limit = self.points[0] if self.points else delivered + 1
             if cursor > limit:
-                raise FeedMisuse(f"claims cursor {cursor}, at most {limit} is possible")
+                raise FeedMisuse(CURSOR_TOO_HIGH.format(cursor=cursor, limit=limit))
         if cursor < 1:
-            raise FeedMisuse(f"claims cursor {cursor}")
+            raise FeedMisuse(CURSOR_INVALID.format(cursor=cursor))
         self.is_linked = True
         self._has_to_omit = not self._settings.has_updates
         self.power = Power.RUNNING
@@ -175,7 +184,9 @@ class FeedProgress:
             FeedMisuse: it was not asked, or not in this order.
         """
         if not self.executing or self.executing[0] != sequence:
-            raise FeedMisuse(f"answered {sequence}, asked {self.executing[0] if self.executing else 'nothing'}")
+            raise FeedMisuse(
+                WRONG_ANSWER.format(sequence=sequence, expected=self.executing[0] if self.executing else "nothing")
+            )
         self._answered_through = self.executing.popleft()
         self._bytes_in_flight -= self._executing_bytes.popleft()
         self._note_confirmed()
@@ -189,9 +200,9 @@ class FeedProgress:
             FeedMisuse: no such batch is outstanding, or requests handed before it are not answered.
         """
         if not self.applying_up_to or up_to != self.applying_up_to:
-            raise FeedMisuse(f"applied up to {up_to}, asked {self.applying_up_to or 'nothing'}")
+            raise FeedMisuse(WRONG_BATCH.format(sequence=up_to, expected=self.applying_up_to or "nothing"))
         if self.executing:
-            raise FeedMisuse(f"applied up to {up_to} before it answered {self.executing[0]}")
+            raise FeedMisuse(EARLY_BATCH.format(sequence=up_to, expected=self.executing[0]))
         self.applying_up_to = 0
         self._answered_through = up_to
         self._note_confirmed()
@@ -205,7 +216,7 @@ class FeedProgress:
         Raises:
             FeedMisuse: it was not asked to.
         """
-        raise FeedMisuse("sent Rewound without being asked")
+        raise FeedMisuse(UNREQUESTED.format(kind="Rewound"))
 
     def _note_confirmed(self) -> None:
         """Everything before the oldest answer that is outstanding is executed or applied."""
@@ -226,8 +237,9 @@ class FeedProgress:
             FeedMisuse: not asked, a cursor that the domain was never handed, or one below what it has answered.
         """
         if not self.is_syncing or not self._answered_through < cursor <= self.cursor:
-            limits = f"handed up to {self.cursor}, answered up to {self._answered_through}"
-            raise FeedMisuse(f"synced up to {cursor}, {limits}")
+            raise FeedMisuse(
+                SYNC_OUT_OF_RANGE.format(cursor=cursor, limit=self.cursor, sequence=self._answered_through)
+            )
         self.is_syncing = False
         self.is_state_durable = self.is_filled
         self.synced_cursor = max(self.synced_cursor, cursor)

@@ -8,6 +8,7 @@ Source: design "Fault model and promises", 3 (containment).
 
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.protocol.large_values import LARGE_BYTES
+from replica_manager.protocol.reasons import ANSWERS_TOO_LARGE
 
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
 """With so many bytes open, the domain is handed no further request until others have voted."""
@@ -47,7 +48,7 @@ class OpenAnswers:
         self.byte_count += byte_count
         self._spooled_bytes += byte_count if byte_count > LARGE_BYTES else 0
         if self.byte_count - self._spooled_bytes > ANSWER_BYTES_LIMIT or self._spooled_bytes > SPOOLED_BYTES_LIMIT:
-            raise FeedMisuse(f"its answers to open requests occupy {self.byte_count} bytes")
+            raise FeedMisuse(ANSWERS_TOO_LARGE.format(count=self.byte_count))
 
     def settle(self, sequence: int) -> None:
         """The number is decided; repeated, or for another domain's number, this changes nothing."""

@@ -19,6 +19,7 @@ from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import WRONG_REWIND, WRONG_SYNC
 from replica_manager.protocol.roles import Role
 
 TENTATIVE_MAX = 4
@@ -66,14 +67,16 @@ class TentativeFeed(Feed):
     def on_rewound(self, cursor: int) -> None:
         """See `Feed`."""
         if not self._is_rewind_sent or cursor != self.rewinding_to or self.executing:
-            raise FeedMisuse(f"rewound to {cursor} out of turn")
+            raise FeedMisuse(WRONG_REWIND.format(cursor=cursor))
         self.rewinding_to, self._is_rewind_sent = 0, False
         self._note_confirmed()
 
     def on_synced(self, cursor: int) -> None:
         """See `Feed`; the domain must have synced exactly what it was asked to."""
         if not self.is_syncing or cursor != self._syncing_before:
-            raise FeedMisuse(f"synced up to {cursor}, asked {self._syncing_before if self.is_syncing else 'nothing'}")
+            raise FeedMisuse(
+                WRONG_SYNC.format(cursor=cursor, expected=self._syncing_before if self.is_syncing else "nothing")
+            )
         self.is_syncing = False
         self.is_state_durable = self.is_filled
         self.synced_cursor = max(self.synced_cursor, cursor)

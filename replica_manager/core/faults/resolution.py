@@ -8,13 +8,14 @@ from collections.abc import Mapping
 from replica_manager.core.cell.effects import RequestHeld, RequestKilled, RequestResolved
 from replica_manager.core.cell.entries import Consent, SkipConsent, Stopped, encode_entry
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.cell.transitions.faults import FIRST_VERSION_OF_CONSENTS, NOT_OPEN
+from replica_manager.core.cell.transitions.faults import FIRST_VERSION_OF_CONSENTS
 from replica_manager.core.execution.feed import Feed, Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.voting.vote_count import Exceeded
 from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.reasons import NOT_OPEN
 
 
 def held_data(requests: RequestLog, sequence: int) -> dict[str, int]:

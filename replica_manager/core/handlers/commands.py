@@ -11,6 +11,7 @@ from replica_manager.core.cell.state import is_reviving
 from replica_manager.core.cell.state_points import CHECKPOINT
 from replica_manager.core.components import Components
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import DISK_DELETED
 
 
 class CommandHandler:
@@ -39,4 +40,4 @@ class CommandHandler:
         core = self._core
         core.deletion.on_deleted(domain)
         if domain in core.cell.revival.ended:
-            core.propose(Stopped(domain, "its disk is deleted", core.cell.sequence))
+            core.propose(Stopped(domain, DISK_DELETED, core.cell.sequence))

@@ -9,11 +9,17 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.revival import end_entry
 from replica_manager.core.components import Components
-from replica_manager.core.domain_answers import WRAPPER_FAILED
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Power, PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.reasons import (
+    BUFFER_EXCEEDED,
+    CURSOR_BEYOND_LOG,
+    DISK_BEHIND_LOG,
+    STATE_FORMAT_TOO_OLD,
+    WRAPPER_FAILED,
+)
 from replica_manager.protocol.roles import Role
 
 
@@ -41,8 +47,7 @@ class DomainHandler:
         feed.state_format = hello.state_format
         if 0 < hello.state_format < core.cell.roll_outs.state_format:
             # This is not misbehaviour: the domain began to boot while its image was still the right one.
-            format_text = f"format {hello.state_format} at most, those of this cell are in "
-            reason = f"gives states in {format_text}{core.cell.roll_outs.state_format}"
+            reason = STATE_FORMAT_TOO_OLD.format(number=hello.state_format, limit=core.cell.roll_outs.state_format)
             self.on_gone(domain, reason, now_ms, is_final=True)
             return
         core.emit("domain_ready", domain=domain, image=hello.image, service=hello.service, cursor=hello.cursor)
@@ -120,9 +125,9 @@ class DomainHandler:
         core = self._core
         for feed in list(core.feeds.values()):
             if core.restart.is_beyond_the_log(feed) and feed.power is not Power.GONE:
-                self.on_misuse(feed.domain, f"came back with cursor {feed.cursor}, beyond the end of the order", now_ms)
+                self.on_misuse(feed.domain, CURSOR_BEYOND_LOG.format(cursor=feed.cursor), now_ms)
         for domain in core.restart.lacking():
-            self.on_gone(domain, "its disk lacks numbers that the log here does not hold", now_ms, is_final=True)
+            self.on_gone(domain, DISK_BEHIND_LOG, now_ms, is_final=True)
 
     def maybe_retire_lagging(self, now_ms: int) -> None:
         """Retire a domain for which more updates or requests are buffered than the limits allow."""
@@ -133,4 +138,4 @@ class DomainHandler:
         if domain is not None and (core.settling is None or core.feeds[domain].confirmed >= core.cell.restarted_at):
             held = core.retention.held
             core.emit("limit_reached", limit="buffer", detail=f"{domain} holds up {held.entries} {held.kind}")
-            self.on_gone(domain, f"it takes no {held.kind}: {held.entries} wait for it", now_ms)
+            self.on_gone(domain, BUFFER_EXCEEDED.format(kind=held.kind, count=held.entries), now_ms)

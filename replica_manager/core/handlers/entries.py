@@ -55,6 +55,7 @@ from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.handlers.domains import DomainHandler
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.reasons import DONOR_ACTIVATED
 from replica_manager.protocol.roles import Role
 
 
@@ -234,7 +235,7 @@ class EntryHandler:
         core.emit("state_cancelled", domain=domain, point=point.point)
         self._domains.close_points(core.board.excuse(domain))
         if point.kind == RECOVERY:
-            core.propose(RecoveryAborted(point.token, f"{domain} steps in, and cannot give its state meanwhile"))
+            core.propose(RecoveryAborted(point.token, DONOR_ACTIVATED.format(domain=domain)))
 
     def _on_state_wanted(self, point: StatePoint, now_ms: int) -> None:
         core = self._core

@@ -13,13 +13,13 @@ from typing import Any
 
 from exec_wrapper.adapters.operator_requests import PREFIX
 from replica_manager.core.cell.entries import Dissented, encode_entry
-from replica_manager.core.cell.settlement import DISSENT
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.voting.split_votes import VOID, is_disputed, update_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchResult
+from replica_manager.protocol.reasons import DISSENT
 
 CASES = ("reply_dissent", "update_dissent", "reply_disputed", "void")
 REPORT_WAIT_MS = 500

@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from replica_manager.core.cell.transitions.rollout import UNPROVEN
 from replica_manager.core.execution.feed import Feed, Power
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.reasons import UNPROVEN
 from replica_manager.protocol.roles import DomainRecord, Role
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.history import KILLED_BY_REQUEST, History

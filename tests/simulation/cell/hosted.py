@@ -5,9 +5,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, SetPart, SetState, Sync, TakeState, ToWrapper
-from replica_manager.core.domain_answers import WRAPPER_FAILED
 from replica_manager.core.execution.feed import PowerAction
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import WRAPPER_FAILED
 from tests.simulation.cell.copy_checkers import check_copies_remain
 from tests.simulation.cell.history import KILLED_BY_REQUEST
 from tests.simulation.cell.images import check_alone, is_bad, newest_format

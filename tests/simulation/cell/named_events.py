@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from replica_manager.core.cell.settlement import DISSENT
+from replica_manager.protocol.reasons import DISSENT
 
 LEAST_SHARE = 0.01
 """Share of the seeds in which each of them must occur."""

@@ -17,7 +17,6 @@ from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END
 from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.cell.ended_domains import FIRST_VERSION_OF_REVIVAL
-from replica_manager.core.cell.settlement import DISSENT
 from replica_manager.core.cell.state import CellState, encode_joiners
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.manager import ManagerCore
@@ -25,6 +24,7 @@ from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position, StatusMessage
+from replica_manager.protocol.reasons import DISSENT
 from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.server.settings import lower_timestamp

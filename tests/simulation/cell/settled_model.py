@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from replica_manager.core.cell.effects import Effect, RequestAccepted, RequestDecided
 from replica_manager.core.cell.entries import Settle, Void
-from replica_manager.core.cell.settlement import DISSENT
 from replica_manager.core.voting.split_votes import VOID, is_disputed, split_digest, update_of
+from replica_manager.protocol.reasons import DISSENT
 from replica_manager.protocol.requests import Outcome
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.history import History, Operation

@@ -5,9 +5,9 @@ They cannot be fixed: servers of different releases must come to the same cell s
 
 from typing import TYPE_CHECKING
 
-from replica_manager.core.cell.transitions.rollout import UNPROVEN
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.reasons import UNPROVEN
 from replica_manager.protocol.roles import Role
 
 if TYPE_CHECKING:

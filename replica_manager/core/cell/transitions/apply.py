@@ -64,7 +64,6 @@ from replica_manager.core.cell.entries import (
     decode_entry,
 )
 from replica_manager.core.cell.revival import apply_reboot, release_ended
-from replica_manager.core.cell.settlement import VOIDED_AUTOMATICALLY
 from replica_manager.core.cell.state import CellState, MemberRecord, is_reviving, release_point
 from replica_manager.core.cell.transitions.faults import (
     abort_skips,
@@ -102,6 +101,7 @@ from replica_manager.core.cell.transitions.state_points import (
 )
 from replica_manager.core.cell.transitions.version import apply_raised
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.reasons import VOIDED_AUTOMATICALLY
 from replica_manager.protocol.requests import Outcome
 
 _SEQUENCE = struct.Struct(">Q")

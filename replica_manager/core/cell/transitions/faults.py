@@ -34,11 +34,19 @@ from replica_manager.core.cell.revival import note_ended
 from replica_manager.core.cell.state import CellState, is_reviving, release_point
 from replica_manager.core.cell.transitions.restart import conclude_restart
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import (
+    DEMOTED,
+    EXECUTED_SKIPPED,
+    NOT_OPEN,
+    OFFERED,
+    PROMOTED,
+    PROVEN_FAULTY,
+    VOTE_TIMED_OUT,
+)
 from replica_manager.protocol.roles import Role
 
 FIRST_VERSION_OF_CONSENTS = 2
 """Of the protocol, with `SkipConsent`, and with deaths of one cause that count once."""
-NOT_OPEN = "it is not open"
 
 
 def apply_stopped(cell: CellState, sequence: int, entry: Stopped) -> tuple[Effect, ...]:
@@ -71,7 +79,7 @@ def apply_proven_faulty(cell: CellState, sequence: int, entry: Convicted) -> tup
     record = cell.domains.get(DomainId(entry.domain))
     if record is None or not record.is_counted:
         return ()
-    effects: list[Effect] = [cell.table.mark_proven_faulty(record, f"convicted: {entry.reason}", sequence)]
+    effects: list[Effect] = [cell.table.mark_proven_faulty(record, PROVEN_FAULTY.format(reason=entry.reason), sequence)]
     effects += release_point(cell, record.domain)
     if cell.restarting is not None:
         cell.restarting.note_gone(record.domain)
@@ -95,7 +103,7 @@ def apply_stalled(cell: CellState, sequence: int, entry: Stalled) -> tuple[Effec
     for record in cell.domains_in(Role.ACTIVE):
         is_silent = entry.is_late and record.domain not in entry.contributed and record.since <= entry.seen
         if is_silent and not record.suspicion:
-            effects.append(cell.table.suspect(record, f"no vote on {entry.sequence} in time"))
+            effects.append(cell.table.suspect(record, VOTE_TIMED_OUT.format(sequence=entry.sequence)))
     opened = cell.rounds.open(entry.sequence, entry.count, sequence)
     effects.append(RoundOpened(opened.number, opened.count, entry.sequence, tuple(entry.contributed)))
     return tuple(effects)
@@ -108,7 +116,7 @@ def apply_offer(cell: CellState, sequence: int, offer: Offer) -> tuple[Effect, .
         return ()
     if not cell.rounds.maybe_accept(offer.round_number, sequence):
         return ()
-    return (cell.table.change(record, Role.ACTIVE, f"offered in round {offer.round_number}", sequence),)
+    return (cell.table.change(record, Role.ACTIVE, OFFERED.format(number=offer.round_number), sequence),)
 
 
 def apply_promote(cell: CellState, sequence: int, entry: Promote) -> tuple[Effect, ...]:
@@ -116,7 +124,7 @@ def apply_promote(cell: CellState, sequence: int, entry: Promote) -> tuple[Effec
     record = cell.table.present(entry.domain)
     if record is None or record.role is not Role.PASSIVE or cell.is_overtaken(entry.seen):
         return ()
-    return (cell.table.change(record, Role.ACTIVE, "promoted", sequence),)
+    return (cell.table.change(record, Role.ACTIVE, PROMOTED, sequence),)
 
 
 def apply_demote(cell: CellState, sequence: int, entry: Demote) -> tuple[Effect, ...]:
@@ -124,7 +132,7 @@ def apply_demote(cell: CellState, sequence: int, entry: Demote) -> tuple[Effect,
     record = cell.table.present(entry.domain)
     if record is None or record.role is not Role.ACTIVE or not cell.can_demote(entry.seen):
         return ()
-    return (cell.table.change(record, Role.PASSIVE, "demoted", sequence),)
+    return (cell.table.change(record, Role.PASSIVE, DEMOTED, sequence),)
 
 
 def apply_resolve(
@@ -207,7 +215,7 @@ def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
             cell.revival.note_skip(number)
         for record in filter(None, map(cell.domains.get, domains)):
             # Its votes on what came later, and its state, may show the number, though it did nothing wrong.
-            effects += cell.table.set_aside(record, f"it was handed request {number}, which was skipped", sequence)
+            effects += cell.table.set_aside(record, EXECUTED_SKIPPED.format(sequence=number), sequence)
             effects += release_point(cell, record.domain)
         effects.append(RequestResolved(number, "skip", token, objection, domains))
     return tuple(effects)

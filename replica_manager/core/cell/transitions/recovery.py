@@ -23,6 +23,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.rollout import judge, may_recover, maybe_end, note_step_ended, plan_of
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.reasons import NEXT_GENERATION, SWITCHED, SWITCHED_TO_IMAGE
 from replica_manager.protocol.roles import DomainRecord, Role
 
 
@@ -61,7 +62,7 @@ def apply_booted(cell: CellState, sequence: int, entry: NextBooted) -> tuple[Eff
         return ()
     renewal.fresh = entry.domain
     renewal.boots += 1
-    reason = f"next generation, recovery {current.number}"
+    reason = NEXT_GENERATION.format(number=current.number)
     return tuple(cell.table.begin([entry.domain], reason, sequence, entry.image, entry.state_format))
 
 
@@ -132,7 +133,7 @@ def apply_switch(cell: CellState, sequence: int, entry: Switch) -> tuple[Effect,
     if current.place is not None:
         return _take_place(cell, sequence, current.place, renewal, record, active)
     renewal.switched_at = sequence
-    reason = f"recovery {current.number}"
+    reason = SWITCHED.format(number=current.number)
     effects: list[Effect] = [cell.table.change(record, Role.PASSIVE, reason, sequence)]
     if sleepers and active:
         effects.append(cell.table.change(sleepers[0], Role.ACTIVE, reason, sequence))
@@ -160,7 +161,9 @@ def _take_place(
     current, roll_out = cell.recoveries.current, cell.roll_outs.current
     assert current is not None, "a step has a recovery"
     renewal.switched_at = sequence
-    effects = (cell.table.change(fresh, place, f"recovery {current.number}: {fresh.image}", sequence),)
+    effects = (
+        cell.table.change(fresh, place, SWITCHED_TO_IMAGE.format(number=current.number, image=fresh.image), sequence),
+    )
     former = [one for one in active if one.image != current.image] if place is Role.ACTIVE else []
     if former:
         renewal.old, renewal.successor = former[0].domain, fresh.domain

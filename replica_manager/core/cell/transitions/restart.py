@@ -11,6 +11,14 @@ from replica_manager.core.cell.entries import RestartBegun, Restarted
 from replica_manager.core.cell.restarting import Restarting
 from replica_manager.core.cell.revival import release_ended, revive
 from replica_manager.core.cell.state import CellState, is_reviving, release_point
+from replica_manager.protocol.reasons import (
+    AHEAD_OF_HELD_REQUEST,
+    BACK_AFTER_RESTART,
+    CELL_STOPPED,
+    CURSOR_BEYOND_LOG,
+    EXECUTED_SKIPPED,
+    RESTARTED_BEFORE_FILLED,
+)
 from replica_manager.protocol.roles import DomainRecord, Role
 
 FIRST_VERSION_IN_DOUBT = 2
@@ -42,9 +50,9 @@ def _objection(cell: CellState, sequence: int, record: DomainRecord, cursor: int
     if cursor > sequence and cell.version >= FIRST_VERSION_IN_DOUBT:
         # What it says that it has done was ordered before it said so, and that before this entry.  Nobody would
         # vote on what is yet to come if such a word counted.
-        return f"came back with cursor {cursor}, beyond the end of the order"
+        return CURSOR_BEYOND_LOG.format(cursor=cursor)
     skipped = cell.revival.ended.get(record.domain, End(0)).skipped
-    return f"it was handed request {skipped}, which was skipped" if 0 < skipped < cursor else ""
+    return EXECUTED_SKIPPED.format(sequence=skipped) if 0 < skipped < cursor else ""
 
 
 def _begin_restart(cell: CellState, sequence: int, token: int) -> tuple[Effect, ...]:
@@ -57,11 +65,11 @@ def _begin_restart(cell: CellState, sequence: int, token: int) -> tuple[Effect, 
     cell.poison.abort_skipping()  # votes that are lost decide nothing about it any more
     effects: list[Effect] = []
     for record in cell.domains_in(Role.STARTING):
-        effects.append(cell.table.change(record, Role.RETIRED, "the cell stopped before it was filled", sequence))
+        effects.append(cell.table.change(record, Role.RETIRED, RESTARTED_BEFORE_FILLED, sequence))
     if cell.state_point is not None:
         effects.append(StateEnded(cell.state_point.point))
         cell.state_point = None
-    cell.recoveries.interrupt("the cell stopped")
+    cell.recoveries.interrupt(CELL_STOPPED)
     cell.rounds.current = None
     if is_reviving(cell):
         effects += revive(cell, sequence)
@@ -103,7 +111,7 @@ def _retire_ahead(cell: CellState, sequence: int, current: Restarting) -> list[E
         return []
     for domain in ahead:
         current.note_gone(domain)
-    reason = "it was handed a request that is held, and too few others have executed it"
+    reason = AHEAD_OF_HELD_REQUEST
     return [cell.table.change(cell.domains[domain], Role.RETIRED, reason, sequence) for domain in ahead]
 
 
@@ -118,7 +126,7 @@ def conclude_restart(cell: CellState, sequence: int) -> list[Effect]:
     cell.restarting = None
     effects = _retire_ahead(cell, sequence, current)
     for record in _active_after_restart(cell, [cell.domains[domain] for domain, _ in current.cursors]):
-        effects.append(cell.table.change(record, Role.ACTIVE, "back after a restart", sequence))
+        effects.append(cell.table.change(record, Role.ACTIVE, BACK_AFTER_RESTART, sequence))
     # What was stable on every server is in nobody's memory but the client's any more: peers would never be given its
     # value.  What is on every disk may be below where a server's log begins.  Neither is voted on again.
     agreed = max(cell.stable_all, cell.durable_all)

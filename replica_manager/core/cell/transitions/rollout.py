@@ -29,9 +29,23 @@ from replica_manager.core.cell.rollouts import (
 from replica_manager.core.cell.state import CellState, is_reviving, release_point
 from replica_manager.core.cell.transitions.restart import conclude_restart
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.reasons import (
+    CELL_RESTARTING,
+    DOMAIN_CHANGED_ROLE,
+    DOMAIN_PROVEN_FAULTY,
+    DOMAIN_SUSPECTED,
+    IMAGE_ALREADY_RUNS,
+    IMAGE_UNKNOWN,
+    LEFT_THE_CELL,
+    NO_FAULT_TOLERATED,
+    NO_PASSIVE_REPLICAS,
+    PROVEN_FAULTY_PREFIX,
+    ROLL_OUT_HALTED,
+    ROLL_OUT_IN_PROGRESS,
+    SERVER_ABSENT,
+    UNPROVEN,
+)
 from replica_manager.protocol.roles import Role
-
-UNPROVEN = "its image has proven nothing, and no fault is tolerated"
 
 
 def plan_of(cell: CellState, roll_out: RollOut) -> RollPlan:
@@ -59,7 +73,7 @@ def apply_roll_out(cell: CellState, sequence: int, entry: RollOutBegun) -> tuple
     objection = _objection(cell, wanted)
     targets = {server: image for server, image in wanted.items() if image != roll_outs.settled.get(server)}
     if not objection and not targets:
-        objection = "every one of these servers runs that image already"
+        objection = IMAGE_ALREADY_RUNS
     if objection:
         return (RollOutRefused(entry.token, objection),)
     begun = roll_outs.begin(entry.token, targets, sequence)
@@ -69,16 +83,16 @@ def apply_roll_out(cell: CellState, sequence: int, entry: RollOutBegun) -> tuple
 def _objection(cell: CellState, wanted: dict[int, str]) -> str:
     current = cell.roll_outs.current
     if not cell.mode.has_passive_replicas and cell.version > 1:
-        return "without passive domains nobody would step in for a new image that is wrong"
+        return NO_PASSIVE_REPLICAS
     if current is not None:
-        return f"roll-out {current.number} is under way"
+        return ROLL_OUT_IN_PROGRESS.format(number=current.number)
     if cell.restarting is not None:
-        return "the cell restarts"
+        return CELL_RESTARTING
     away = [server for server in sorted(wanted) if not cell.is_live(server)]
     if away:
-        return f"server {away[0]} is not in the cell"
+        return SERVER_ABSENT.format(server=away[0])
     unknown = [server for server in sorted(wanted) if server not in cell.roll_outs.settled]
-    return f"server {unknown[0]} has not told which image its domains run" if unknown else ""
+    return IMAGE_UNKNOWN.format(server=unknown[0]) if unknown else ""
 
 
 def apply_proof(cell: CellState, entry: ProveImage) -> tuple[Effect, ...]:
@@ -111,7 +125,7 @@ def judge(cell: CellState, sequence: int, effects: tuple[Effect, ...]) -> tuple[
         return ()
     if cell.f_prime < 1 and _is_unproven(cell, current):
         alone = _take_out(cell, sequence, current.proving)
-        return (*alone, *_halt(cell, sequence, "a server left, and no fault is tolerated"))
+        return (*alone, *_halt(cell, sequence, NO_FAULT_TOLERATED))
     for effect in effects:
         reason = _accusation(cell, current, effect)
         if reason:
@@ -148,12 +162,18 @@ def _take_out(cell: CellState, sequence: int, domain: str) -> tuple[Effect, ...]
 def _accusation(cell: CellState, current: RollOut, effect: Effect) -> str:
     match effect:
         case DomainSuspected(domain=domain, reason=reason) if domain == current.proving:
-            return f"{domain} is suspected: {reason}"
+            return DOMAIN_SUSPECTED.format(domain=domain, reason=reason)
         case RoleChanged(domain=domain, role=role, reason=reason) if domain == current.proving:
-            return "" if role is Role.ACTIVE else f"{domain} became {role.value}: {reason}"
-        case RoleChanged(domain=domain, role=Role.RETIRED, reason=reason) if reason.startswith("convicted"):
+            return (
+                "" if role is Role.ACTIVE else DOMAIN_CHANGED_ROLE.format(domain=domain, role=role.value, reason=reason)
+            )
+        case RoleChanged(domain=domain, role=Role.RETIRED, reason=reason) if reason.startswith(PROVEN_FAULTY_PREFIX):
             record = cell.domains[domain]
-            return f"{domain} was {reason}" if record.image == current.targets.get(record.server) else ""
+            return (
+                DOMAIN_PROVEN_FAULTY.format(domain=domain, reason=reason)
+                if record.image == current.targets.get(record.server)
+                else ""
+            )
         case _:
             return ""
 
@@ -176,7 +196,7 @@ def _give_up_step(cell: CellState, sequence: int, reason: str) -> tuple[Effect, 
         recovery.skip_server(renewal, reason)
         record = cell.table.present(renewal.fresh)
         if record is not None:
-            effects.append(cell.table.change(record, Role.RETIRED, f"roll-out halted: {reason}", sequence))
+            effects.append(cell.table.change(record, Role.RETIRED, ROLL_OUT_HALTED.format(reason=reason), sequence))
             effects += release_point(cell, record.domain)
     return tuple(effects)
 
@@ -201,7 +221,7 @@ def note_left(cell: CellState, server: int) -> None:
     current = cell.roll_outs.current
     if current is None or current.halted:
         return
-    current.leave_out(server, "it left the cell")
+    current.leave_out(server, LEFT_THE_CELL)
     if current.proving and int(server_of(DomainId(current.proving))) == server:
         current.proving = ""
 

@@ -17,6 +17,7 @@ from replica_manager.core.cell.state import CellState, release_point
 from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, RECOVERY, REPAIR, StatePoint, choose_donors
 from replica_manager.core.cell.transitions.recovery import apply_recovery_point, note_filled
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.reasons import REPAIRED, TO_BE_FILLED
 from replica_manager.protocol.roles import Role
 
 
@@ -99,7 +100,7 @@ def apply_repair(cell: CellState, sequence: int, entry: RepairPoint) -> tuple[Ef
     effects: list[Effect] = [] if former is None else [StateEnded(former.point)]
     if former is not None and former.is_preemptible:
         effects.append(StateRefused(former.token, sequence))
-    effects += cell.table.begin(entry.domains, "to be filled", sequence, entry.image, entry.state_format)
+    effects += cell.table.begin(entry.domains, TO_BE_FILLED, sequence, entry.image, entry.state_format)
     active, passive = cell.domains_in(Role.ACTIVE), cell.domains_in(Role.PASSIVE)
     donors = choose_donors(active, passive, cell.threshold, host, entry.attempt)
     names = tuple(map(DomainId, entry.domains))
@@ -118,5 +119,5 @@ def apply_ready(cell: CellState, sequence: int, entry: DomainReady) -> tuple[Eff
         return (*filled, *release_point(cell, record.domain))
     if not cell.is_live(record.server):
         return (DomainFilled(record.domain), *release_point(cell, record.domain))
-    ready = cell.table.change(record, Role.PASSIVE, "repaired", sequence)
+    ready = cell.table.change(record, Role.PASSIVE, REPAIRED, sequence)
     return (ready, *release_point(cell, record.domain))

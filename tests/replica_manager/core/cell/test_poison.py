@@ -1,6 +1,7 @@
 """Requests that kill who executes them.  Source: design "More rounds, and more than f faults"; `L13`."""
 
-from replica_manager.core.cell.poison import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN, Death, Poison
+from replica_manager.core.cell.poison import Death, Poison
+from replica_manager.protocol.reasons import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN
 
 
 def held_after(deaths: int, f_prime: int) -> Poison:

@@ -8,11 +8,12 @@ from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import RequestDecided
 from replica_manager.core.cell.entries import Dissented, Settle, Void
-from replica_manager.core.cell.settlement import DISSENT, Settlement
+from replica_manager.core.cell.settlement import Settlement
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.voting.disputes import describe_difference, first_difference, request_line
 from replica_manager.core.voting.split_votes import DISPUTED_REPLY, VOID, judge_split_votes, split_digest, update_of
 from replica_manager.core.voting.vote_count import Diverged, Exceeded, Pending, Stable
+from replica_manager.protocol.reasons import DISSENT
 
 A, B, C = (split_digest(reply, b"same") for reply in (b"a", b"b", b"c"))
 X, Y, Z = (split_digest(b"same", update) for update in (b"x", b"y", b"z"))

@@ -32,10 +32,10 @@ from replica_manager.core.cell.entries import (
     Suspected,
     encode_entry,
 )
-from replica_manager.core.cell.poison import IS_STABLE
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import IS_STABLE
 from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
