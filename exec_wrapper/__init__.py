@@ -1,16 +1,19 @@
-"""The execution wrapper: the program in a domain between the replica manager and the service.
+"""The execution wrapper: the process inside a domain that connects the service to the replica manager.
 
-In:     feed frames (`Execute`, `ApplyUpdates`, `TakeState`, …) from the replica manager over one link.
-Out:    `Executed`, `Applied`, `StatePart`, … frames.
-Owns:   the wire layout of the internal channel, the session of one connection, the links.
-Never:  imports anything but the standard library; needs a Python newer than 3.9; interprets a payload.
-Source: SPARE §4.3.1, §4.8; design "Wrapper protocol".
+In:     frames from the replica manager (`Execute`, `ApplyUpdates`, `TakeState`, …), over one link.
+Out:    the response frames (`Executed`, `Applied`, `StatePart`, …).
+Owns:   the wire format (`protocol`), the session, the links, the `ServiceAdapter` interface with its contract checks,
+        the generic HTTP adapter (`adapters`) and the example services (`examples`).
+Never:  interprets a payload outside an adapter, or needs more than Python 3.9 and its standard library. The database
+        stores in `adapters` are the exception: they import the image's database drivers.
+Source: SPARE §4.3.1, §4.8; docs/reference/wrapper-protocol.md.
 """
 
 import sys
 
 from exec_wrapper.protocol import encoding, framing, layout, wire
 
-# Release 0.1.0 had these modules at the top of the package. A guest has no other package, so no import hook either.
+# Release 0.1.0 had these modules at the top level of the package, so keep those import paths working. The import hook
+# that the other packages use is not installed in guests.
 for _module in (encoding, framing, layout, wire):
     sys.modules[_module.__name__.replace(".protocol.", ".")] = _module

@@ -1,9 +1,9 @@
-"""Checks that every service adapter has to pass; an operator runs them over their own.
+"""Checks that every service adapter must pass. Run them against your own adapter.
 
-`check_adapter(make_adapter, requests)` runs them all; each can be run alone.  They need no cell and no virtual machine.
-A cell notices most of what they find too, but late, and as a domain that seems faulty.
+`check_adapter(make_adapter, requests)` runs all checks; each can also be called separately. They need no cell and no
+virtual machine. A running cell detects most of the same bugs, but later, and reports them as a faulty domain.
 
-Source: design "Service adapter"; `docs/write-an-adapter.md` shows the use.
+See docs/write-an-adapter.md for an example.
 """
 
 import hashlib
@@ -13,18 +13,18 @@ from typing import Callable, List, NamedTuple, Optional, Sequence
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, ServiceAdapter
 
 MakeAdapter = Callable[[], ServiceAdapter]
-"""Returns an adapter of an empty service, with cursor 1, independent of all others that it returned."""
+"""Returns a new adapter with an empty state and cursor 1. It must share no state with earlier adapters."""
 Reopen = Callable[[ServiceAdapter], ServiceAdapter]
-"""Ends the service like a crash, starts it again over the same storage, and returns its new adapter."""
+"""Stops the service as a crash would, restarts it on the same storage, and returns the new adapter."""
 
 PART_BYTES_MAX = 4096
-"""Small, so that states of a few entries already have several parts."""
+"""Deliberately small, so that even a state with few entries is split into several parts."""
 _FIRST_TIMESTAMP_US = 1_700_000_000_000_000
 _HOSTILE_REQUESTS = 200
 
 
 class ContractViolation(AssertionError):
-    """Raised when an adapter breaks a rule; the message names rule, request and values.  The adapter's fault."""
+    """Raised when an adapter violates its contract. The message names the rule, the request and the values."""
 
 
 class _Executed(NamedTuple):
@@ -35,17 +35,17 @@ class _Executed(NamedTuple):
 
 
 def check_adapter(make_adapter: MakeAdapter, requests: Sequence[bytes], reopen: Optional[Reopen] = None) -> None:
-    """Run every check.
+    """Run all checks against an adapter.
 
     Args:
-        make_adapter: makes one adapter after another; adapters with a `close` method are closed after use.
-        requests: what clients may send: reads and writes, valid and refused.
-        reopen: for services that keep their state on disk.
+        make_adapter: called several times. An adapter that has a `close` method is closed after use.
+        requests: sample client requests. Include reads and writes, and requests that the service refuses.
+        reopen: for services that keep their state on disk; enables the durability check.
 
     Raises:
-        ContractViolation: a rule is broken.
+        ContractViolation: a check failed.
     """
-    _require(len(requests) > 0, "there are no requests to check with")
+    _require(len(requests) > 0, "there are no requests to check with; pass at least one")
     check_determinism(make_adapter, requests)
     check_updates(make_adapter, requests)
     check_state(make_adapter, requests)
@@ -59,18 +59,18 @@ def check_adapter(make_adapter: MakeAdapter, requests: Sequence[bytes], reopen: 
 
 
 def check_determinism(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
-    """Two services that execute the same requests give the same replies, updates and states, byte by byte."""
+    """Check that two instances executing the same requests produce byte-identical replies, updates and states."""
     first, second = make_adapter(), make_adapter()
     for request, (context, outcome) in zip(requests, execute_all(first, requests)):  # noqa: B905 - needs 3.10
         other = second.execute(request, context)
         _require(outcome.reply == other.reply, "replies to %r differ: %r, %r", request, outcome.reply, other.reply)
         _require(outcome.update == other.update, "updates of %r differ: %r, %r", request, outcome.update, other.update)
-    _require_equal_states(first, second, "two services that executed the same")
+    _require_equal_states(first, second, "two instances that executed the same requests")
     _close(first, second)
 
 
 def check_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
-    """Applying updates, one by one or in batches, leads to the same state as executing."""
+    """Check that applying updates, singly or in batches, produces the same state as executing the requests."""
     for batch_size in (1, 3, len(requests)):
         executing, applying = make_adapter(), make_adapter()
         executed = execute_all(executing, requests)
@@ -80,32 +80,36 @@ def check_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
             up_to = batch[-1].context.sequence
             applying.apply_updates(updates, up_to)
             _require_cursor(applying, up_to + 1, "apply_updates")
-        _require_equal_states(executing, applying, "executing, and applying batches of %d" % batch_size)
+        _require_equal_states(
+            executing, applying, "executing requests versus applying their updates in batches of %d" % batch_size
+        )
         _close(executing, applying)
 
 
 def check_state(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
-    """A state given and set is the same state, also to the requests after it; its parts keep to their limit."""
+    """Check that a snapshot's parts respect the size limit, and that a copy loaded from them behaves identically."""
     giving, taking = make_adapter(), make_adapter()
     middle = (len(requests) + 1) // 2
-    execute_all(taking, requests[middle:])  # something that has to disappear
+    execute_all(taking, requests[middle:])  # Existing content, which `set_state` must discard.
     execute_all(giving, requests[:middle])
     parts = state_parts(giving)
     for index, part in enumerate(parts):
-        _require(len(part) <= PART_BYTES_MAX, "part %d has %d bytes, allowed are %d", index, len(part), PART_BYTES_MAX)
+        _require(
+            len(part) <= PART_BYTES_MAX, "state part %d has %d bytes; the limit is %d", index, len(part), PART_BYTES_MAX
+        )
     taking.set_state(giving.cursor(), giving.state_format, iter(parts))
     _require_cursor(taking, giving.cursor(), "set_state")
-    _require(state_parts(taking) == parts, "a state that was set and given again differs")
+    _require(state_parts(taking) == parts, "take_state returned a different state than set_state loaded")
     for request in requests[middle:]:
         context = make_context(giving.cursor())
         given, taken = giving.execute(request, context), taking.execute(request, context)
-        _require(given == taken, "after set_state %r leads to %r instead of %r", request, taken, given)
-    _require_equal_states(giving, taking, "a service and its copy, after more requests")
+        _require(given == taken, "after set_state, request %r returned %r instead of %r", request, taken, given)
+    _require_equal_states(giving, taking, "an instance and its copy, after further requests")
     _close(giving, taking)
 
 
 def check_empty_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
-    """A request with an empty update leaves the state as it was."""
+    """Check that a request with an empty update does not change the state."""
     adapter = make_adapter()
     before = state_parts(adapter)
     for request in requests:
@@ -117,12 +121,16 @@ def check_empty_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) ->
 
 
 def check_omitted_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
-    """Where nobody wants updates, replies and state are the same."""
+    """Check that replies and state do not depend on `RequestContext.wants_update`."""
     with_updates, without = make_adapter(), make_adapter()
     for request, (context, outcome) in zip(requests, execute_all(with_updates, requests)):  # noqa: B905 - needs 3.10
         reply, _ = without.execute(request, context._replace(wants_update=False))
         _require(
-            reply == outcome.reply, "without an update the reply to %r is %r, not %r", request, reply, outcome.reply
+            reply == outcome.reply,
+            "with wants_update=False the reply to %r is %r, not %r",
+            request,
+            reply,
+            outcome.reply,
         )
         _require_cursor(without, context.sequence + 1, "execute without an update")
     _require_equal_states(with_updates, without, "executing with and without updates")
@@ -130,7 +138,7 @@ def check_omitted_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) 
 
 
 def check_snapshot(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
-    """A concurrent snapshot stays as it was when it was taken; one that is given up does no harm."""
+    """Check that a concurrent snapshot ignores later requests, and that aborting a snapshot is harmless."""
     adapter = make_adapter()
     middle = (len(requests) + 1) // 2
     execute_all(adapter, requests[:middle])
@@ -143,17 +151,20 @@ def check_snapshot(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None
     if adapter.snapshot == "concurrent":
         snapshot = adapter.take_state(adapter.cursor(), adapter.state_format, PART_BYTES_MAX)
         execute_all(adapter, requests[middle:])
-        _require(list(snapshot) == expected, "a snapshot shows requests that came after it")
+        _require(
+            list(snapshot) == expected,
+            "a snapshot includes the effects of requests that were executed after it was taken",
+        )
     _close(adapter)
 
 
 def check_cursor(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
-    """The cursor begins at 1, follows each call, and passes numbers without effect."""
+    """Check that the cursor starts at 1, advances with each call, and skips sequence numbers that have no effect."""
     adapter = make_adapter()
-    _require_cursor(adapter, 1, "the start")
+    _require_cursor(adapter, 1, "startup")
     adapter.apply_updates([], 2)
     _require_cursor(adapter, 3, "an empty batch")
-    for sequence in (3, 7):  # 4 to 6 have no effect
+    for sequence in (3, 7):  # Sequence numbers 4 to 6 have no effect on the service.
         adapter.execute(requests[0], make_context(sequence))
         _require_cursor(adapter, sequence + 1, "execute")
     adapter.apply_updates([], 11)
@@ -164,7 +175,7 @@ def check_cursor(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
 
 
 def check_hostile_requests(make_adapter: MakeAdapter, requests: Sequence[bytes], seed: int = 1) -> None:
-    """Damaged requests get the same reply everywhere and break nothing.  Clients may send anything."""
+    """Check that malformed requests raise no exception and have the same outcome on every instance."""
     source = random.Random(seed)
     first, second = make_adapter(), make_adapter()
     for _ in range(_HOSTILE_REQUESTS):
@@ -172,12 +183,12 @@ def check_hostile_requests(make_adapter: MakeAdapter, requests: Sequence[bytes],
         context = make_context(first.cursor())
         outcomes = [adapter.execute(request, context) for adapter in (first, second)]
         _require(outcomes[0] == outcomes[1], "outcomes of %r differ: %r", request, outcomes)
-    _require_equal_states(first, second, "two services that got the same damaged requests")
+    _require_equal_states(first, second, "two instances that received the same malformed requests")
     _close(first, second)
 
 
 def check_durability(make_adapter: MakeAdapter, requests: Sequence[bytes], reopen: Reopen) -> None:
-    """After a crash, state and cursor belong together; what was synced is still there."""
+    """Check that after a crash the state matches the cursor, and that nothing synced is lost."""
     adapter = make_adapter()
     middle = (len(requests) + 1) // 2
     execute_all(adapter, requests[:middle])
@@ -186,33 +197,48 @@ def check_durability(make_adapter: MakeAdapter, requests: Sequence[bytes], reope
     execute_all(adapter, requests[middle:])
     adapter = reopen(adapter)
     cursor = adapter.cursor()
-    _require(cursor >= durable_cursor, "the cursor fell from %d, which was synced, to %d", durable_cursor, cursor)
+    _require(
+        cursor >= durable_cursor,
+        "after a restart the cursor fell from the synced value %d to %d",
+        durable_cursor,
+        cursor,
+    )
     expected = make_adapter()
     execute_all(expected, requests[: cursor - 1])
-    _require_equal_states(adapter, expected, "a service after a crash, and one that executed up to its cursor")
+    _require_equal_states(
+        adapter, expected, "an instance after a crash, and one that executed the requests up to the same cursor"
+    )
     _close(adapter, expected)
 
 
 def check_upgrade(make_former: MakeAdapter, make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
-    """A version can take the place of the former one in a running cell.
+    """Check that a new version of a service can replace the previous one in a running cell.
 
-    Both give the same replies, updates, and states in the former format; each goes on from the other's updates, and the
-    new one from a former state.  `requests` are what the former version knows: what is new comes into use afterwards.
+    Both versions must produce the same replies, the same updates, and the same state in the previous format. The new
+    version must be able to apply the previous version's updates and to continue from its snapshot. Pass only `requests`
+    that the previous version supports: new features may be used only after the rollout.
 
     Raises:
-        ContractViolation: a rule is broken.
+        ContractViolation: a check failed.
     """
     former, adapter, filled, fed = make_former(), make_adapter(), make_adapter(), make_adapter()
     state_format, newest = former.state_format, adapter.state_format
-    rule = "state format %d cannot take the place of %d: numbers grow"
+    rule = "state format %d cannot replace format %d: format numbers must not decrease"
     _require(newest >= state_format, rule, newest, state_format)
     middle = (len(requests) + 1) // 2
     for number, request in enumerate(requests):
         if number == middle:
             parts = _parts_in(former, state_format)
-            _require(_parts_in(adapter, state_format) == parts, "states in the former format %d differ", state_format)
+            _require(
+                _parts_in(adapter, state_format) == parts,
+                "the two versions return different states in the previous format %d",
+                state_format,
+            )
             filled.set_state(former.cursor(), state_format, iter(parts))
-            _require(_parts_in(filled, state_format) == parts, "a former state that was set and given again differs")
+            _require(
+                _parts_in(filled, state_format) == parts,
+                "a state in the previous format changed when it was loaded and read back",
+            )
         context = make_context(former.cursor())
         was, now = former.execute(request, context), adapter.execute(request, context)
         _require(was.reply == now.reply, "replies to %r differ: %r, %r", request, was.reply, now.reply)
@@ -223,8 +249,12 @@ def check_upgrade(make_former: MakeAdapter, make_adapter: MakeAdapter, requests:
             fed.apply_updates([], context.sequence)
         if number >= middle:
             filled.execute(request, context)
-    _require_equal_states(adapter, filled, "one that went on from a former state")
-    _require_equal_states(adapter, fed, "one that applied former updates")
+    _require_equal_states(
+        adapter, filled, "the new version, and an instance of it that loaded a snapshot of the previous version"
+    )
+    _require_equal_states(
+        adapter, fed, "the new version, and an instance of it that applied updates of the previous version"
+    )
     _close(former, adapter, filled, fed)
 
 
@@ -233,7 +263,7 @@ def _parts_in(adapter: ServiceAdapter, state_format: int) -> List[bytes]:
 
 
 def execute_all(adapter: ServiceAdapter, requests: Sequence[bytes]) -> List[_Executed]:
-    """Execute requests from the cursor on; return contexts and outcomes."""
+    """Execute the requests, starting at the adapter's cursor; return their contexts and outcomes."""
     executed = []
     for request in requests:
         context = make_context(adapter.cursor())
@@ -243,7 +273,7 @@ def execute_all(adapter: ServiceAdapter, requests: Sequence[bytes]) -> List[_Exe
 
 
 def state_parts(adapter: ServiceAdapter) -> List[bytes]:
-    """Return the state of now."""
+    """Return the parts of a snapshot of the current state."""
     return list(adapter.take_state(adapter.cursor(), adapter.state_format, PART_BYTES_MAX))
 
 
@@ -277,7 +307,7 @@ def _require_cursor(adapter: ServiceAdapter, expected: int, after: str) -> None:
 
 def _require_equal_states(first: ServiceAdapter, second: ServiceAdapter, who: str) -> None:
     ours, theirs = state_parts(first), state_parts(second)
-    _require(len(ours) == len(theirs), "%s: states of %d and %d parts", who, len(ours), len(theirs))
+    _require(len(ours) == len(theirs), "%s: the states have %d and %d parts", who, len(ours), len(theirs))
     for index, (our_part, their_part) in enumerate(zip(ours, theirs)):  # noqa: B905 - needs 3.10
         _require(our_part == their_part, "%s: part %d of the states differs", who, index)
 

@@ -1,37 +1,37 @@
-"""Errors of the wrapper.  `wire.WireError` (bytes that are no frame) stands with the frames."""
+"""Errors of the wrapper. `WireError`, for malformed frames, is in `protocol.wire`."""
 
 
 class WrapperError(Exception):
-    """Root of this package's errors."""
+    """Base class of this package's errors."""
 
 
 class ProtocolError(WrapperError):
-    """Raised when a frame does not fit the state of the session, for instance leaves a gap: the manager's fault.
+    """Raised when the manager sends a frame that is invalid at this point, such as one that skips sequence numbers.
 
-    The wrapper answers `Failed` and ends the connection; the service is as it was.
+    The wrapper sends `Failed` and closes the connection. The service's state is unchanged.
     """
 
 
 class StateInterrupted(WrapperError):
-    """Raised when something else than the next part comes in the middle of `SetState`: the manager's fault.
+    """Raised when the connection ends during `SetState`, or the manager sends something other than the next part.
 
-    Unlike after a `ProtocolError` the wrapper ends, because half a state is none.
+    Unlike after a `ProtocolError`, the wrapper exits, because a partly loaded state is unusable.
     """
 
 
 class LinkClosed(WrapperError):
-    """Raised when the connection ends while more input is needed or output is left: an operating error.
+    """Raised when the connection closes while the wrapper still has to read or write. This is an operational error.
 
-    Inside `set_state` it ends the wrapper, because half a state is none.
+    During `set_state` it makes the wrapper exit, because a partly loaded state is unusable.
     """
 
 
 class AdapterError(WrapperError):
-    """Raised when an adapter breaks its contract, for instance with an oversized reply: the operator's adapter's fault.
+    """Raised when an adapter violates its contract, for example with an oversized update. This is a bug in the adapter.
 
-    The wrapper answers `Failed` and ends.
+    The wrapper sends `Failed` and exits.
     """
 
 
 class UsageError(WrapperError):
-    """Raised for a wrong command line: the caller's mistake.  The message is one sentence with the offending value."""
+    """Raised for an invalid command line. The message is one sentence that includes the offending value."""

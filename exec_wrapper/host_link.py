@@ -1,6 +1,6 @@
-"""The loop of a wrapper: reads what is there, lets the session work through it, sends the answers.
+"""The wrapper's main loop: read from the channel, run the session, and send the responses.
 
-One thread; a state with a concurrent snapshot is streamed by a second one, which shares the channel's writes.
+The loop is single-threaded. Only a concurrent snapshot is streamed by a second thread; a lock serializes the writes.
 """
 
 import logging
@@ -17,27 +17,30 @@ from exec_wrapper.session import Session
 from exec_wrapper.state_stream import PartReader, StateStream, ThreadStream
 
 COLLECT_S = 0.0002
-"""How long the answers to one read are collected before they leave in one write."""
+"""How long responses are batched before they are sent in one write."""
 SLOW_STEP_S = 0.001
 STEPS_ALONE = 1000
-"""After a step longer than `SLOW_STEP_S` the answers to that many steps leave one by one, so that none waits for a slow
-request behind it.  Which request will be slow cannot be known; that there are such requests can."""
+"""After a step that takes longer than `SLOW_STEP_S`, this many steps send their responses without batching.
+
+Otherwise a finished response could wait for a slow request behind it. The wrapper cannot predict which request will be
+slow, but one slow request shows that the workload has them.
+"""
 FAILURE_EXIT_CODE = 1
 
 _logger = logging.getLogger("exec_wrapper")
 
 
 class HostLink:
-    """Connects one adapter to its replica manager, over one connection after another."""
+    """Connects one adapter to its replica manager, and accepts a new connection whenever the last one ends."""
 
     def __init__(
         self, adapter: ServiceAdapter, link: Link, image: str, on_idle: Callable[[], None] = lambda: None
     ) -> None:
-        """Open nothing yet.
+        """Create the session. No connection is opened before `serve`.
 
         Args:
             image: the name of the image that this domain was booted from.
-            on_idle: called when the answers to all frames that were read have been sent.
+            on_idle: called once all frames read so far have been handled and their responses sent.
         """
         self._on_idle = on_idle
         self._link = link
@@ -54,7 +57,7 @@ class HostLink:
             self._channel = channel
             try:
                 self._serve_connection(channel)
-            except Exception as error:  # noqa: BLE001 - the supervisor of a wrapper: an adapter may raise anything
+            except Exception as error:  # noqa: BLE001 - top-level handler: an adapter may raise anything
                 self._report(error)
                 return FAILURE_EXIT_CODE
             if self._stream_failure is not None:
@@ -64,7 +67,7 @@ class HostLink:
             channel.close()
 
     def _serve_connection(self, channel: Channel) -> None:
-        """Return when the connection has ended or cannot go on; raise if the wrapper cannot."""
+        """Serve one connection. Return when it ends or must be dropped; raise if the wrapper must exit."""
         try:
             while self._stream_failure is None:
                 data = channel.read()
@@ -74,7 +77,7 @@ class HostLink:
                 self._handle_input()
                 self._on_idle()
         except ProtocolError as error:
-            _logger.warning("the connection cannot go on: %s", error)
+            _logger.warning("closing the connection after a protocol error: %s", error)
             self._send_last()
         except LinkClosed as error:
             _logger.info("%s", error)
@@ -98,28 +101,28 @@ class HostLink:
             self._write(session.take_output())
 
     def _wait_for_input(self) -> None:
-        """Feed the session while it is inside `set_state`."""
+        """Block until more input arrives. The session calls this while `set_state` waits for a part."""
         if self._session.has_output:
             self._write(self._session.take_output())
         channel = self._channel
         data = channel.read() if channel is not None else b""
         if not data:
             self._channel = None
-            raise StateInterrupted("the connection ended within a state")
+            raise StateInterrupted("the connection closed while a snapshot was being loaded")
         self._session.feed(data)
 
     def _start_stream(self, reader: PartReader) -> StateStream:
         return ThreadStream(reader, self._write, self._fail_stream)
 
     def _fail_stream(self, error: BaseException) -> None:
-        # The manager closes the connection on `Failed`; that wakes the main thread, which then ends the wrapper.
+        # The manager closes the connection when it receives `Failed`. That wakes the main thread, which then exits.
         self._stream_failure = error
         self._report(error)
 
     def _write(self, data: bytes) -> None:
         channel = self._channel
         if channel is None:
-            raise LinkClosed("nobody is connected")
+            raise LinkClosed("no replica manager is connected")
         with self._write_lock:
             channel.write(data)
 
@@ -130,10 +133,10 @@ class HostLink:
             _logger.info("%s", error)
 
     def _report(self, error: BaseException) -> None:
-        """Say why the wrapper ends: to people in full, to the manager in one line."""
-        _logger.error("the service cannot go on", exc_info=error)
+        """Log the traceback of a fatal error, and send the manager a one-line `Failed`."""
+        _logger.error("the service failed; the wrapper exits", exc_info=error)
         if self._channel is None:
-            return  # a write to an unconnected port would wait for ever
+            return  # A write to a disconnected virtio port would block forever.
         try:
             self._write(self._session.take_output() + encode_frame(Failed(failure_text(error))))
         except LinkClosed as closed:
@@ -141,5 +144,5 @@ class HostLink:
 
 
 def failure_text(error: BaseException) -> str:
-    """Return what a manager is told of an exception: its kind and message, bounded, without a traceback."""
+    """Return the text of the `Failed` frame for an exception: its type and message, truncated, without a traceback."""
     return bounded_text("%s: %s" % (type(error).__name__, error))

@@ -1,7 +1,7 @@
-"""The ways to a replica manager: a virtio-serial port, a Unix socket, a TCP connection.
+"""Transports to the replica manager: a virtio-serial port, a Unix socket, or TCP.
 
-A `Link` opens one `Channel` after another; a channel is one connection as blocking reads and writes of bytes.
-The replica manager always connects; a domain only answers.  (`…-connect` links are for set-ups of one's own.)
+A `Channel` is one connection with blocking reads and writes. A `Link` opens channels, one at a time. In a cell the
+replica manager always connects and the domain listens; the `…-connect` links are for custom setups.
 """
 
 import contextlib
@@ -19,8 +19,10 @@ _logger = logging.getLogger("exec_wrapper")
 
 READ_BYTES = 64 * 1024
 RETRY_S = 0.2
-"""Pause before looking again for a peer or a device that is not there.  A virtio port without a peer reads as ended
-all the time: without a pause a waiting wrapper would use a whole CPU."""
+"""Delay before retrying when the peer or the device is missing.
+
+A virtio port without a peer returns end-of-file immediately, so without the delay the wrapper would spin on a CPU.
+"""
 VIRTIO_PORTS = Path("/sys/class/virtio-ports")
 UNIX_PATH_BYTES_MAX = 107
 
@@ -29,24 +31,24 @@ class Channel(Protocol):
     """One connection."""
 
     def read(self) -> bytes:
-        """Wait for bytes and return what is there; empty: the connection has ended."""
+        """Block until bytes arrive and return them. Return `b""` when the connection has closed."""
         ...
 
     def write(self, data: bytes) -> None:
-        """Send everything.
+        """Send all of `data`.
 
         Raises:
-            LinkClosed: the connection has ended.
+            LinkClosed: the connection has closed.
         """
         ...
 
     def close(self) -> None:
-        """End the connection; may be called in another thread to end a `read`."""
+        """Close the connection. Another thread may call this to interrupt a `read`."""
         ...
 
 
 class Link(Protocol):
-    """Where connections come from."""
+    """A source of connections."""
 
     def open_channel(self) -> Channel:
         """Wait for the next connection."""
@@ -57,7 +59,7 @@ class SocketChannel:
     """A connected stream socket."""
 
     def __init__(self, connection: socket.socket) -> None:
-        """Take over `connection`."""
+        """Take ownership of `connection`."""
         self._connection = connection
         if connection.family in (socket.AF_INET, socket.AF_INET6):
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -74,11 +76,11 @@ class SocketChannel:
         try:
             self._connection.sendall(data)
         except OSError as error:
-            raise LinkClosed("the connection ended: %s" % error) from error
+            raise LinkClosed("the connection closed: %s" % error) from error
 
     def close(self) -> None:
         """See `Channel`."""
-        with contextlib.suppress(OSError):  # the peer was faster
+        with contextlib.suppress(OSError):  # The peer has already closed it.
             self._connection.shutdown(socket.SHUT_RDWR)
         self._connection.close()
 
@@ -86,8 +88,8 @@ class SocketChannel:
 class PortChannel:
     """A connection over a virtio-serial port.
 
-    The port stays open for the life of the process; only the host's side connects and disconnects.  A read of an
-    unconnected port returns nothing at once; a write waits for the host.
+    The port stays open as long as the process runs; only the host connects and disconnects. While the host is
+    disconnected, a read returns no bytes immediately and a write blocks.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -102,15 +104,15 @@ class PortChannel:
         """See `Channel`."""
         rest = memoryview(data)
         while rest:
-            # The driver takes at most 32 KiB a call.
+            # The driver accepts at most 32 KiB per call.
             rest = rest[os.write(self._descriptor, rest) :]
 
     def close(self) -> None:
-        """Do nothing: bytes that are still to come belong to nobody, and the next `Hello` is found behind them."""
+        """Do nothing. The port stays open, and the session discards any stale bytes before the next `Hello`."""
 
 
 class VirtioLink:
-    """The virtio-serial port that the hypervisor gave a name."""
+    """A virtio-serial port, identified by the name that the hypervisor assigned."""
 
     def __init__(self, name: str, ports: Path = VIRTIO_PORTS, devices: Path = Path("/dev")) -> None:
         """`name` is the target name of the channel in the domain's definition."""
@@ -121,7 +123,7 @@ class VirtioLink:
         self._is_first = True
 
     def open_channel(self) -> Channel:
-        """Open the port, once, and wait a moment if the host has just disconnected."""
+        """Open the port on the first call. Later calls follow a disconnect of the host, and wait `RETRY_S` first."""
         if self._descriptor is None:
             self._descriptor = self._open_port()
         elif not self._is_first:
@@ -130,7 +132,7 @@ class VirtioLink:
         return PortChannel(self._descriptor)
 
     def close(self) -> None:
-        """Close the port; for programs that outlive their wrapper."""
+        """Close the port. Only needed by programs that keep running after the wrapper stops."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
@@ -140,20 +142,20 @@ class VirtioLink:
             for entry in sorted(self._ports.glob("*/name")):
                 if entry.read_text().strip() == self._name:
                     return os.open(str(self._devices / entry.parent.name), os.O_RDWR)
-            # The driver finds its ports some time after it is loaded.
+            # Ports appear some time after the driver is loaded.
             time.sleep(RETRY_S)
 
 
 class ListeningLink:
-    """Accepts one connection at a time, in the order in which they come, like the port of a virtual machine."""
+    """Accepts one connection at a time, in arrival order, like the port of a virtual machine."""
 
     def __init__(self, listener: socket.socket) -> None:
-        """Take over a listening socket."""
+        """Take ownership of a listening socket."""
         self._listener = listener
 
     @property
     def address(self) -> object:
-        """The socket's own address, for instance the port that the system chose."""
+        """The socket's local address, including the port if the kernel chose it."""
         return self._listener.getsockname()
 
     def open_channel(self) -> Channel:
@@ -162,15 +164,15 @@ class ListeningLink:
         return SocketChannel(connection)
 
     def close(self) -> None:
-        """Stop listening; for programs that outlive their wrapper."""
+        """Stop listening. Only needed by programs that keep running after the wrapper stops."""
         self._listener.close()
 
 
 class ConnectingLink:
-    """Connects, and tries again until somebody listens."""
+    """Connects to the manager, and retries until the connection is accepted."""
 
     def __init__(self, connect: Callable[[], socket.socket]) -> None:
-        """`connect` makes one attempt."""
+        """`connect` makes one connection attempt and raises `OSError` if it fails."""
         self._connect = connect
         self._is_first = True
 
@@ -187,29 +189,29 @@ class ConnectingLink:
 
 
 def open_link(spec: str) -> Link:
-    """Return the link that `spec` names.
+    """Return the link that `spec` describes.
 
     Args:
-        spec: `virtio:NAME`, `unix:PATH` or `tcp:HOST:PORT` (listen), `unix-connect:PATH` or
-            `tcp-connect:HOST:PORT`, `fd:NUMBER` (an inherited listening socket).
+        spec: `virtio:NAME`; `unix:PATH` or `tcp:HOST:PORT` to listen; `unix-connect:PATH` or `tcp-connect:HOST:PORT` to
+            connect; or `fd:NUMBER` for an inherited listening socket.
 
     Raises:
-        UsageError: it names none, or one whose address cannot be used.
+        UsageError: `spec` is invalid, or its address cannot be used.
     """
     kind, _, rest = spec.partition(":")
     if not rest or kind not in _OPENERS:
-        raise UsageError("not a link: %r; write one of %s" % (spec, ", ".join(k + ":…" for k in _OPENERS)))
+        raise UsageError("invalid link %r; use one of %s" % (spec, ", ".join(k + ":…" for k in _OPENERS)))
     try:
         return _OPENERS[kind](rest)
     except OSError as error:
-        raise UsageError("the link %s cannot be opened: %s" % (spec, error)) from error
+        raise UsageError("cannot open the link %s: %s" % (spec, error)) from error
 
 
 def _listen_unix(path: str) -> Link:
     if len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX:
-        raise UsageError("the socket path %r has more than %d bytes" % (path, UNIX_PATH_BYTES_MAX))
+        raise UsageError("the socket path %r has more than %d bytes; use a shorter path" % (path, UNIX_PATH_BYTES_MAX))
     if os.path.exists(path) and stat.S_ISSOCK(os.stat(path).st_mode):
-        os.unlink(path)  # left by a former process of this domain
+        os.unlink(path)  # Left behind by an earlier wrapper process.
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     umask = os.umask(0o177)
     try:
@@ -231,7 +233,7 @@ def _listen_tcp(address: str) -> Link:
 
 def _listen_inherited(number: str) -> Link:
     if not number.isdigit():
-        raise UsageError("not a file descriptor: %r" % number)
+        raise UsageError("%r is not a file descriptor number" % number)
     return ListeningLink(socket.socket(fileno=int(number)))
 
 
@@ -256,7 +258,7 @@ def _connect_tcp(address: str) -> Link:
 def _host_and_port(address: str) -> Tuple[str, int]:
     host, _, port = address.rpartition(":")
     if not host or not port.isdigit() or int(port) > 65535:
-        raise UsageError("not HOST:PORT: %r" % address)
+        raise UsageError("invalid address %r; use HOST:PORT" % address)
     return host.strip("[]"), int(port)
 
 

@@ -21,19 +21,19 @@ def run(adapter: ServiceAdapter, link_spec: str, image: str) -> int:
     Args:
         adapter: the service.
         link_spec: see `links.open_link`.
-        image: name of the image that this domain was booted from; empty outside of images.
+        image: name of the image that this domain was booted from; empty if it does not run from an image.
 
     Returns:
-        The exit code of the process; never 0, because a wrapper ends by failing or by being killed.
+        The process exit code. It is never 0, because a wrapper runs until it fails or is killed.
 
     Raises:
-        UsageError: `link_spec` names no link, or one that cannot be opened.
+        UsageError: `link_spec` is invalid, or the link cannot be opened.
     """
     return HostLink(adapter, open_link(link_spec), image).serve()
 
 
 def main(arguments: Optional[Sequence[str]] = None) -> int:
-    """Run the command line; return the exit code: 1 the service failed, 2 usage."""
+    """Run the command line. Return the exit code: 1 if the service failed, 2 for a usage error."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(name)s: %(message)s")
     options = _parser().parse_args(arguments)
     try:
@@ -45,10 +45,10 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
 
 
 def load_adapter(name: str, arguments: List[str]) -> ServiceAdapter:
-    """Return what the factory `MODULE[:FACTORY]` makes of `arguments`.
+    """Import the factory `MODULE[:FACTORY]`, call it with `arguments`, and return the adapter.
 
     Raises:
-        UsageError: there is no such module or factory.
+        UsageError: the module or the factory does not exist.
     """
     module_name, _, factory_name = name.partition(":")
     try:
@@ -70,6 +70,10 @@ def _parser() -> argparse.ArgumentParser:
         help="virtio:NAME, unix:PATH, tcp:HOST:PORT, fd:NUMBER, unix-connect:PATH or tcp-connect:HOST:PORT",
     )
     parser.add_argument("--image", default="", help="name of the image that this domain was booted from")
-    parser.add_argument("adapter", metavar="MODULE[:FACTORY]", help="called with the remaining arguments")
-    parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="…", help="for the factory")
+    parser.add_argument(
+        "adapter",
+        metavar="MODULE[:FACTORY]",
+        help="function that creates the adapter (default FACTORY: create_adapter)",
+    )
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="…", help="arguments to pass to the factory")
     return parser

@@ -1,13 +1,15 @@
-"""What an operator writes to wrap a service: the border between the generic wrapper and one service.
+"""The interface between the generic wrapper and one service. Implement it to replicate a service.
 
-Contract suite: `exec_wrapper/adapter_contract.py`, to be run over every adapter.
+Test every adapter with `exec_wrapper.adapter_contract`.
 
-The *cursor*: the first sequence number that the service has not been handed.  A new service has cursor 1.
-Numbers without effect (read-only requests, commands of the cell) never reach an adapter alone; the cursor passes
-them with the next call that names a later number.  It is committed with the state: after a crash, state and
-`cursor()` belong together, and both may be older than before by what was not made durable with `sync()`.
+The *cursor* is the first sequence number that has not been passed to the service. A new service has cursor 1. Sequence
+numbers with no effect on the service (commands of the cell; on a passive replica also read-only requests) cause no call
+of their own: the cursor skips them with the next call that names a later number.
 
-Source: SPARE Fig. 4.2; design "Service adapter".
+The cursor is committed together with the state. After a crash the two must match; both may have lost whatever was not
+made durable with `sync()`.
+
+Source: SPARE Fig. 4.2; docs/write-an-adapter.md.
 """
 
 from typing import Iterator, Literal, NamedTuple, Protocol, Sequence, runtime_checkable
@@ -16,41 +18,44 @@ Snapshot = Literal["concurrent", "blocking"]
 
 
 class RequestContext(NamedTuple):
-    """Everything besides the request that the service may depend on.  Equal in every domain."""
+    """The only inputs, besides the request and its own state, that the service may depend on."""
 
     sequence: int
-    """Position of the request in the agreed order, 1-based."""
+    """Position of the request in the agreed log, starting at 1."""
     timestamp_us: int
-    """Agreed time, microseconds since 1970-01-01 UTC; grows with `sequence`.  The only clock the service may use."""
+    """Agreed time in microseconds since 1970-01-01 UTC; grows with `sequence`. The only clock the service may use."""
     seed: bytes
     """32 bytes; the only randomness the service may use."""
     wants_update: bool = True
-    """Whether somebody will apply the update.  Without, an adapter may spare itself the making of it: the wrapper sends
-    none.  Reply and state must not depend on this."""
+    """Whether any replica will apply the update.
+
+    If false, the wrapper sends no update, so the adapter may skip computing it. The reply and the state must not depend
+    on this flag.
+    """
 
 
 class Outcome(NamedTuple):
-    """What a request did."""
+    """The result of executing a request."""
 
     reply: bytes
-    """For the client; identical in every correct domain."""
+    """The reply to the client; identical on every correct replica."""
     update: bytes
-    """The effects on the state in the uniform representation; empty if the request changed nothing."""
+    """The state change, encoded identically on every replica; empty if the request changed nothing."""
 
 
 class SequencedUpdate(NamedTuple):
-    """The effects of the request `sequence`, executed and voted on by other domains."""
+    """The state change of request `sequence`, which other replicas executed and voted on."""
 
     sequence: int
     update: bytes
 
 
 class ServiceAdapter(Protocol):
-    """A service as the wrapper sees it.
+    """The operations that the wrapper needs from a service.
 
-    Calls come one at a time, but for the iterator of a concurrent `take_state`.
-    An exception from any method means that this domain cannot go on: the wrapper reports `Failed` and ends.
-    A request that the service refuses is no exception; its refusal is the reply.
+    The wrapper makes one call at a time; only the iterator of a concurrent `take_state` runs in parallel. An exception
+    from any method is fatal for the domain: the wrapper sends `Failed` and exits. To refuse a request, return an error
+    reply instead of raising.
     """
 
     @property
@@ -60,17 +65,17 @@ class ServiceAdapter(Protocol):
 
     @property
     def version(self) -> str:
-        """Version of service and adapter, for people."""
+        """Version of the service and its adapter, for display only."""
         ...
 
     @property
     def state_format(self) -> int:
-        """Number of the uniform representation that this adapter writes; it may read older ones."""
+        """Number of the state format that this adapter writes. It may also support older formats."""
         ...
 
     @property
     def snapshot(self) -> Snapshot:
-        """Whether `execute` may go on while the iterator of `take_state` runs in another thread."""
+        """`"concurrent"` if `execute` may run while another thread iterates over `take_state`, else `"blocking"`."""
         ...
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
@@ -78,38 +83,39 @@ class ServiceAdapter(Protocol):
         ...
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
-        """Apply a batch and commit it at once; afterwards `cursor() == up_to + 1`.
+        """Apply a batch of updates in one commit; afterwards `cursor() == up_to + 1`.
 
         Args:
-            updates: in ascending order, each non-empty, all in `cursor() … up_to`; the sequence may be empty.
-                They may be merged if the resulting state is the same.
-            up_to: the last number that the batch stands for.
+            updates: non-empty updates in ascending order, with sequence numbers from `cursor()` to `up_to`. There may
+                be none. The adapter may merge them if the resulting state is the same.
+            up_to: the last sequence number that the batch covers.
         """
         ...
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
-        """Return the canonical state after every number before `point`, which equals `cursor()`.
+        """Return a canonical snapshot of the state at position `point`, which equals `cursor()`.
 
-        The snapshot is fixed on return.  With `snapshot == "concurrent"` the iterator runs in another thread
-        beside `execute`; its `close()`, if it has one, is called in that thread, also when it is given up early.
+        The snapshot includes every sequence number below `point`, and its content is fixed when this method returns.
+        With `snapshot == "concurrent"` the iterator runs in another thread, in parallel with `execute`. If the iterator
+        has a `close()` method, that thread calls it, even when the transfer is aborted.
 
         Returns:
-            Parts of at most `part_bytes_max` bytes; equal in number and content for equal states.
+            Parts of at most `part_bytes_max` bytes. Equal states must produce identical parts.
         """
         ...
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
-        """Replace the whole state and commit; afterwards `cursor() == point`.
+        """Replace the whole state with a snapshot and commit; afterwards `cursor() == point`.
 
         Args:
-            point: the cursor of the state.
-            state_format: its format number.
-            parts: to be consumed to the end, in order.  It raises if the link breaks; the wrapper then ends.
+            point: the snapshot position, which becomes the cursor.
+            state_format: the format number of the snapshot.
+            parts: must be consumed to the end. The iterator raises if the connection breaks; the wrapper then exits.
         """
         ...
 
     def cursor(self) -> int:
-        """Return the cursor; cheap, called once a batch."""
+        """Return the cursor. Must be cheap: it is called for every batch."""
         ...
 
     def sync(self) -> int:
@@ -119,17 +125,19 @@ class ServiceAdapter(Protocol):
 
 @runtime_checkable
 class Rewindable(Protocol):
-    """What a `ServiceAdapter` also needs for a cell with `determinism = "best-effort"`.
+    """Additional methods that a `ServiceAdapter` needs in a cell with `determinism = "best-effort"`.
 
-    In such a cell an executed request is tentative until the replicas have agreed on its update.  The replica manager
-    calls `sync_before` instead of `sync`, and calls `apply_updates` and `take_state` only when nothing is tentative.
-    After any stop, state and `cursor()` are those of the last `sync_before` or `set_state`: never tentative.
+    In such a cell an executed request is tentative until the replicas have agreed on its update. The replica manager
+    calls `sync_before` instead of `sync`, and calls `apply_updates` and `take_state` only when no request is tentative.
+    After any restart, the state and `cursor()` must be those of the last `sync_before` or `set_state`, so that they
+    never include a tentative request.
     """
 
     def limit_results(self, bytes_max: int) -> None:
-        """Note the limit on a request's reply and update together; called in every cell, before the first request.
+        """Set the limit on the combined size of a request's reply and update.
 
-        A request whose update exceeds the limit is to be undone and answered with an error.
+        Called before the first request, in strict cells too. If a request's update exceeds the limit, the adapter must
+        undo the request and return an error reply.
         """
         ...
 
@@ -137,7 +145,7 @@ class Rewindable(Protocol):
         """Make the state before `cursor` durable, and nothing later; return the durable cursor.
 
         Args:
-            cursor: at most `cursor()`.  No rewind goes below it afterwards.
+            cursor: at most `cursor()`. The manager never rewinds below it afterwards.
         """
         ...
 

@@ -1,8 +1,10 @@
-"""The wrapper's half of the protocol, without I/O: bytes in, calls of the adapter, bytes out.
+"""The wrapper's side of the protocol, without I/O: it decodes frames, calls the adapter, and encodes responses.
 
-One `Session` lives as long as the process; every `Hello` begins a new connection within it.
-The link feeds it bytes, lets it `step` through them one message at a time, and sends what `take_output` returns;
-so a reply can leave before the next request is executed.
+There is one `Session` per process, and each `Hello` starts a new connection within it. The caller passes received bytes
+to `feed`, calls `step` once per message, and sends what `take_output` returns. A reply can therefore be sent before the
+next request is executed.
+
+*Feed frames* are the frames that advance the replica through the agreed log, such as `Execute` and `ApplyUpdates`.
 """
 
 from collections import deque
@@ -41,37 +43,37 @@ from exec_wrapper.service_adapter import RequestContext, Rewindable, SequencedUp
 from exec_wrapper.state_stream import InlineStream, PartReader, StateStream
 
 HELD_FRAMES_MAX = 65536
-"""Feed frames held back while a blocking service streams its state; a manager's window is far smaller."""
+"""Limit on feed frames deferred while a blocking snapshot streams. The manager's send window is far smaller."""
 
 _TOO_LARGE_TEXT = b"The request was executed, but its reply exceeds [limits] frame_bytes_max.\n"
 REPLY_TOO_LARGE = b"HTTP/1.1 502 Bad Gateway\r\nContent-Type: text/plain\r\nContent-Length: %d\r\n\r\n%s" % (
     len(_TOO_LARGE_TEXT),
     _TOO_LARGE_TEXT,
 )
-"""Stands in for a reply that does not fit into a frame, whatever protocol the service speaks."""
+"""Replaces a reply that does not fit in a frame. It is HTTP whatever protocol the service uses."""
 
 StartStream = Callable[[PartReader], StateStream]
 WaitForInput = Callable[[], None]
 
 
 class Session:
-    """Talks with one replica manager after another on behalf of one adapter.
+    """Serves one adapter to the replica manager, across successive connections.
 
-    Nothing that is received before a `Hello` has any effect.  After a `ProtocolError` everything is discarded again
-    until the next `Hello`; after any other exception the session must not be used any more.
+    Input before a `Hello` is ignored. After a `ProtocolError`, input is again ignored until the next `Hello`. After any
+    other exception the session must not be used again.
     """
 
     def __init__(
         self, adapter: ServiceAdapter, image: str, wait_for_input: WaitForInput, start_stream: Optional[StartStream]
     ) -> None:
-        """Begin without a connection.
+        """Create a session that is not yet connected.
 
         Args:
             adapter: the service.
-            image: name of the image that this domain was booted from, told to the manager.
-            wait_for_input: sends pending output and returns after more bytes were fed; raises `LinkClosed`.
-                Called while `set_state` wants a part that has not come yet.
-            start_stream: streams a state beside `execute`; used for adapters with concurrent snapshots.
+            image: name of the image that this domain was booted from; reported to the manager.
+            wait_for_input: called when `set_state` needs a part that has not arrived. It must send pending output and
+                return once more bytes have been fed, or raise if the connection has closed.
+            start_stream: starts streaming a snapshot in parallel with `execute`; used for concurrent snapshots.
         """
         self._adapter = adapter
         self._image = image
@@ -81,7 +83,7 @@ class Session:
         self._decoder: Optional[FrameDecoder[ToWrapper]] = None
         self._stale = b""
         self._hello_again = HELLO_PREFIX
-        """How the next `Hello` of this manager begins: with the epoch of this connection."""
+        """The first bytes of this manager's next `Hello`, which include the epoch of the current connection."""
         self._inbox: Deque[ToWrapper] = deque()
         self._held: Deque[ToWrapper] = deque()
         self._wire_error = ""
@@ -106,10 +108,10 @@ class Session:
             Hello: self._hello,
         }
 
-    # ── the link's side ──
+    # ── called by the main loop ──
 
     def feed(self, data: bytes) -> None:
-        """Take received bytes; they are handled by `step`."""
+        """Decode received bytes and queue the messages for `step`."""
         data = self._find_hello(data) if self._decoder is None else self._cut_at_hello(data)
         if self._decoder is None:
             return
@@ -120,11 +122,11 @@ class Session:
             self._wire_error = str(error)
 
     def step(self) -> bool:
-        """Handle one message; return whether there may be more.
+        """Handle one message. Return False if there was none.
 
         Raises:
-            ProtocolError: the connection cannot go on; `Failed` is in the output.
-            AdapterError, or anything that the adapter raised: the wrapper cannot go on.
+            ProtocolError: the connection must be closed; the output contains a `Failed` frame.
+            AdapterError, or any exception from the adapter: the wrapper must exit.
         """
         try:
             if self._inbox:
@@ -141,14 +143,14 @@ class Session:
         return False
 
     def take_output(self) -> bytes:
-        """Return, and forget, the frames to send."""
+        """Return the frames to send, and clear the output buffer."""
         output = b"".join(self._output)
         self._output.clear()
         return output
 
     @property
     def has_output(self) -> bool:
-        """Whether frames wait to be sent."""
+        """Whether frames are waiting to be sent."""
         return bool(self._output)
 
     def emit(self, frame: bytes) -> None:
@@ -156,7 +158,7 @@ class Session:
         self._output.append(frame)
 
     def disconnected(self) -> None:
-        """Forget the connection: what was received, what is to be sent, the state stream."""
+        """Discard all connection state: buffered input, pending output, and any snapshot stream."""
         self._drop_stream()
         self._decoder = None
         self._stale = b""
@@ -165,10 +167,10 @@ class Session:
         self._output.clear()
         self._wire_error = ""
 
-    # ── the beginning of a connection ──
+    # ── connection setup ──
 
     def _find_hello(self, data: bytes) -> bytes:
-        """Discard everything before the first `Hello`; return the bytes from there if it is complete."""
+        """Discard input before the first `Hello`. Once that frame is complete, return the bytes from its start."""
         data = self._stale + data
         begin = data.find(HELLO_PREFIX)
         if begin < 0:
@@ -183,12 +185,13 @@ class Session:
         return data
 
     def _cut_at_hello(self, data: bytes) -> bytes:
-        """Return `data`, or what of it belongs to a new connection that nobody announced.
+        """Detect an unannounced reconnect: return `data` from the new `Hello` on, or all of it if there is none.
 
-        The end of a connection over a virtio-serial port may pass unnoticed, while the service executes or the
-        machine is suspended, and leave half a frame.  The `Hello` after it is known by the epoch of the former
-        connection, which no client can know: it is searched for in every read, whatever the frames say.
-        A manager writes its few bytes at once, and a port does not split them.
+        On a virtio-serial port the wrapper can miss a disconnect, for example while the service is executing or the VM
+        is paused. The stream may then contain half a frame, followed by the new `Hello`. Every read is therefore
+        searched for that `Hello`, regardless of frame boundaries. A client cannot forge it in a payload, because it
+        contains the previous connection's epoch, which only the manager and this wrapper know. It is never split across
+        reads, because the manager sends it in one small write and the port does not split such writes.
         """
         position = data.rfind(self._hello_again)
         if position < 0:
@@ -214,13 +217,16 @@ class Session:
         hello = WrapperHello(message.epoch, self._covered + 1, adapter.state_format, is_concurrent, *names)
         self.emit(encode_frame(hello))
         if message.protocol != PROTOCOL_VERSION:
-            # After the echo, which names our protocol: what comes before it is not read.
-            raise ProtocolError("protocol %d is not spoken here, only %d" % (message.protocol, PROTOCOL_VERSION))
+            # Fail only after sending `WrapperHello`, which reports our version: the manager discards earlier frames.
+            raise ProtocolError(
+                "protocol version %d is not supported; this wrapper supports only version %d"
+                % (message.protocol, PROTOCOL_VERSION)
+            )
 
     def _ping(self, message: Ping) -> None:
         self.emit(encode_frame(Pong(message.token)))
 
-    # ── the feed ──
+    # ── feed frames ──
 
     def _execute(self, message: Execute) -> None:
         if self._is_held(message):
@@ -233,12 +239,15 @@ class Session:
         reply, update = self._adapter.execute(payload, context)
         self._covered = sequence
         if not self._wants_updates:
-            update = b""  # an adapter may make it all the same
+            update = b""  # The adapter may have computed one anyway.
         if len(reply) + len(update) > bytes_max:
-            # Any client can ask for a large reply, and every correct domain has the same one: none of them may fail.
+            # Any client can request an oversized reply, and every correct replica produces the same one. Failing here
+            # would let a client stop all of them, so send an error reply. Fail only if the update itself does not fit.
             if len(REPLY_TOO_LARGE) + len(update) > bytes_max:
                 sizes = (sequence, len(reply), len(update), self._frame_bytes_max)
-                raise AdapterError("request %d: reply of %d and update of %d bytes, a frame has at most %d" % sizes)
+                raise AdapterError(
+                    "request %d: a reply of %d bytes and an update of %d bytes exceed the frame limit of %d" % sizes
+                )
             reply = REPLY_TOO_LARGE
         self._output.append(encode_executed(sequence, reply, update))
 
@@ -250,7 +259,7 @@ class Session:
         last = message.previous
         for sequence, _ in message.updates:
             if not last < sequence <= message.up_to:
-                raise self._gap("an update of ApplyUpdates", last, sequence)
+                raise self._gap("an update in ApplyUpdates", last, sequence)
             last = sequence
         self._advance([SequencedUpdate(*update) for update in message.updates], message.up_to)
         self.emit(encode_frame(Applied(message.up_to)))
@@ -266,10 +275,12 @@ class Session:
             raise AdapterError("after %s the cursor is %d instead of %d" % (method, cursor, self._covered + 1))
 
     def _gap(self, kind: str, previous: int, sequence: int) -> ProtocolError:
-        return ProtocolError("%s from %d to %d does not follow %d" % (kind, previous, sequence, self._covered))
+        return ProtocolError(
+            "%s from %d to %d does not follow sequence number %d" % (kind, previous, sequence, self._covered)
+        )
 
     def _omit_updates(self, message: OmitUpdates) -> None:
-        # A feed frame in all but name: requests that are held back before it are to have updates.
+        # Deferred like a feed frame, because the requests deferred before it must still return their updates.
         if not self._is_held(message):
             self._wants_updates = False
 
@@ -294,16 +305,18 @@ class Session:
 
     def _rewindable(self, kind: str, cursor: int) -> Rewindable:
         if not 1 <= cursor <= self._covered + 1:
-            raise ProtocolError("%s(%d) while the cursor is %d" % (kind, cursor, self._covered + 1))
+            raise ProtocolError("%s(%d) is out of range: the cursor is %d" % (kind, cursor, self._covered + 1))
         if not isinstance(self._adapter, Rewindable):
             raise AdapterError('this adapter cannot rewind; set [service] determinism = "strict"')
         return self._adapter
 
-    # ── the state, outwards ──
+    # ── sending a snapshot ──
 
     def _take_state(self, message: TakeState) -> None:
         if self._stream is not None and self._stream.is_open:
-            raise ProtocolError("TakeState(%d) while the state of %d streams" % (message.point, self._stream.point))
+            raise ProtocolError(
+                "received TakeState(%d) while still sending the snapshot at %d" % (message.point, self._stream.point)
+            )
         if message.previous != self._covered or message.point <= message.previous:
             raise self._gap("TakeState", message.previous, message.point)
         if message.point - 1 > self._covered:
@@ -313,7 +326,7 @@ class Session:
         self._stream = self._start_stream(reader) if self._start_stream else InlineStream(reader, self.emit)
 
     def _next_part(self, message: NextPart) -> None:
-        # Credit may cross the last part on its way; then there is nothing to do.
+        # The manager may have sent this credit before it received the last part; then it is ignored.
         if self._stream is not None and self._stream.is_open:
             self._stream.give_credit(message.count)
             self._release_held()
@@ -329,11 +342,11 @@ class Session:
             self._stream = None
 
     def _is_held(self, message: ToWrapper) -> bool:
-        """Hold back a feed frame while a service that cannot execute meanwhile gives its state."""
+        """Defer a feed frame if a blocking snapshot is being streamed; return whether it was deferred."""
         if self._start_stream is not None or self._stream is None or not self._stream.is_open:
             return False
         if len(self._held) >= HELD_FRAMES_MAX:
-            raise ProtocolError("more than %d feed frames while the state streams" % HELD_FRAMES_MAX)
+            raise ProtocolError("received more than %d feed frames while sending a snapshot" % HELD_FRAMES_MAX)
         self._held.append(message)
         return True
 
@@ -342,18 +355,20 @@ class Session:
             self._inbox.extendleft(reversed(self._held))
             self._held.clear()
 
-    # ── the state, inwards ──
+    # ── loading a snapshot ──
 
     def _set_state(self, message: SetState) -> None:
         if self._stream is not None and self._stream.is_open:
-            raise ProtocolError("SetState(%d) while the state of %d streams" % (message.point, self._stream.point))
+            raise ProtocolError(
+                "received SetState(%d) while still sending the snapshot at %d" % (message.point, self._stream.point)
+            )
         if message.point < 1:
-            raise ProtocolError("SetState(%d): a cursor is at least 1" % message.point)
+            raise ProtocolError("SetState(%d): the position must be at least 1" % message.point)
         parts = self._received_parts()
         try:
             self._adapter.set_state(message.point, message.state_format, parts)
             if next(parts, None) is not None:
-                raise AdapterError("set_state returned before the last part")
+                raise AdapterError("set_state returned before it had read the last part")
         except ProtocolError as error:
             raise StateInterrupted(str(error)) from error
         self._covered = message.point - 1
@@ -361,7 +376,7 @@ class Session:
         self.emit(encode_frame(StateSet(message.point)))
 
     def _received_parts(self) -> Iterator[bytes]:
-        """Yield the data of `SetPart` frames until the last one; answer pings meanwhile."""
+        """Yield the data of each `SetPart` frame up to the last one, and answer pings in between."""
         expected_index = 0
         while True:
             message = self._next_message()
@@ -369,7 +384,9 @@ class Session:
                 self._ping(message)
                 continue
             if not isinstance(message, SetPart) or message.index != expected_index:
-                raise ProtocolError("part %d of a state expected, not %s" % (expected_index, describe(message)))
+                raise ProtocolError(
+                    "expected part %d of the snapshot, but received %s" % (expected_index, describe(message))
+                )
             yield message.data
             if message.is_last:
                 return
@@ -383,11 +400,11 @@ class Session:
         return self._inbox.popleft()
 
     def _unexpected_part(self, message: SetPart) -> None:
-        raise ProtocolError("%s without SetState" % describe(message))
+        raise ProtocolError("received %s without SetState" % describe(message))
 
 
 def describe(message: ToWrapper) -> str:
-    """Return kind and number of a message, without its payload."""
+    """Return a message's type and, for a `SetPart`, its index. The payload is omitted."""
     if isinstance(message, SetPart):
         return "SetPart(%d)" % message.index
     return type(message).__name__

@@ -1,15 +1,15 @@
-"""Cuts a state into parts."""
+"""Splits a snapshot into parts of a fixed size."""
 
 from typing import Iterable, Iterator
 
 
 def cut_into_parts(pieces: Iterable[bytes], part_bytes_max: int) -> Iterator[bytes]:
-    """Yield the concatenation of `pieces` in parts of `part_bytes_max` bytes; only the last one may be shorter.
+    """Yield the concatenation of `pieces` in parts of `part_bytes_max` bytes; only the last part may be shorter.
 
-    Where pieces end leaves no trace, so equal states have equal parts if their pieces are canonical together.
+    The result does not depend on the boundaries between pieces, so only their concatenation has to be canonical.
 
     Args:
-        pieces: of any length; read as parts are asked for.
+        pieces: byte strings of any length; consumed lazily.
         part_bytes_max: at least 1.
     """
     part = bytearray()

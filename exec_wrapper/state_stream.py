@@ -1,4 +1,4 @@
-"""Streams the parts of a state by credit, in line or in a thread beside the execution of requests."""
+"""Streams the parts of a snapshot under credit-based flow control, either inline or in a separate thread."""
 
 import threading
 from typing import Callable, Iterator, List, Protocol, Tuple
@@ -11,7 +11,7 @@ Emit = Callable[[bytes], None]
 
 
 class PartReader:
-    """Turns the iterator of `take_state` into `StatePart` frames.  Reads one part ahead, to know the last one."""
+    """Turns the iterator of `take_state` into `StatePart` frames. Reads one part ahead to detect the last part."""
 
     def __init__(self, point: int, parts: Iterator[bytes], part_bytes_max: int) -> None:
         """`parts` is what `take_state(point, …)` returned."""
@@ -28,12 +28,12 @@ class PartReader:
             AdapterError: a part is too long.
         """
         if not self._ahead:
-            # An empty state still has one, empty, part: its end has to be voted on too.
+            # An empty state is sent as one empty part, because the replicas must also vote on where a state ends.
             self._ahead.append(next(self._parts, b""))
         self._ahead.extend(self._next_part())
         data = self._ahead.pop(0)
         if len(data) > self._part_bytes_max:
-            raise AdapterError("a state part of %d bytes, allowed are %d" % (len(data), self._part_bytes_max))
+            raise AdapterError("a state part has %d bytes; the limit is %d" % (len(data), self._part_bytes_max))
         is_last = not self._ahead
         frame = encode_frame(StatePart(self.point, self._index, is_last, bytes(data)))
         self._index += 1
@@ -42,7 +42,7 @@ class PartReader:
     def close(self) -> None:
         """Let the adapter free its snapshot."""
         if self._index == 0 and not self._ahead:
-            next(self._parts, None)  # a generator that was never started would skip its `finally`
+            next(self._parts, None)  # A generator that was never started would skip its `finally` block.
         close = getattr(self._parts, "close", None)
         if close is not None:
             close()
@@ -54,16 +54,16 @@ class PartReader:
 
 
 class StateStream(Protocol):
-    """One state on its way to the manager."""
+    """A snapshot that is being sent to the manager."""
 
     @property
     def point(self) -> int:
-        """The point that was asked for."""
+        """The snapshot position that the manager requested."""
         ...
 
     @property
     def is_open(self) -> bool:
-        """Whether parts are left."""
+        """Whether parts remain to be sent."""
         ...
 
     def give_credit(self, count: int) -> None:
@@ -71,15 +71,15 @@ class StateStream(Protocol):
         ...
 
     def cancel(self) -> None:
-        """Send nothing more; on return no frame of this stream is emitted any more."""
+        """Stop the stream. It emits no frame after this call returns."""
         ...
 
 
 class InlineStream:
-    """Reads and emits within `give_credit`: for adapters that cannot execute meanwhile."""
+    """Reads and emits parts inside `give_credit`. Used for adapters with blocking snapshots."""
 
     def __init__(self, reader: PartReader, emit: Emit) -> None:
-        """Parts go to `emit` as frames."""
+        """`emit` is called with the frame of each part."""
         self.point = reader.point
         self.is_open = True
         self._reader = reader
@@ -102,15 +102,15 @@ class InlineStream:
 
 
 class ThreadStream:
-    """Reads and emits in a thread of its own: for adapters with concurrent snapshots."""
+    """Reads and emits parts in a separate thread. Used for adapters with concurrent snapshots."""
 
     def __init__(self, reader: PartReader, emit: Emit, on_failure: Callable[[BaseException], None]) -> None:
         """Start the thread.
 
         Args:
-            reader: used by the thread alone.
-            emit: called in the thread; must be safe beside the main thread's writes.
-            on_failure: called in the thread with whatever the adapter raised.
+            reader: used only by the new thread.
+            emit: called in the new thread; must be safe to call while the main thread writes.
+            on_failure: called in the new thread with any exception that the adapter raises.
         """
         self.point = reader.point
         self.is_open = True
@@ -119,18 +119,18 @@ class ThreadStream:
         self._on_failure = on_failure
         self._credit = 0
         self._changed = threading.Condition()
-        # A daemon: a reader that hangs must not keep a wrapper alive that has ended.
+        # A daemon thread, so that a hanging reader cannot prevent the wrapper from exiting.
         self._thread = threading.Thread(target=self._run, name="state-stream", daemon=True)
         self._thread.start()
 
     def give_credit(self, count: int) -> None:
-        """Wake the thread for `count` more parts."""
+        """Allow the thread to send `count` more parts."""
         with self._changed:
             self._credit += count
             self._changed.notify()
 
     def cancel(self) -> None:
-        """Let the thread end; it frees the snapshot by itself, for a database may take its time."""
+        """Signal the thread to stop, without waiting: it frees the snapshot itself, which can be slow in a database."""
         with self._changed:
             self.is_open = False
             self._changed.notify()
@@ -145,13 +145,13 @@ class ThreadStream:
                 self._reader.close()
         except LinkClosed:
             self.cancel()
-        except Exception as error:  # noqa: BLE001 - the supervisor of this thread: an adapter may raise anything
+        except Exception as error:  # noqa: BLE001 - the thread's top-level handler: an adapter may raise anything
             self.cancel()
             self._on_failure(error)
 
     def _emit_while_open(self, frame: bytes, is_last: bool) -> None:
-        # Under the lock, so that nothing follows a `cancel`.  Closed before the last part leaves: the manager may
-        # ask for the next state as soon as it has it.
+        # Emit under the lock, so that no frame follows a `cancel`. Mark the stream closed before sending the last part,
+        # because the manager may request the next snapshot as soon as it receives that part.
         with self._changed:
             if self.is_open:
                 self.is_open = not is_last

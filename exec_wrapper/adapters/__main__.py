@@ -17,7 +17,7 @@ from exec_wrapper.main import USAGE_EXIT_CODE
 
 
 def main(arguments: Optional[Sequence[str]] = None) -> int:
-    """Run the command line; return the exit code: 1 the service failed, 2 usage."""
+    """Run the command line. Return the exit code: 1 if the service failed, 2 for a usage error."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(name)s: %(message)s")
     options = _parser().parse_args(arguments)
     try:
@@ -35,23 +35,27 @@ def _serve(description: Description, options: argparse.Namespace) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="exec_wrapper.adapters", description="Run an unmodified HTTP service.")
-    parser.add_argument("--description", type=Path, default=DESCRIPTION_PATH, help="the compiled description")
+    parser.add_argument(
+        "--description", type=Path, default=DESCRIPTION_PATH, help="path of the compiled service description"
+    )
     actions = parser.add_subparsers(required=True, metavar="ACTION")
 
-    action = actions.add_parser("serve", help="serve a replica manager")
-    action.add_argument("--link", required=True, help="as for `python3 -m exec_wrapper`")
+    action = actions.add_parser("serve", help="run the service for a replica manager")
+    action.add_argument("--link", required=True, help="link to the replica manager, as for `python3 -m exec_wrapper`")
     action.add_argument("--image", default="", help="name of the image that this domain was booted from")
     action.set_defaults(action=_serve)
 
-    action = actions.add_parser("setup", help="run the set-up steps and save the first state")
+    action = actions.add_parser("setup", help="run the setup steps and save the initial state")
     action.set_defaults(action=lambda description, _: offline.set_up(description))
 
-    action = actions.add_parser("set-state", help="replace the state by the one in a file")
+    action = actions.add_parser("set-state", help="replace the state with the snapshot in a file")
     action.add_argument("file", type=Path)
-    action.add_argument("--point", type=int, default=1, help="the cursor of the state")
+    action.add_argument(
+        "--point", type=int, default=1, help="snapshot position: the first sequence number that it does not include"
+    )
     action.set_defaults(action=lambda description, given: offline.set_state(description, given.file, given.point))
 
-    action = actions.add_parser("give-state", help="write the state to a file")
+    action = actions.add_parser("give-state", help="write a snapshot of the state to a file")
     action.add_argument("file", type=Path)
     action.set_defaults(action=lambda description, given: offline.snapshot_records(description, given.file))
 
@@ -59,11 +63,13 @@ def _parser() -> argparse.ArgumentParser:
     action.add_argument("directory", type=Path)
     action.set_defaults(action=lambda description, given: offline.dump(description, given.directory))
 
-    action = actions.add_parser("load", help="replace stores by SQL dumps or directories")
+    action = actions.add_parser("load", help="replace the content of stores with SQL dumps or directories")
     action.add_argument("directory", type=Path)
     action.set_defaults(action=lambda description, given: offline.load(description, given.directory))
 
-    action = actions.add_parser("run", help="run a management command without capture")
+    action = actions.add_parser(
+        "run", help="run a management command without capturing its changes, then save the state"
+    )
     action.add_argument("name")
     action.add_argument("arguments", nargs=argparse.REMAINDER)
     action.set_defaults(action=lambda description, given: offline.run_command(description, given.name, given.arguments))

@@ -1,8 +1,9 @@
 """The generic adapter: a `ServiceAdapter` and `Rewindable` for an unmodified HTTP service.
 
-A request that the service cannot complete, or whose changes cannot be replicated, is undone and gets a fixed error
-reply with an empty update.  Any client can send such a request, and every correct replica fails on it, so it must not
-end the domain.  A change between requests does end it: no request explains that change, and no vote covers it.
+If the service cannot complete a request, or the request's changes cannot be replicated, the adapter undoes the request
+and returns a fixed error reply with an empty update. Any client can send such a request, and it fails on every correct
+replica, so it must not stop the domain. A change between requests does stop the domain, because no request explains it
+and no vote covers it.
 """
 
 import json
@@ -28,7 +29,7 @@ Work = Callable[[RequestContext], http.HttpReply]
 
 
 class GenericAdapter:
-    """Runs the service of a description."""
+    """Runs the service that a `Description` defines."""
 
     snapshot: Snapshot = "blocking"
 
@@ -53,7 +54,7 @@ class GenericAdapter:
             raise
 
     def close(self) -> None:
-        """Stop the service.  What was not synced is lost."""
+        """Stop the service. Changes that were not synced are lost."""
         self._service.stop_application()
         try:
             self._state.close()
@@ -81,15 +82,18 @@ class GenericAdapter:
         return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
 
     def prepare_next_request(self) -> None:
-        """Do now, while no request waits, what the request after a write would otherwise begin with.  Optional."""
+        """Use idle time after a write to do the preparation that would otherwise delay the next request.
+
+        Calling this is optional.
+        """
         context, self._last_write = self._last_write, None
         if context is not None and self._service.are_databases_running():
             self._state.check_unchanged()
             self._begin_request(context)
-            self._state.check_unchanged()  # Lets the stores pass over their own statements.
+            self._state.check_unchanged()  # Makes the stores skip the statements that they just ran themselves.
 
     def _plan(self, payload: bytes) -> Tuple[bytes, Union[Work, http.HttpReply]]:
-        """Return the request's method, and the work to do, or the reply if the service is not involved."""
+        """Return the request's method, and either the work to run or, if the service is not needed, the reply."""
         if payload.startswith(PREFIX):
             return b"POST", self._plan_operator_request(decode_operator_request(payload))
         request = http.parse_request(payload)
@@ -132,16 +136,20 @@ class GenericAdapter:
             reply = work(context)
             update = self._state.capture(context.sequence)
         except (RequestFailed, UnsupportedChange) as error:
-            _logger.warning("request %d is undone: %s: %s", context.sequence, type(error).__name__, error)
+            _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
             return self._undo(error), b""
         if len(update) + http.ERROR_REPLY_BYTES_MAX > self._result_bytes_max:
-            _logger.warning("request %d is undone: its update has %d bytes", context.sequence, len(update))
+            _logger.warning(
+                "undoing request %d: its update of %d bytes exceeds [limits] frame_bytes_max",
+                context.sequence,
+                len(update),
+            )
             self.rewind(context.sequence)
             return http.UPDATE_TOO_LARGE, b""
         return reply, update
 
     def _begin_request(self, context: RequestContext) -> None:
-        """A database store restores the order of rows."""
+        """Let each database store restore the canonical order of its rows."""
         for store in self._state.stores.values():
             begin_request = getattr(store, "begin_request", None)
             if begin_request is not None:
@@ -150,7 +158,7 @@ class GenericAdapter:
     def _prepare_service(self) -> None:
         self._revive_databases()
         if not self._service.is_application_running():
-            _logger.warning("a process of the service has ended; restarting the application")
+            _logger.warning("a process of the service has exited; restarting the application")
             self._service.kill_application()
             self._service.start_application()
         elif self._are_caches_stale:
@@ -164,7 +172,7 @@ class GenericAdapter:
         if not is_idle:
             self._service.kill_application()
         if isinstance(error, RequestTimeout):
-            self._service.kill_databases()  # A statement outlives its client, and could commit later.
+            self._service.kill_databases()  # A statement keeps running after its client dies, and could commit later.
         if not self._revive_databases():
             self._state.discard()
         self._service.start_application()
@@ -173,7 +181,7 @@ class GenericAdapter:
         return http.TIMED_OUT if isinstance(error, RequestTimeout) else http.CRASHED
 
     def _revive_databases(self) -> bool:
-        """If a database has ended, restart the service and rebuild its state; return whether that was necessary."""
+        """If a database has exited, restart the service and rebuild its state; return whether that was necessary."""
         if self._service.are_databases_running():
             return False
         _logger.warning("restarting the database and rebuilding its content")
@@ -196,7 +204,7 @@ class GenericAdapter:
                 self._undo(error)
                 continue
             if status >= 500:
-                _logger.warning("the warm-up request for %s was answered with status %d", request.path, status)
+                _logger.warning("the warm-up request for %s returned status %d", request.path, status)
             self._state.discard()
             self._are_caches_stale = True
 
@@ -212,7 +220,7 @@ class GenericAdapter:
         """See `ServiceAdapter`."""
         self._require_format(state_format)
         self._revive_databases()
-        self._last_write = None  # Nothing may touch the stores while the parts are read.
+        self._last_write = None  # Disables `prepare_next_request`: the stores must not change while parts are read.
         return self._state.take_state(part_bytes_max)
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
@@ -220,7 +228,8 @@ class GenericAdapter:
         self._require_format(state_format)
         self._revive_databases()
         self._state.set_state(point, parts)
-        # Even what a process may cache for good, such as Django's content types, can differ in another state.
+        # Restart everything: even data that a process caches forever, such as Django's content types, can differ in the
+        # new state.
         self._service.drop_caches(everywhere=True)
         self._warm_up()
 
@@ -252,7 +261,7 @@ class GenericAdapter:
 
 
 def make_state(description: Description) -> ServiceState:
-    """Return the stores of a service, not yet open."""
+    """Return the `ServiceState` for a description, not yet opened."""
     directory = Path(description.state_directory)
     stores = [make_store(spec.kind, spec.name, spec.options, directory) for spec in description.stores]
     return ServiceState(directory, stores)

@@ -36,37 +36,37 @@ class Process:
     working_directory: str = "/"
     directories: List[Directory] = field(default_factory=list)
     prepare_command: List[str] = field(default_factory=list)
-    """Run before every start, as `user` and without the shim; for instance to create an empty database."""
+    """Run before every start, as `user` and without the shim, for example to create an empty database."""
     ready_address: str = ""
     """The process is ready when this address accepts a connection."""
     ready_command: List[str] = field(default_factory=list)
     """The process is ready when this command, run as `user`, exits with 0."""
     ready_timeout_ms: int = 900_000
-    """Long, for emulated machines on a busy host; the cell limits the whole boot by `[timeouts] boot_ms`."""
+    """Generous, to allow for emulated VMs on a busy host. The cell limits the whole boot with `[timeouts] boot_ms`."""
     stop_signal: str = "SIGTERM"
     preload: bool = True
-    """Whether the process gets the agreed time and random stream."""
+    """Whether the process loads the shim, which supplies the agreed time and random stream."""
     is_database: bool = False
     """A database runs whenever the stores are open.  The other processes are restarted after a crash or timeout."""
     restart_on_rewind: bool = False
     """The process caches state, so it is restarted after a rewind and after updates were applied."""
     replace_workers: bool = False
-    """Its child processes cache state, and it replaces them quickly: they are killed on the same occasions."""
+    """Its child processes cache state and it respawns them quickly, so only they are killed in those cases."""
 
 
 @dataclass(frozen=True)
 class Barrier:
-    """A probe that only the service's single worker answers, and only when it has finished the last request."""
+    """A probe that detects the end of a request: the service's single worker answers it only when it is idle."""
 
     address: str = ""
-    """Empty: the service's HTTP address."""
+    """If empty, the service's HTTP address is used."""
     path: str = ""
-    """Send `GET path` and read the reply.  Empty: connect, send nothing, and wait until the worker closes."""
+    """The probe sends `GET path` and reads the reply. If empty, it only connects and waits for the worker to close."""
 
 
 @dataclass(frozen=True)
 class StoreSpec:
-    """A place that holds state; `stores.service_state` builds it."""
+    """A directory or database that holds state. `stores.service_state.make_store` creates the store from it."""
 
     kind: str
     name: str
@@ -75,13 +75,13 @@ class StoreSpec:
 
 @dataclass(frozen=True)
 class Refusal:
-    """Requests that never reach the service.  A request is refused if it matches every field that is set."""
+    """A rule that keeps requests from reaching the service. It matches if every field that is set matches."""
 
     method: str = ""
     target: str = ""
     """A regular expression, searched in the path and query, both as sent and percent-decoded."""
     header: str = ""
-    """A regular expression, searched in each `name: value` line without regard to case."""
+    """A regular expression, searched case-insensitively in each `name: value` line."""
     status: int = 403
 
 
@@ -110,7 +110,7 @@ class Command:
 
 @dataclass(frozen=True)
 class Periodic:
-    """Work that the cell orders at intervals: a request, or a management command with its arguments."""
+    """A job that the cell runs at intervals: a request, or a management command with its arguments."""
 
     name: str
     interval_s: int
@@ -121,7 +121,7 @@ class Periodic:
 
 @dataclass(frozen=True)
 class Step:
-    """A set-up step of the image build: a script for `sh -e`."""
+    """A setup step of the image build: a script for `sh -e`."""
 
     name: str
     run: str
@@ -141,10 +141,10 @@ class Description:
     host: str = "localhost"
     """The `Host` header of warm-up requests, periodic requests and the barrier."""
     environment: Dict[str, str] = field(default_factory=dict)
-    """For every process, step and command."""
+    """Environment variables for every process, step and command."""
     processes: List[Process] = field(default_factory=list)
     barrier: Optional[Barrier] = None
-    """None: the service has finished a request when it closes the connection."""
+    """If None, a request counts as finished when the service closes the connection."""
     request_timeout_ms: int = 30_000
     stores: List[StoreSpec] = field(default_factory=list)
     refusals: List[Refusal] = field(default_factory=list)
@@ -154,11 +154,11 @@ class Description:
     steps_before_start: List[Step] = field(default_factory=list)
     """Run before any process has started."""
     steps_after_start: List[Step] = field(default_factory=list)
-    """Run while all processes are running.  What the stores hold afterwards is the first state."""
+    """Run while all processes are running. The content of the stores afterwards is the initial state."""
     state_directory: str = "/var/lib/spare/state"
     """Holds the snapshot and the journal."""
     run_directory: str = "/run/spare"
-    """Holds the page that the adapter shares with the shim."""
+    """Holds the memory page that the adapter shares with the shim."""
     shim_path: str = "/usr/local/lib/spare-shim.so"
 
     def to_json(self) -> str:
@@ -167,10 +167,10 @@ class Description:
 
 
 def parse_description(text: str) -> Description:
-    """Return the description that `Description.to_json` wrote.
+    """Parse the output of `Description.to_json`.
 
     Raises:
-        UsageError: the text is not such a description.
+        UsageError: the text is not a valid description.
     """
     try:
         description: Description = _convert(json.loads(text), Description, "service")

@@ -4,7 +4,7 @@ from exec_wrapper.errors import WrapperError
 
 
 class StartFailed(WrapperError):
-    """Raised when a process or a set-up step fails: the fault of the description or the image.  The wrapper ends."""
+    """Raised when a process or a setup step fails. The description or the image is at fault; the wrapper exits."""
 
 
 class RequestFailed(WrapperError):
@@ -16,8 +16,8 @@ class WorkerCrashed(RequestFailed):
 
 
 class BarrierRejected(RequestFailed):
-    """Raised when the service answers the barrier probe with a 4xx status: the description names a wrong path."""
+    """Raised when the service answers the barrier probe with a 4xx status: the path in the description is wrong."""
 
 
 class RequestTimeout(RequestFailed):
-    """Raised when a request exceeds its time.  Any process, a database included, may still be working on it."""
+    """Raised when a request times out. Any process, including a database, may still be working on it."""

@@ -1,4 +1,4 @@
-"""One request and its reply, on a connection of their own.  Deadlines are values of `time.monotonic`."""
+"""Sends one HTTP request on a new connection and reads the reply. Deadlines are `time.monotonic` values."""
 
 import re
 import select
@@ -18,11 +18,11 @@ _CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(;.*)?")
 def exchange(address: str, request: HttpRequest, deadline_s: float, body_bytes_max: int) -> HttpReply:
     """Send the request and read the whole reply.
 
-    A body over `body_bytes_max` is read to its end and dropped: closing early would interrupt the service at a point
-    that differs between replicas.
+    A body larger than `body_bytes_max` is read to its end and dropped. Closing early would interrupt the service at a
+    different point on each replica.
 
     Raises:
-        RequestFailed: there is no connection, or the reply is broken.
+        RequestFailed: the connection failed, or the reply is malformed.
         RequestTimeout: the deadline has passed.
     """
     with closing(_Connection(address, [request.head(), request.body], deadline_s)) as connection:
@@ -56,7 +56,7 @@ def accepts_connections(address: str) -> bool:
 
 
 class _Connection:
-    """Sends while it reads: a server may reply before it has read the whole request, or never read it."""
+    """A connection that sends and reads at once, because a server may reply without reading the whole request."""
 
     def __init__(self, address: str, output: Sequence[Union[bytes, memoryview]], deadline_s: float) -> None:
         try:
@@ -79,7 +79,7 @@ class _Connection:
             raise RequestFailed("the connection broke: %s" % error) from error
 
     def read(self, bytes_max: int) -> bytes:
-        """Return between 1 and `bytes_max` bytes; none at the end of the stream."""
+        """Return between 1 and `bytes_max` bytes, or `b""` at the end of the stream."""
         data = self._buffer or self._receive()
         self._buffer = data[bytes_max:]
         return data[:bytes_max]
@@ -107,13 +107,15 @@ class _Connection:
             self._poll.register(self._socket, select.POLLIN | (select.POLLOUT if self._output else 0))
             left_s = self._deadline_s - time.monotonic()
             if left_s <= 0 or not self._poll.poll(left_s * 1000):
-                raise RequestTimeout("no complete reply in time")
+                raise RequestTimeout("timed out waiting for a complete reply")
             try:
                 return self._socket.recv(_READ_BYTES)
             except BlockingIOError:
                 continue
             except OSError:
-                return b""  # A reset after unread input; the reply's framing tells whether anything is missing.
+                # A server that closes with unread input causes a reset. The reply's framing shows whether data is
+                # missing.
+                return b""
 
     def _send(self) -> None:
         try:

@@ -1,7 +1,9 @@
-"""Requests as the service gets them, and replies in the canonical form that replicas vote on.  Pure.
+"""Parses HTTP requests, and converts replies to the canonical form that replicas vote on. No I/O.
 
-A canonical reply has the service's status, headers and body.  Only what belongs to one connection or one server is
-replaced: `Date` is the agreed time, the body has a `Content-Length`, and `Server` is left out.
+A canonical reply keeps the service's status, headers and body, except for what is specific to a connection or a server:
+`Date` is the agreed time, the body always has a `Content-Length`, and `Server` is removed.
+
+Replicas also vote on the error replies defined here, so their texts must stay the same across versions.
 """
 
 import re
@@ -13,7 +15,7 @@ from exec_wrapper.adapters.description import Refusal, Request
 
 HEAD_BYTES_MAX = 64 * 1024
 ERROR_HEADER = b"X-Spare-Error"
-"""Names the cause in every reply that the adapter makes in place of the service."""
+"""Header that names the cause in every error reply that the adapter generates itself."""
 
 _REQUEST_LINE = re.compile(rb"([A-Z_-]{1,32}) ([\x21-\x7e]+) HTTP/1\.[01]")
 _HEADER_LINE = re.compile(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+:[^\r\n\0]*")
@@ -31,7 +33,7 @@ class HttpRequest(NamedTuple):
     lines: List[bytes]
     """The request line and the header lines."""
     body: memoryview
-    """As the client framed it."""
+    """The body as the client sent it, including any chunked encoding."""
 
     def head(self) -> bytes:
         """Return the head for a connection that carries only this request."""
@@ -46,11 +48,11 @@ class HttpReply(NamedTuple):
     reason: bytes
     header_lines: List[bytes]
     body: Optional[List[bytes]]
-    """In pieces, without transfer coding; None if it exceeded the limit and was dropped."""
+    """The body in pieces, without transfer encoding; None if it exceeded the limit and was dropped."""
 
 
 def error_reply(status: int, name: str, text: str) -> HttpReply:
-    """Return a fixed reply that the adapter gives in place of the service."""
+    """Return a fixed error reply that the adapter sends instead of a reply from the service."""
     lines = [b"Content-Type: text/plain; charset=utf-8", b"Cache-Control: no-store"]
     lines.append(b"%s: %s" % (ERROR_HEADER, name.encode()))
     return HttpReply(status, name.replace("-", " ").title().encode(), lines, [text.encode() + b"\n"])
@@ -82,7 +84,7 @@ def header_value(lines: Sequence[bytes], name: bytes) -> Optional[bytes]:
 
 
 def parse_request(payload: bytes) -> Optional[HttpRequest]:
-    """Return the request, or None if it is malformed or incomplete: the service would wait for the rest."""
+    """Parse a request. Return None if it is malformed, or incomplete so that the service would wait for the rest."""
     end = payload.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX)
     lines = payload[: max(end, 0)].split(b"\r\n")
     first = _REQUEST_LINE.fullmatch(lines[0])
@@ -99,7 +101,7 @@ def parse_request(payload: bytes) -> Optional[HttpRequest]:
 
 
 def encode_request(request: Request, host: str) -> bytes:
-    """Return a request of the description as a client would send it."""
+    """Encode a request from the description as a client would send it."""
     body = request.body.encode()
     headers = {"Host": host, **{name.title(): value for name, value in request.headers.items()}}
     if body or request.method not in ("GET", "HEAD"):
@@ -122,7 +124,7 @@ def has_body(status: int, method: bytes) -> bool:
 
 
 def canonical_reply(reply: HttpReply, method: bytes, timestamp_us: int, bytes_max: int) -> bytes:
-    """Return the bytes for the client; those of `REPLY_TOO_LARGE` if there are more than `bytes_max`."""
+    """Encode a reply in canonical form. If it exceeds `bytes_max`, encode `REPLY_TOO_LARGE` instead."""
     if reply.body is not None:
         head, body = _canonical_parts(reply, reply.body, method, timestamp_us)
         if len(head) + sum(map(len, body)) <= max(bytes_max, ERROR_REPLY_BYTES_MAX):

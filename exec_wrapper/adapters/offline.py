@@ -1,4 +1,4 @@
-"""Operations on a service that is not part of a cell: its set-up, and changes to its state in a throw-away instance.
+"""Operations on a service outside a cell: its initial setup, and state changes in a temporary instance.
 
 Each operation starts the databases, works on the durable state, and stops them again.
 """
@@ -19,7 +19,7 @@ _PART_BYTES = 1 << 20
 
 
 def set_up(description: Description) -> None:
-    """Run the set-up steps, and save what the stores then hold as the first state."""
+    """Run the setup steps, and save the resulting content of the stores as the initial state."""
     with closing(Service(description)) as service, closing(make_state(description)) as state:
         for step in description.steps_before_start:
             service.run_step(step)
@@ -32,19 +32,19 @@ def set_up(description: Description) -> None:
 
 
 def set_state(description: Description, file: Path, point: int) -> None:
-    """Replace the state by the concatenated parts in `file`."""
+    """Replace the state with the snapshot in `file`, which holds the concatenated parts."""
     with _opened(description) as (_, state), file.open("rb") as stream:
         state.set_state(point, iter(lambda: stream.read(_PART_BYTES), b""))
 
 
 def snapshot_records(description: Description, file: Path) -> None:
-    """Write the concatenated parts of the state to `file`."""
+    """Write a snapshot to `file`, as concatenated parts."""
     with _opened(description) as (_, state), file.open("wb") as stream:
         stream.writelines(state.take_state(_PART_BYTES))
 
 
 def dump(description: Description, directory: Path) -> None:
-    """Write each store in its ordinary form to `directory`, under the store's name."""
+    """Write each store to `directory` under the store's name, as an SQL dump or a directory."""
     directory.mkdir(parents=True, exist_ok=True)
     with _opened(description) as (_, state):
         for name, store in state.stores.items():
@@ -56,7 +56,10 @@ def load(description: Description, directory: Path) -> None:
     with _opened(description) as (_, state):
         names = sorted(path.name for path in directory.iterdir())
         if not names or not set(names) <= set(state.stores):
-            raise UsageError("%s holds %s, but the stores are %s" % (directory, names, sorted(state.stores)))
+            raise UsageError(
+                "%s contains %s, but its entries must be named after the stores %s"
+                % (directory, names, sorted(state.stores))
+            )
         for name in names:
             state.stores[name].load(directory / name)
         state.adopt(state.cursor())

@@ -1,7 +1,7 @@
-"""Requests of the operator and of the cell itself: management commands and periodic jobs.  Pure.
+"""Requests from the operator or from the cell itself: management commands and periodic jobs. No I/O.
 
-Their payload starts with `PREFIX`.  No HTTP request does, and managers refuse such a payload from clients, so only a
-manager can order one.  The first line, which alarms quote, has no arguments.  The reply is an HTTP reply.
+Their payload starts with `PREFIX`. No HTTP request does, and managers refuse such a payload from clients, so only a
+manager can submit one. The first line omits the arguments, because alarms quote it. The reply is an HTTP reply.
 """
 
 import json

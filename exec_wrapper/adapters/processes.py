@@ -1,7 +1,7 @@
-"""Starts, watches and stops the processes of a service.
+"""Starts, monitors and stops the processes of a service.
 
-They stay in the wrapper's process group, so that a driver suspends and kills them with it, and they write to the
-wrapper's standard error.
+They stay in the wrapper's process group, so that a hypervisor driver pauses and kills them together with the wrapper.
+Their output goes to the wrapper's standard error.
 """
 
 import ctypes
@@ -39,14 +39,14 @@ class ServiceProcess:
         self._child: Optional["subprocess.Popen[bytes]"] = None
 
     def is_running(self) -> bool:
-        """Return whether the process has been started and has not ended."""
+        """Return whether the process has been started and has not exited."""
         return self._child is not None and self._child.poll() is None
 
     def start(self) -> None:
         """Start the process and wait until it is ready.
 
         Raises:
-            StartFailed: it ended, or was not ready in time.
+            StartFailed: it exited, or was not ready in time.
         """
         spec = self.spec
         for directory in spec.directories:
@@ -59,14 +59,14 @@ class ServiceProcess:
         while not self._is_ready():
             if not self.is_running():
                 status = (spec.name, self._child.returncode)
-                raise StartFailed("process %r ended with status %d before it was ready; see its output above" % status)
+                raise StartFailed("process %r exited with status %d before it was ready; see its output above" % status)
             if time.monotonic() > deadline_s:
                 self.kill()
                 raise StartFailed("process %r was not ready after %d ms" % (spec.name, spec.ready_timeout_ms))
             time.sleep(_POLL_S)
 
     def stop(self) -> None:
-        """Ask the process to end; kill what is left of it after `STOP_TIMEOUT_S`."""
+        """Send the stop signal, and kill the process and its descendants if it still runs after `STOP_TIMEOUT_S`."""
         if self._child is not None and self.is_running():
             self._child.send_signal(self._stop_signal)
             with suppress(subprocess.TimeoutExpired):
@@ -74,12 +74,12 @@ class ServiceProcess:
         self.kill()
 
     def kill(self) -> None:
-        """End the process and its descendants at once."""
+        """Kill the process and its descendants."""
         if self._child is not None:
             kill_tree(self._child)
 
     def kill_workers(self) -> None:
-        """End the descendants of the process, which is expected to replace them."""
+        """Kill the descendants of the process, which is expected to respawn them."""
         if self._child is not None and self.is_running():
             _kill_all(_descendants(self._child.pid))
 
@@ -128,14 +128,14 @@ def spawn(
 def kill_tree(child: "subprocess.Popen[bytes]") -> None:
     """Kill a child process and its descendants, and wait until they are gone."""
     if child.poll() is None:
-        # Stopped first, or it could replace a worker between the listing and its own end.
+        # Stop it first, or it could spawn a new worker after its descendants have been listed.
         child.send_signal(signal.SIGSTOP)
         _kill_all([*_descendants(child.pid), child.pid])
         child.wait()
 
 
 def is_alive(process_id: int) -> bool:
-    """Return whether a process exists and has not ended."""
+    """Return whether a process exists and is not a zombie."""
     try:
         with open("/proc/%d/stat" % process_id, "rb", buffering=0) as file:
             return file.read(1024).rpartition(b") ")[2][:1] not in (b"Z", b"X", b"")

@@ -1,4 +1,4 @@
-"""A running service: its processes under the shim.  It executes requests and knows nothing of their effects."""
+"""Runs a service's processes under the shim and executes requests. Capturing their effects is up to the stores."""
 
 import logging
 import os
@@ -21,7 +21,7 @@ from exec_wrapper.service_adapter import RequestContext
 _logger = logging.getLogger(__name__)
 
 _BARRIER_RETRY_S = 60.0
-"""How long the barrier may fail after a start.  Shorter than a process's timeout, so that a mistake shows soon."""
+"""How long the barrier probe is retried after a start. Shorter than the ready timeout, to report mistakes early."""
 _POLL_S = 0.02
 
 
@@ -29,7 +29,7 @@ class Service:
     """The processes of one service.  The databases start first and stop last; the rest is the application."""
 
     def __init__(self, description: Description) -> None:
-        """Nothing is started yet."""
+        """Prepare the processes without starting them."""
         self._description = description
         self._shim = Shim(description.shim_path, Path(description.run_directory))
         processes = [self._make_process(spec) for spec in description.processes]
@@ -40,7 +40,7 @@ class Service:
 
     def _make_process(self, spec: Process) -> ServiceProcess:
         plain = {**self._description.environment, **spec.environment}
-        # The loader only warns about a missing library, and the replicas would diverge.
+        # The dynamic loader only warns about a missing library, and without the shim the replicas would diverge.
         if spec.preload and not os.path.exists(self._description.shim_path):
             raise StartFailed("the shim %s is missing; rebuild the image" % self._description.shim_path)
         return ServiceProcess(spec, self._shim.preloaded(plain, spec.is_database) if spec.preload else plain, plain)
@@ -71,7 +71,7 @@ class Service:
             except RequestFailed as error:
                 is_late = time.monotonic() > started_s + min(timeout_s, _BARRIER_RETRY_S)
                 if is_late or isinstance(error, BarrierRejected) or not self.is_application_running():
-                    raise StartFailed("the service has started, but its barrier does not work: %s" % error) from error
+                    raise StartFailed("the service has started, but its barrier probe fails: %s" % error) from error
             time.sleep(_POLL_S)
 
     def are_databases_running(self) -> bool:
@@ -79,21 +79,23 @@ class Service:
         return all(process.is_running() for process in self._databases)
 
     def is_application_running(self) -> bool:
-        """Return whether every other process is running."""
+        """Return whether every process other than the databases is running."""
         return all(process.is_running() for process in self._application)
 
     def kill_application(self) -> None:
-        """End the application at once."""
+        """Kill the application's processes."""
         for process in reversed(self._application):
             process.kill()
 
     def kill_databases(self) -> None:
-        """End the databases at once."""
+        """Kill the databases."""
         for process in self._databases:
             process.kill()
 
     def drop_caches(self, everywhere: bool = False) -> None:
-        """Replace the processes that the description says cache state; with `everywhere`, the whole application."""
+        """Restart the processes that cache state according to the description; with `everywhere`, the whole
+        application.
+        """
         for process in self._application:
             if process.spec.replace_workers and not process.spec.restart_on_rewind:
                 process.kill_workers()
@@ -103,28 +105,28 @@ class Service:
             self._await_worker()
 
     def stop_application(self) -> None:
-        """End the application in an orderly way."""
+        """Stop the application gracefully."""
         for process in reversed(self._application):
             process.stop()
 
     def close(self) -> None:
-        """End all processes."""
+        """Stop all processes."""
         self.stop_application()
         for process in self._databases:
             process.stop()
         self._shim.close()
 
     def run_step(self, step: Step) -> None:
-        """Run a set-up step with the real clock and real randomness.
+        """Run a setup step with the real clock and real randomness.
 
         Raises:
-            StartFailed: it failed.
+            StartFailed: the step failed.
         """
-        _logger.info("set-up step: %s", step.name)
+        _logger.info("set-up step: %s", step.name)  # The image builder matches this text.
         environment = {**self._description.environment, **step.environment}
         status = spawn(["/bin/sh", "-ec", step.run], step.user, environment, step.working_directory).wait()
         if status != 0:
-            raise StartFailed("the set-up step %r failed with status %d; see its output above" % (step.name, status))
+            raise StartFailed("the setup step %r failed with status %d; see its output above" % (step.name, status))
 
     # ── requests ──
 
@@ -132,7 +134,7 @@ class Service:
         """Execute a request, and return when the service is idle again.
 
         Raises:
-            RequestFailed: or one of its subclasses, which say what may still be running.
+            RequestFailed: the request did not complete. The subclass indicates which processes may still be busy.
         """
         deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
         with self._shim.request(context.timestamp_us, context.seed):
@@ -171,18 +173,18 @@ class Service:
             output = _await_command(child, deadline_s, output_bytes_max)
             self._await_idle(deadline_s)  # The command may have sent requests to the service.
         if child.returncode < 0:
-            raise WorkerCrashed("command %r ended by signal %d" % (command.name, -child.returncode))
+            raise WorkerCrashed("command %r was killed by signal %d" % (command.name, -child.returncode))
         lines = [b"Content-Type: text/plain; charset=utf-8", b"%s: %d" % (EXIT_STATUS_HEADER, child.returncode)]
         return HttpReply(200, b"OK", lines, output)
 
     def _await_idle(self, deadline_s: float) -> None:
         self._await_barrier(deadline_s)
         if not (self.is_application_running() and self.are_databases_running()):
-            raise RequestFailed("a process of the service has ended")
-        # A web server answers for a dead worker with an error page of its own, or with a part of the worker's reply.
+            raise RequestFailed("a process of the service has exited")
+        # When a worker dies, the web server still replies, with its own error page or with the worker's partial output.
         if not all(map(is_alive, self._shim.acceptors())):
             crashed = RequestFailed if self._description.barrier is None else WorkerCrashed
-            raise crashed("a worker of the service has ended")
+            raise crashed("a worker of the service has exited")
 
     def _await_barrier(self, deadline_s: float) -> None:
         barrier = self._description.barrier
@@ -195,11 +197,11 @@ class Service:
         status = exchange(address, self._probe, deadline_s, 0).status
         if status >= 400:
             failure = BarrierRejected if status < 500 else RequestFailed
-            raise failure("GET %s was answered with status %d" % (barrier.path, status))
+            raise failure("GET %s returned status %d" % (barrier.path, status))
 
 
 def own_request(request: Request, description: Description) -> HttpRequest:
-    """Return a request of the description, ready to send.
+    """Return a request from the description, ready to send.
 
     Raises:
         StartFailed: it is not a valid HTTP request.
@@ -224,7 +226,7 @@ def _await_command(child: "subprocess.Popen[bytes]", deadline_s: float, bytes_ma
         child.wait(max(deadline_s - time.monotonic(), 0))
         return output
     except subprocess.TimeoutExpired as error:
-        raise RequestTimeout("the command did not end in time") from error
+        raise RequestTimeout("the command timed out") from error
     finally:
         kill_tree(child)
         child.stdout.close()
@@ -236,7 +238,7 @@ def _read_to_end(pipe: IO[bytes], deadline_s: float, bytes_max: int) -> Optional
     while True:
         left_s = deadline_s - time.monotonic()
         if left_s <= 0 or not select.select([pipe], [], [], left_s)[0]:
-            raise RequestTimeout("the command did not end in time")
+            raise RequestTimeout("the command timed out")
         piece = os.read(pipe.fileno(), 65536)
         if not piece:
             return pieces if size <= bytes_max else None

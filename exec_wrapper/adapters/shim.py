@@ -11,7 +11,7 @@ from typing import Dict, Iterator, List
 SOURCE = Path(__file__).with_name("shim.c")
 PYTHON_HOOK = Path(__file__).with_name("python_hook")
 
-# Keep the layout equal to `struct page`.
+# This layout must match `struct page` in shim.c.
 _GENERATION = struct.Struct("=Q")
 _REQUEST = struct.Struct("=q32sI")
 _ACCEPTORS_MAX = 16
@@ -35,7 +35,7 @@ class Shim:
         run_directory.mkdir(parents=True, exist_ok=True)
         self._path.unlink(missing_ok=True)
         with self._path.open("x+b") as file:
-            # Processes of every user count their draws in it.
+            # World-writable, because the service's processes update counters in the page whichever user they run as.
             os.fchmod(file.fileno(), 0o666)
             file.truncate(_PAGE_BYTES)
             self._page = mmap.mmap(file.fileno(), _PAGE_BYTES)
@@ -52,7 +52,7 @@ class Shim:
 
     @contextmanager
     def request(self, timestamp_us: int, seed: bytes) -> Iterator[None]:
-        """Keep the page open for one request."""
+        """Publish a request's time and seed in the page for the duration of the block."""
         derived = hashlib.sha512(b"spare shim\0" + seed).digest()
         request = _REQUEST.pack(timestamp_us, derived[:32], int.from_bytes(derived[32:35], "big"))
         self._page[_GENERATION.size :] = request.ljust(_PAGE_BYTES - _GENERATION.size, b"\0")

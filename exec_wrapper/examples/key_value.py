@@ -1,6 +1,6 @@
-"""A key-value store behind a `ServiceAdapter`: the example to copy from.
+"""A key-value store that implements `ServiceAdapter`. Use it as a template for your own adapter.
 
-`docs/write-an-adapter.md` explains it step by step; `key_value_commands` is what clients speak.
+docs/write-an-adapter.md explains it step by step. `key_value_commands` defines the client protocol.
 """
 
 import argparse
@@ -28,7 +28,7 @@ from exec_wrapper.state_parts import cut_into_parts
 
 PUT = b"P"
 REMOVE = b"R"
-"""Kinds of change in an update: `PUT key value`, `REMOVE key`.  An update tells the result, never how it came about."""
+"""The kinds of update: `PUT key value` and `REMOVE key`. An update records the result, not the operation."""
 NO_UPDATE = b""
 STATE_FORMAT = 1
 
@@ -36,18 +36,18 @@ _Handler = Callable[[List[bytes], RequestContext], Outcome]
 
 
 class KeyValueAdapter:
-    """Keys and values in memory, on disk if it is given a directory."""
+    """Keeps keys and values in memory, and also on disk if a directory is configured."""
 
     service = "key-value"
     version = "1"
     state_format = STATE_FORMAT
 
     def __init__(self, directory: Optional[Path] = None, snapshot: Snapshot = "concurrent") -> None:
-        """Load what the directory holds.
+        """Load the state from `directory`.
 
         Args:
-            directory: for log and snapshot; `None`: a restart begins empty, with cursor 1.
-            snapshot: whether a state may be streamed beside execution.
+            directory: holds the log and the snapshot. With `None`, a restart begins with an empty store and cursor 1.
+            snapshot: whether a snapshot may be streamed while requests are executed.
         """
         self.snapshot: Snapshot = snapshot
         self._values: Dict[bytes, bytes] = {}
@@ -71,10 +71,14 @@ class KeyValueAdapter:
                 self._load(self._files)
                 opened.pop_all()
 
-    # ── the ServiceAdapter border ──
+    # ── the ServiceAdapter interface ──
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
-        """Execute one command.  What is no command gets a reply that says so: clients may send anything."""
+        """Execute one command. A malformed request gets a `BAD_REQUEST` reply, because clients may send anything.
+
+        That reply contains the text of the `ValueError`. Replicas vote on replies, so these texts must stay the same
+        across versions.
+        """
         handler = self._handlers.get(request[:1])
         try:
             if handler is None:
@@ -97,14 +101,14 @@ class KeyValueAdapter:
             self._log([update for _, update in updates])
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
-        """Return all entries in the order of keys, cut every `part_bytes_max` bytes."""
+        """Return all entries in key order, split into parts of `part_bytes_max` bytes."""
         if state_format != STATE_FORMAT:
             raise ValueError("state format %d cannot be written" % state_format)
         values = dict(self._values) if self.snapshot == "concurrent" else self._values
         return cut_into_parts(_entries(values), part_bytes_max)
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
-        """Replace everything; nothing is touched before the last part is here."""
+        """Replace all entries. Nothing changes until the last part has arrived."""
         if state_format != STATE_FORMAT:
             raise ValueError("state format %d cannot be read" % state_format)
         content = b"".join(parts)
@@ -119,18 +123,18 @@ class KeyValueAdapter:
         return self._cursor
 
     def sync(self) -> int:
-        """Make log, or snapshot, durable."""
+        """Sync the log to disk, or replace it with a snapshot if it has grown too long."""
         if self._files is not None:
             if self._files.is_log_long:
                 self._files.write_snapshot(self._cursor, b"".join(_entries(self._values)))
                 self._logged_cursor = self._cursor
             elif self._logged_cursor != self._cursor:
-                self._log([])  # read-only requests moved the cursor without a record
+                self._log([])  # Read-only requests advanced the cursor without writing a record.
             self._files.sync()
         return self._cursor
 
     def close(self) -> None:
-        """Close the files; for programs that make more than one adapter."""
+        """Close the files. Only needed by programs that create more than one adapter."""
         if self._files is not None:
             self._files.close()
 
@@ -184,7 +188,7 @@ class KeyValueAdapter:
         return Outcome(OK + encode_field(data), NO_UPDATE)
 
     def _stamp(self, fields: List[bytes], context: RequestContext) -> Outcome:
-        # Time and randomness from the context alone, so that every replica stores the same.
+        # Take time and randomness only from the context, so that every replica stores the same value.
         (key,) = _expect(fields, 1)
         value = context.timestamp_us.to_bytes(8, "big") + context.seed[:8]
         return _put(key, value, OK + encode_field(value))
@@ -204,10 +208,10 @@ class KeyValueAdapter:
             if self._sorted_keys is not None:
                 del self._sorted_keys[bisect.bisect_left(self._sorted_keys, fields[0])]
         else:
-            raise ValueError("not an update of this service: %r" % update[:16])
+            raise ValueError("not a valid key-value update: %r" % update[:16])
 
     def _keys(self) -> List[bytes]:
-        # Sorted only for the first scan: a service without scans pays nothing.
+        # The sorted index is built on the first scan, so workloads without scans do not pay for it.
         if self._sorted_keys is None:
             self._sorted_keys = sorted(self._values)
         return self._sorted_keys
@@ -215,7 +219,7 @@ class KeyValueAdapter:
     def _replace(self, content: bytes) -> None:
         fields = decode_fields(content, 0)
         if len(fields) % 2:
-            raise ValueError("a state ends with a key")
+            raise ValueError("the snapshot ends with a key that has no value")
         self._values = {fields[i]: fields[i + 1] for i in range(0, len(fields), 2)}
         self._sorted_keys = None
 
@@ -228,7 +232,7 @@ class KeyValueAdapter:
         self._cursor, content = files.read_snapshot()
         self._replace(content)
         for cursor, updates in files.replay():
-            if cursor > self._cursor:  # else the snapshot covers it
+            if cursor > self._cursor:  # Otherwise the snapshot already includes this record.
                 for update in updates:
                     self._apply(update)
                 self._cursor = cursor
@@ -253,15 +257,15 @@ def _entries(values: Dict[bytes, bytes]) -> Iterator[bytes]:
 
 
 def create_adapter(arguments: Sequence[str]) -> KeyValueAdapter:
-    """Return an adapter for the command line that `parse_arguments` reads."""
+    """Create an adapter from command-line arguments; see `parse_arguments`."""
     options = parse_arguments(arguments)
     return KeyValueAdapter(options.directory, options.snapshot)
 
 
 def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
-    """Return what `[--directory DIRECTORY] [--snapshot concurrent|blocking]` says."""
+    """Parse `[--directory DIRECTORY] [--snapshot concurrent|blocking]`."""
     parser = argparse.ArgumentParser(prog="key_value", description="A key-value store.")
-    parser.add_argument("--directory", type=Path, help="where to keep the data; without it they are lost at the end")
+    parser.add_argument("--directory", type=Path, help="directory for the data; without it, the data is lost on exit")
     parser.add_argument("--snapshot", choices=("concurrent", "blocking"), default="concurrent")
     return parser.parse_args(arguments)
 

@@ -1,7 +1,10 @@
-"""The language of the key-value service: what its clients send and get, as bytes.
+"""The client protocol of the key-value service.
 
-A request is `operation: u8 | field…`, a reply `status: u8 | field…`, an update `change: u8 | field…`;
-a field is `length: u32 | bytes`, big-endian.  Keys and values are any bytes.
+A request is `operation: u8 | field…`, a reply is `status: u8 | field…`, and an update is `change: u8 | field…`. A field
+is `length: u32 | bytes`, big-endian. Keys and values are arbitrary bytes.
+
+The error texts of `decode_fields` and `decode_count` become part of replies, on which replicas vote. Do not change
+them.
 """
 
 import struct
@@ -26,7 +29,7 @@ KEY_BYTES_MAX = 1024
 VALUE_BYTES_MAX = 1024 * 1024
 SCAN_ENTRIES_MAX = 1000
 SCAN_BYTES_MAX = 1024 * 1024
-"""A scan ends early before its reply gets longer than this."""
+"""A scan stops early so that its reply does not exceed this size, but returns at least one entry."""
 
 _LENGTH = struct.Struct(">I")
 _FIELD_LENGTH_BYTES = _LENGTH.size
@@ -41,59 +44,62 @@ class Reply(NamedTuple):
 
 
 def encode_get(key: bytes) -> bytes:
-    """Ask for the value of `key`: `OK` value, or `NOT_FOUND`."""
+    """Encode a read of `key`. The reply is `OK` with the value, or `NOT_FOUND`."""
     return GET + encode_field(key)
 
 
 def encode_set(key: bytes, value: bytes) -> bytes:
-    """Give `key` a value: `OK`."""
+    """Encode a write of `value` to `key`. The reply is `OK`."""
     return SET + encode_field(key) + encode_field(value)
 
 
 def encode_delete(key: bytes) -> bytes:
-    """Remove `key`: `OK`, or `NOT_FOUND`."""
+    """Encode the deletion of `key`. The reply is `OK` or `NOT_FOUND`."""
     return DELETE + encode_field(key)
 
 
 def encode_append(key: bytes, value: bytes) -> bytes:
-    """Lengthen the value of `key`, at first empty: `OK` and the new length as 8 bytes."""
+    """Encode an append to `key`, which is created if missing. The reply is `OK` with the new length as 8 bytes."""
     return APPEND + encode_field(key) + encode_field(value)
 
 
 def encode_compare_and_set(key: bytes, value: bytes, expected: Optional[bytes]) -> bytes:
-    """Give `key` a value if its value is `expected` (`None`: if it has none): `OK`, or `MISMATCH` and its value."""
+    """Encode a write that succeeds only if the current value is `expected` (`None`: only if the key is missing).
+
+    The reply is `OK`, or `MISMATCH` with the current value if there is one.
+    """
     condition = b"" if expected is None else encode_field(expected)
     return COMPARE_AND_SET + encode_field(key) + encode_field(value) + condition
 
 
 def encode_scan(start: bytes, count: int) -> bytes:
-    """Ask for up to `count` entries from `start` on, in the order of keys: `OK` key, value, key, value, …"""
+    """Encode a scan of up to `count` entries in key order from `start`. The reply is `OK` with keys and values."""
     return SCAN + encode_field(start) + encode_field(_LENGTH.pack(count))
 
 
 def encode_echo(data: bytes) -> bytes:
-    """Ask for `data` back: `OK` data.  Touches nothing."""
+    """Encode a request that changes nothing. The reply is `OK` with `data`."""
     return ECHO + encode_field(data)
 
 
 def encode_stamp(key: bytes) -> bytes:
-    """Store the agreed time (8 bytes, µs) and 8 random bytes under `key`: `OK` and these 16 bytes."""
+    """Encode a write of the agreed time (8 bytes, µs) and 8 random bytes to `key`. The reply is `OK` with the value."""
     return STAMP + encode_field(key)
 
 
 def decode_reply(data: bytes) -> Reply:
-    """Return the parts of a reply.
+    """Decode a reply into its status and fields.
 
     Raises:
-        ValueError: it is none.
+        ValueError: `data` is not a valid reply.
     """
     if not data:
-        raise ValueError("an empty reply")
+        raise ValueError("the reply is empty")
     return Reply(data[:1], decode_fields(data, 1))
 
 
 def encode_field(data: bytes) -> bytes:
-    """Return `data` behind its length."""
+    """Return `data` prefixed with its length."""
     return _LENGTH.pack(len(data)) + data
 
 
@@ -101,7 +107,7 @@ def decode_fields(data: bytes, position: int) -> List[bytes]:
     """Return the fields of `data` from `position` to its end.
 
     Raises:
-        ValueError: the end is within a field.
+        ValueError: the last field is truncated.
     """
     fields: List[bytes] = []
     end = len(data)
@@ -117,10 +123,10 @@ def decode_fields(data: bytes, position: int) -> List[bytes]:
 
 
 def decode_count(data: bytes) -> int:
-    """Return the number in a field of 4 bytes.
+    """Return the integer in a 4-byte field.
 
     Raises:
-        ValueError: it has another length.
+        ValueError: the field has a different length.
     """
     if len(data) != _LENGTH.size:
         raise ValueError("a count has %d bytes, not %d" % (_LENGTH.size, len(data)))

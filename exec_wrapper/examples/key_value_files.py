@@ -1,7 +1,7 @@
-"""The key-value service on disk: a log of changes and a snapshot, each with the cursor that belongs to it.
+"""On-disk storage of the key-value service: a log of updates and a snapshot, each stored with its cursor.
 
-A record of the log is `length: u32 | checksum: u32 | cursor: u64 | field…`, one field an update; `length` counts
-`cursor` and fields, `checksum` is their CRC-32.  A crash may leave an incomplete last record; it is cut off.
+A log record is `length: u32 | checksum: u32 | cursor: u64 | field…`, with one field per update. `length` counts
+`cursor` and the fields, and `checksum` is their CRC-32. An incomplete last record, left by a crash, is truncated.
 """
 
 import os
@@ -13,7 +13,7 @@ from typing import Iterator, List, Sequence, Tuple
 from exec_wrapper.examples.key_value_commands import decode_fields, encode_field
 
 LOG_BYTES_MAX = 64 * 1024 * 1024
-"""A longer log is replaced by a snapshot with the next sync."""
+"""If the log exceeds this size, the next sync replaces it with a snapshot."""
 
 _RECORD = struct.Struct(">IIQ")
 _CURSOR = struct.Struct(">Q")
@@ -22,23 +22,23 @@ _SNAPSHOT_MAGIC = b"key-value 1\n"
 
 
 class DamagedFile(Exception):
-    """Raised when a snapshot is not what was written: the disk's fault.  The domain has to be repaired."""
+    """Raised when the snapshot file is corrupt. The domain must be repaired."""
 
 
 class KeyValueFiles:
-    """The files of one store, in a directory of its own."""
+    """The files of one store. The directory must not be shared."""
 
     def __init__(self, directory: Path) -> None:
-        """Create the directory if it is not there."""
+        """Open the log, and create the directory if it is missing."""
         directory.mkdir(parents=True, exist_ok=True)
         self._directory = directory
         self._snapshot_path = directory / "snapshot"
-        self._log = open(directory / "log", "a+b")  # noqa: SIM115 - open as long as the service
-        _sync_directory(directory)  # a log that was just created must not vanish with its records
+        self._log = open(directory / "log", "a+b")  # noqa: SIM115 - stays open while the service runs
+        _sync_directory(directory)  # Otherwise a crash could lose a newly created log with all its records.
         self._log_bytes = 0
 
     def read_snapshot(self) -> Tuple[int, bytes]:
-        """Return cursor and content of the snapshot; cursor 1 and nothing if there is none.
+        """Return the snapshot's cursor and content, or `(1, b"")` if there is no snapshot.
 
         Raises:
             DamagedFile: its checksum is wrong.
@@ -53,7 +53,7 @@ class KeyValueFiles:
         return _CURSOR.unpack_from(body)[0], body[_CURSOR.size :]
 
     def replay(self) -> Iterator[Tuple[int, List[bytes]]]:
-        """Yield cursor and updates of every complete record; cut off what follows the last one."""
+        """Yield the cursor and the updates of every complete record, then truncate the log after the last one."""
         self._log.seek(0)
         data = self._log.read()
         position = 0
@@ -85,7 +85,10 @@ class KeyValueFiles:
         return self._log_bytes > LOG_BYTES_MAX
 
     def write_snapshot(self, cursor: int, content: bytes) -> None:
-        """Replace snapshot and log, durably.  A crash in between leaves records that the snapshot covers."""
+        """Durably replace the snapshot, then empty the log.
+
+        A crash between the two steps is harmless: loading skips the log records that the snapshot includes.
+        """
         body = _CURSOR.pack(cursor) + content
         new_path = self._directory / "snapshot.new"
         with open(new_path, "wb") as file:

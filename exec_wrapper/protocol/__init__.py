@@ -1,1 +1,8 @@
-"""TODO."""
+"""The wire protocol between a replica manager and a wrapper. Both sides use this package.
+
+In:     messages to encode; received bytes to decode.
+Out:    frames; decoded messages, or `WireError`.
+Owns:   the message types (`wire`), their byte layout (`layout`), the encoder (`encoding`) and the decoder (`framing`).
+Never:  does I/O, or trusts a length that it received.
+Source: docs/reference/wrapper-protocol.md.
+"""

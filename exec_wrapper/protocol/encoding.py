@@ -1,4 +1,4 @@
-"""From messages to frames.  Straight-line code around one `struct` call: this is the hot path of a cell."""
+"""Encodes messages as frames. This is a hot path, so each encoder is straight-line code around `struct`."""
 
 from typing import Any, Callable, Dict, Union
 
@@ -74,19 +74,19 @@ from exec_wrapper.protocol.wire import (
 
 
 def encode_execute(previous: int, sequence: int, timestamp_us: int, seed: bytes, payload: bytes) -> bytes:
-    """Return the frame of `Execute`; the same as `encode_frame(Execute(…))` without the value in between.
+    """Return the same frame as `encode_frame(Execute(…))`, without allocating the message object.
 
     Raises:
         ValueError: `seed` is not `SEED_BYTES` long.
     """
     if len(seed) != SEED_BYTES:
-        raise ValueError("a seed has %d bytes, not %d" % (SEED_BYTES, len(seed)))
+        raise ValueError("a seed must have %d bytes, not %d" % (SEED_BYTES, len(seed)))
     length = 57 + len(payload)
     return EXECUTE_LAYOUT.pack(length, KIND_EXECUTE, previous, sequence, timestamp_us, seed) + payload
 
 
 def encode_executed(sequence: int, reply: bytes, update: bytes) -> bytes:
-    """Return the frame of `Executed`; the same as `encode_frame(Executed(…))` without the value in between."""
+    """Return the same frame as `encode_frame(Executed(…))`, without allocating the message object."""
     reply_bytes = len(reply)
     length = 13 + reply_bytes + len(update)
     return b"".join((EXECUTED_LAYOUT.pack(length, KIND_EXECUTED, sequence, reply_bytes), reply, update))
@@ -139,19 +139,19 @@ def _encode_failed(message: Failed) -> bytes:
 def _encode_text(text: str) -> bytes:
     data = text.encode()
     if len(data) > TEXT_BYTES_MAX:
-        raise ValueError("a text has at most %d bytes, not %d" % (TEXT_BYTES_MAX, len(data)))
+        raise ValueError("a text field may have at most %d bytes, not %d" % (TEXT_BYTES_MAX, len(data)))
     return TEXT_LENGTH_LAYOUT.pack(len(data)) + data
 
 
 def _exactly(data: bytes, size: int, name: str) -> bytes:
-    # `struct` pads and cuts silently.
+    # `struct` would silently pad or truncate the value.
     if len(data) != size:
-        raise ValueError("%s has %d bytes, not %d" % (name, size, len(data)))
+        raise ValueError("%s must have %d bytes, not %d" % (name, size, len(data)))
     return data
 
 
 def bounded_text(text: str) -> str:
-    """Return `text`, cut so that it has at most `TEXT_BYTES_MAX` bytes of valid UTF-8."""
+    """Return `text`, truncated to at most `TEXT_BYTES_MAX` bytes of valid UTF-8."""
     return text.encode("utf-8", "replace")[:TEXT_BYTES_MAX].decode("utf-8", "ignore")
 
 

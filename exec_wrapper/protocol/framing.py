@@ -1,9 +1,9 @@
-"""From bytes to messages, in pieces of any size, and back.
+"""Decodes a byte stream into messages, and re-exports the encoders.
 
-Both ends of the channel use this module: a wrapper reads with `decode_to_wrapper`, a replica manager with
-`decode_from_wrapper`.  The hot path of a cell: one `struct` call and one slice a field.
+A wrapper reads with `decode_to_wrapper`, a replica manager with `decode_from_wrapper`. This is a hot path: each frame
+costs one `struct` call for its body and one slice per variable-size field.
 
-Source: `docs/wrapper-protocol.md`.
+Source: docs/reference/wrapper-protocol.md.
 """
 
 import struct
@@ -100,12 +100,12 @@ def _wrong_length(kind: str, size: int) -> WireError:
 
 def _flag(value: int) -> bool:
     if value > 1:
-        raise WireError("a flag is 0 or 1, not %d" % value)
+        raise WireError("a flag must be 0 or 1, not %d" % value)
     return value == 1
 
 
 def _fixed(layout: struct.Struct, make: Callable[..., Any], name: str) -> BodyDecoder:
-    """Return the decoder of a frame without a variable part."""
+    """Return the decoder for a fixed-size frame."""
     body_bytes = layout.size - HEADER_BYTES
     unpack_from = layout.unpack_from
 
@@ -122,7 +122,7 @@ def _decode_hello(data: bytes, start: int, stop: int) -> Hello:
         raise _wrong_length("Hello", stop - start)
     _, _, magic, former_epoch, epoch, *limits = HELLO_LAYOUT.unpack_from(data, start - HEADER_BYTES)
     if magic != MAGIC:
-        raise WireError("a Hello frame without its magic bytes")
+        raise WireError("a Hello frame has the wrong magic bytes")
     protocol, frame_bytes_max, part_bytes_max = limits
     return Hello(epoch, frame_bytes_max, part_bytes_max, protocol, former_epoch)
 
@@ -140,7 +140,9 @@ def _decode_apply_updates(data: bytes, start: int, stop: int) -> ApplyUpdates:
     _, _, previous, up_to, count = APPLY_UPDATES_LAYOUT.unpack_from(data, start - 5)
     position = start + 20
     if count * 12 > stop - position:
-        raise WireError("an ApplyUpdates frame announces %d updates in %d bytes" % (count, stop - position))
+        raise WireError(
+            "an ApplyUpdates frame announces %d updates, which cannot fit in %d bytes" % (count, stop - position)
+        )
     updates: List[Tuple[int, bytes]] = []
     for _ in range(count):
         if stop - position < 12:
@@ -152,7 +154,7 @@ def _decode_apply_updates(data: bytes, start: int, stop: int) -> ApplyUpdates:
             raise WireError("an ApplyUpdates frame ends within an update")
         updates.append((sequence, data[begin:position]))
     if position != stop:
-        raise WireError("an ApplyUpdates frame goes on after its last update")
+        raise WireError("an ApplyUpdates frame has extra bytes after its last update")
     return ApplyUpdates(previous, up_to, tuple(updates))
 
 
@@ -175,17 +177,17 @@ def _decode_wrapper_hello(data: bytes, start: int, stop: int) -> WrapperHello:
     version, position = _decode_text(data, position, stop)
     image, position = _decode_text(data, position, stop)
     if position != stop:
-        raise WireError("a WrapperHello frame goes on after its last text")
+        raise WireError("a WrapperHello frame has extra bytes after its last text field")
     return WrapperHello(epoch, cursor, state_format, _flag(is_concurrent), service, version, image, protocol)
 
 
 def _decode_text(data: bytes, position: int, stop: int) -> Tuple[str, int]:
     begin = position + TEXT_LENGTH_LAYOUT.size
     if begin > stop:
-        raise WireError("a frame ends within a text")
+        raise WireError("a frame ends within a text field")
     end = begin + TEXT_LENGTH_LAYOUT.unpack_from(data, position)[0]
     if end > stop or end - begin > TEXT_BYTES_MAX:
-        raise WireError("a text of %d bytes" % (end - begin))
+        raise WireError("a text field of %d bytes exceeds its frame or the size limit" % (end - begin))
     return _utf8(data[begin:end]), end
 
 
@@ -193,7 +195,7 @@ def _utf8(data: bytes) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError as error:
-        raise WireError("a text that is not UTF-8") from error
+        raise WireError("a text field is not UTF-8") from error
 
 
 def _decode_executed(data: bytes, start: int, stop: int) -> Executed:
@@ -251,9 +253,10 @@ Message = TypeVar("Message")
 
 
 class FrameDecoder(Generic[Message]):
-    """Cuts a stream of bytes into messages of one direction.
+    """Incrementally decodes the frames of one direction.
 
-    The bytes may come in any pieces.  Holds at most one incomplete frame, that is `frame_bytes_max` and one read.
+    Input may be split anywhere. The decoder buffers at most one incomplete frame, so its memory use is bounded by
+    `frame_bytes_max` plus one read.
     """
 
     def __init__(self, decoders: Mapping[int, BodyDecoder], frame_bytes_max: int = FRAME_BYTES_MAX) -> None:
@@ -267,20 +270,20 @@ class FrameDecoder(Generic[Message]):
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of the incomplete frame that was begun."""
+        """Number of buffered bytes of the current incomplete frame."""
         return self._pieces_bytes
 
     def feed(self, data: bytes) -> List[Message]:
         """Return the messages that `data` completes.
 
         Raises:
-            WireError: the stream is not of this protocol.  Its `messages` are those before the offending bytes;
-                every later call raises too.
+            WireError: the stream is malformed. The error's `messages` holds the valid messages before the offending
+                bytes. Every later call raises too.
         """
         if self._error:
             raise WireError(self._error)
         if self._pieces:
-            # Joined only when the frame is complete: a long frame in short reads stays linear.
+            # Join only when the frame is complete, so that a long frame arriving in short reads takes linear time.
             self._pieces.append(data)
             self._pieces_bytes += len(data)
             if self._pieces_bytes < self._needed_bytes:
@@ -310,9 +313,9 @@ class FrameDecoder(Generic[Message]):
             length, kind = unpack_from(data, position)
             decode = decoders.get(kind)
             if decode is None:
-                raise WireError("a frame of unknown kind 0x%02x" % kind)
+                raise WireError("a frame has the unknown kind 0x%02x" % kind)
             if not 1 <= length <= frame_bytes_max:
-                raise WireError("a frame of %d bytes, allowed are 1 to %d" % (length, frame_bytes_max))
+                raise WireError("a frame has %d bytes; the allowed range is 1 to %d" % (length, frame_bytes_max))
             stop = position + 4 + length
             if stop > end:
                 self._needed_bytes = 4 + length
@@ -324,10 +327,10 @@ class FrameDecoder(Generic[Message]):
 
 
 def decode_to_wrapper(frame_bytes_max: int = FRAME_BYTES_MAX) -> "FrameDecoder[ToWrapper]":
-    """Return a decoder for what a replica manager sends."""
+    """Return a decoder for the frames that a replica manager sends."""
     return FrameDecoder(_TO_WRAPPER, frame_bytes_max)
 
 
 def decode_from_wrapper(frame_bytes_max: int = FRAME_BYTES_MAX) -> "FrameDecoder[FromWrapper]":
-    """Return a decoder for what a wrapper sends."""
+    """Return a decoder for the frames that a wrapper sends."""
     return FrameDecoder(_FROM_WRAPPER, frame_bytes_max)

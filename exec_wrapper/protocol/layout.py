@@ -1,10 +1,10 @@
-"""Where the fields of a frame stand: kinds and fixed parts.
+"""The byte layout of frames: kind codes and fixed-size fields.
 
-A frame is `length: u32 | kind: u8 | body`, big-endian; `length` counts `kind` and `body`.
-A `…_LAYOUT` covers a frame from `length` to its first variable part, so that coding a frame needs one `struct` call.
-The kinds of the two directions are disjoint, so that a frame that is reflected to its sender is noticed.
+A frame is `length: u32 | kind: u8 | body`, big-endian; `length` counts `kind` and `body`. Each `…_LAYOUT` covers a
+frame from `length` up to its first variable-size field, so that encoding or decoding needs one `struct` call. The two
+directions use different kind codes, so a frame that is echoed back to its sender is detected.
 
-Source: `docs/wrapper-protocol.md`, which gives the same layouts byte by byte.
+Source: docs/reference/wrapper-protocol.md.
 """
 
 import struct
@@ -12,7 +12,7 @@ import struct
 from exec_wrapper.protocol.wire import TEXT_BYTES_MAX
 
 MAGIC = b"\xf5SPARE\r\n"
-"""Begins the body of `Hello`, so that a wrapper finds one in a stream whose beginning it missed."""
+"""Starts the body of `Hello`, so that a wrapper can find the frame in a stream whose start it missed."""
 
 KIND_HELLO = 0x01
 KIND_PING = 0x02
@@ -58,6 +58,6 @@ HELLO_PREFIX = HEADER_LAYOUT.pack(HELLO_LAYOUT.size - LENGTH_BYTES, KIND_HELLO) 
 """The first bytes of every `Hello` frame."""
 HELLO_BYTES = HELLO_LAYOUT.size
 WRAPPER_HELLO_BYTES_MAX = WRAPPER_HELLO_LAYOUT.size + 3 * (TEXT_LENGTH_LAYOUT.size + TEXT_BYTES_MAX)
-"""The longest `WrapperHello` frame."""
+"""Size of the longest `WrapperHello` frame."""
 EXECUTED_OVERHEAD_BYTES = EXECUTED_LAYOUT.size - LENGTH_BYTES
-"""What `Executed` adds to reply and update, counted as `length` counts."""
+"""Bytes that an `Executed` frame adds to its reply and update, excluding the `length` field."""

@@ -1,11 +1,13 @@
-"""The frames between a replica manager and a domain, as values and as bytes.
+"""The messages between a replica manager and the wrapper in a domain.
 
-A frame is `length: u32 | kind: u8 | body`, big-endian; `length` counts `kind` and `body`.
-`docs/wrapper-protocol.md` gives the same layout byte by byte, for wrappers written in other languages.
+docs/reference/wrapper-protocol.md specifies their encoding, for wrappers written in other languages.
 
-Sequence numbers are 1-based. A feed frame (`Execute`, `ApplyUpdates`, `TakeState`) names in `previous`
-the last number covered by the feed frame before it on this connection (for the first one: the wrapper's own
-cursor − 1), so that a wrapper notices a gap.  A wrapper's *cursor* is the first number that it has not been handed.
+Sequence numbers start at 1. A wrapper's *cursor* is the first sequence number that it has not yet received. A `point`
+is a snapshot position: the snapshot includes every sequence number below it.
+
+`Execute`, `ApplyUpdates` and `TakeState` are *feed frames*. Their `previous` field is the last sequence number that the
+preceding feed frame on this connection covered (for the first frame, the wrapper's cursor − 1). This lets the wrapper
+detect a gap.
 """
 
 from typing import NamedTuple, Tuple, Union
@@ -14,14 +16,14 @@ PROTOCOL_VERSION = 1
 EPOCH_BYTES = 16
 SEED_BYTES = 32
 FRAME_BYTES_MAX = 16 * 1024 * 1024
-"""Default bound of one frame: the largest reply or update that a domain may produce, plus its header."""
+"""Default frame size limit. A request's reply and update must fit in one frame together with its header."""
 TEXT_BYTES_MAX = 1024
 
 
 class WireError(Exception):
-    """Raised when received bytes are not a frame of this protocol: the other side's fault.
+    """Raised when the other side sends bytes that are not a valid frame.
 
-    The reader ends the connection; a replica manager also records it as misbehaviour of that domain.
+    The reader closes the connection. A replica manager also records the error as misbehavior of that domain.
     """
 
     messages: Tuple[object, ...] = ()
@@ -29,17 +31,20 @@ class WireError(Exception):
 
 
 class Hello(NamedTuple):
-    """First frame of every connection, manager → wrapper.  Everything before its echo is discarded."""
+    """The first frame of every connection, sent by the manager. It discards input until the wrapper echoes `epoch`."""
 
     epoch: bytes
-    """16 random bytes of the manager, echoed by the wrapper."""
+    """16 random bytes that identify the connection; chosen by the manager and echoed by the wrapper."""
     frame_bytes_max: int
-    """Bound of the `length` field in both directions."""
+    """Upper limit of the `length` field in both directions."""
     state_part_bytes_max: int
     protocol: int = PROTOCOL_VERSION
     former_epoch: bytes = bytes(EPOCH_BYTES)
-    """Last epoch that this wrapper echoed to this manager; zeros: none.  By this secret the wrapper finds the frame
-    even within another one, which the end of the former connection has cut off."""
+    """The last epoch that this wrapper echoed to this manager, or zeros if there is none.
+
+    Clients cannot know it, so the wrapper can use it to find this frame even inside a frame that the previous
+    disconnect truncated.
+    """
 
 
 class Ping(NamedTuple):
@@ -61,9 +66,9 @@ class Execute(NamedTuple):
 
 
 class ApplyUpdates(NamedTuple):
-    """Apply the effects of requests that other domains executed; covers all numbers up to and including `up_to`.
+    """Apply the updates of requests that other replicas executed, up to and including sequence number `up_to`.
 
-    Numbers without an update (read-only requests, commands) leave gaps.
+    Sequence numbers without an update (read-only requests, commands) are omitted from `updates`.
     """
 
     previous: int
@@ -72,7 +77,7 @@ class ApplyUpdates(NamedTuple):
 
 
 class TakeState(NamedTuple):
-    """Give the state after every entry before `point`; parts are pulled with `NextPart`."""
+    """Take a snapshot that includes every entry before `point`. The manager pulls its parts with `NextPart`."""
 
     previous: int
     point: int
@@ -80,28 +85,28 @@ class TakeState(NamedTuple):
 
 
 class NextPart(NamedTuple):
-    """Credit for `count` more state parts."""
+    """Allows the wrapper to send `count` more snapshot parts."""
 
-    count: int  # type: ignore[assignment]  # hides tuple.count, which nobody calls
+    count: int  # type: ignore[assignment]  # shadows tuple.count, which is unused
 
 
 class CancelState(NamedTuple):
-    """Stop the state stream of `point`."""
+    """Stop sending the snapshot at position `point`."""
 
     point: int
 
 
 class SetState(NamedTuple):
-    """Replace the whole state by the parts that follow; afterwards the cursor is `point`."""
+    """Replace the whole state with the snapshot whose parts follow; afterwards the cursor is `point`."""
 
     point: int
     state_format: int
 
 
 class SetPart(NamedTuple):
-    """One part of the state that `SetState` announced."""
+    """One part of the snapshot that `SetState` announced."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     is_last: bool
     data: bytes
 
@@ -111,9 +116,9 @@ class Sync(NamedTuple):
 
 
 class OmitUpdates(NamedTuple):
-    """From here on, to the end of the connection, `Executed` has no update: nobody would apply one.
+    """Omit the update from every later `Executed` frame on this connection.
 
-    For cells in which every domain executes everything; others never send it.
+    Sent only in cells where every replica executes every request, so that no replica applies updates.
     """
 
 
@@ -137,10 +142,10 @@ class WrapperHello(NamedTuple):
 
     epoch: bytes
     cursor: int
-    """First sequence number whose effects are not in the service's state."""
+    """The wrapper's cursor: the first sequence number that the service's state does not include."""
     state_format: int
     is_snapshot_concurrent: bool
-    """Whether the service goes on executing while it streams its state."""
+    """Whether the service can keep executing requests while it streams a snapshot."""
     service: str
     version: str
     image: str
@@ -175,28 +180,28 @@ class Synced(NamedTuple):
 
 
 class StatePart(NamedTuple):
-    """One part of the state at `point`."""
+    """One part of the snapshot at position `point`."""
 
     point: int
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     is_last: bool
     data: bytes
 
 
 class StateSet(NamedTuple):
-    """The state of `point` is in place and committed."""
+    """The snapshot at position `point` has been loaded and committed."""
 
     point: int
 
 
 class Rewound(NamedTuple):
-    """The state is the one before `cursor` again."""
+    """Every request from `cursor` on has been undone."""
 
     cursor: int
 
 
 class Failed(NamedTuple):
-    """The wrapper cannot go on: the service broke, or a feed frame left a gap.  It ends the connection."""
+    """Reports a service failure or a protocol error. It is the last frame of the connection."""
 
     text: str
 

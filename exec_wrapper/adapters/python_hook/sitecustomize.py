@@ -1,7 +1,7 @@
-"""Reseeds Python's generators for every request.  The adapter puts this directory on the service's `PYTHONPATH`.
+"""Reseeds Python's random generators for every request. The adapter adds this directory to `PYTHONPATH`.
 
-A generator that was seeded when the process started differs between replicas.  When a worker has accepted a
-connection, the shim serves `os.urandom` from the request's stream.
+A generator that was seeded at process start differs between replicas. Once a worker has accepted a connection, the shim
+serves `os.urandom` from the request's random stream, so the new seed is the same on every replica.
 """
 
 import os
@@ -11,7 +11,7 @@ import sys
 from typing import Any
 
 _SEED_BYTES = 37
-"""An unusual length: the shim has one stream per length, so no other draw shifts this one."""
+"""Deliberately unusual: the shim has one stream per read length, so other reads do not shift this one."""
 _accept = socket.socket.accept
 
 

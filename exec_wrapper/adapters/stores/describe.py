@@ -1,8 +1,8 @@
-"""Lists the rows and files in an update or a state, for tools on the host, which may lack the database drivers.
+"""Lists the rows and files in an update or a snapshot, for host tools, which may lack the database drivers.
 
     python3 -m exec_wrapper.adapters.stores.describe update|state < bytes > fields
 
-The output is a label and a value for each row or file, as fields.
+The output is a label and a value for each row or file, as length-prefixed fields.
 """
 
 import sys

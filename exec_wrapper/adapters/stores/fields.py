@@ -9,7 +9,7 @@ _LENGTH = struct.Struct(">I")
 
 
 def pack_fields(fields: Iterable[bytes]) -> bytes:
-    """Return the fields, each after its length."""
+    """Concatenate the fields, each prefixed with its length."""
     pieces = []
     for field in fields:
         pieces += [_LENGTH.pack(len(field)), field]

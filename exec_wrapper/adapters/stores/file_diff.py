@@ -11,14 +11,14 @@ from exec_wrapper.adapters.stores.file_edits import ABSENT, DIRECTORY, FILE, Edi
 from exec_wrapper.adapters.stores.file_tree import closing_descriptor
 
 Range = Tuple[int, int]
-"""Start and end of some bytes in a file."""
+"""Start and end offset of a byte range in a file."""
 
 BLOCK_BYTES = 4096
 """The unit of a change: the default page size of SQLite."""
 _CHUNK_BYTES = 16 * BLOCK_BYTES
-"""Compared at once.  Larger buffers come from mmap(2) and cost page faults."""
+"""Bytes compared at a time. Larger buffers come from mmap(2) and cost page faults."""
 _MOVE_BYTES_MIN = 64 << 10
-"""A smaller file that was renamed is sent again."""
+"""Renames are detected only for files of at least this size; a smaller file is sent in full."""
 
 
 class Files(Protocol):
@@ -37,7 +37,7 @@ class Version:
         self._files = files
 
     def read(self, path: bytes, ranges: Sequence[Range]) -> List[Tuple[int, bytes]]:
-        """Return the extents of a file."""
+        """Return the offset and the content of each of the `ranges` of a file."""
         if not ranges:
             return []
         with closing_descriptor(self._files.open_file(path)) as descriptor:
@@ -94,7 +94,10 @@ def edits_between(
 
 
 def _find_moves(old: Version, new: Version) -> Dict[bytes, bytes]:
-    """Pair large new files with removed files of equal content.  Inode numbers would differ between replicas."""
+    """Detect renames by pairing large new files with removed files of equal content.
+
+    Inode numbers cannot be used, because they differ between replicas.
+    """
     removed, added = _large_files_only_in(old, new), _large_files_only_in(new, old)
     sizes = {old.entries[path].size for path in removed} & {new.entries[path].size for path in added}
     candidates: Dict[bytes, List[bytes]] = {}

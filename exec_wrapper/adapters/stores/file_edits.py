@@ -23,7 +23,7 @@ _NS_PER_S = 10**9
 
 
 class Entry(NamedTuple):
-    """What is at a path, without a file's content."""
+    """The type and metadata of a path, without file content."""
 
     kind: bytes
     mode: int = 0
@@ -39,7 +39,7 @@ NO_ENTRY = Entry(ABSENT)
 
 
 class Edit(NamedTuple):
-    """Gives a path a new entry.  Whatever else was there is removed, recursively; a file keeps its other bytes."""
+    """Sets the entry of a path. An entry of another kind is removed recursively; a file keeps its unwritten bytes."""
 
     path: bytes
     entry: Entry
@@ -72,7 +72,7 @@ def decode_edit(record: bytes) -> Edit:
         kind, mode, uid, gid, seconds, nanoseconds, size = _METADATA.unpack(metadata)
         extents = [(_OFFSET.unpack(fields[index])[0], fields[index + 1]) for index in range(3, len(fields), 2)]
     except (ValueError, IndexError, struct.error) as error:
-        raise StoreError("an edit of a file is malformed") from error
+        raise StoreError("a file edit in an update or snapshot is malformed") from error
     if len(path) > PATH_BYTES_MAX or b"\0" in path or {b"", b".", b".."}.intersection(path.split(b"/")):
         raise StoreError("the path %s is not inside the store" % display(path[:200]))
     is_valid = kind in (ABSENT, FILE, DIRECTORY, SYMLINK) and mode <= 0o7777 and size < 1 << 62 and b"\0" not in link

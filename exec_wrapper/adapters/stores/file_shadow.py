@@ -11,7 +11,7 @@ from exec_wrapper.adapters.stores.file_tree import closing_descriptor, write_con
 
 
 class Shadow:
-    """Copies have numbers as names, so a rename costs nothing and no path of the service is used here."""
+    """The shadow copy. Its files are named by number, so renames are free and no path from the service is used."""
 
     def __init__(self, directory: Path) -> None:
         """Start empty; `directory` is deleted and created again."""
@@ -24,7 +24,7 @@ class Shadow:
         directory.mkdir(0o700, parents=True)
 
     def entry(self, path: bytes) -> Entry:
-        """Return what was at a path."""
+        """Return the entry of a path as of the last capture."""
         return self._entries.get(path, NO_ENTRY)
 
     def children(self, directory: bytes) -> Iterable[bytes]:

@@ -28,7 +28,7 @@ from exec_wrapper.adapters.stores.journal import write_all
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 
 RECORD_BYTES = 1 << 20
-"""Content in one record of a state."""
+"""Maximum file content in one record of a snapshot."""
 WAL_SUFFIX = b"-wal"
 _WAL_STARTS = (b"", b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")
 """An empty log, or its magic number.  Source: SQLite, "Database File Format", 4.1."""
@@ -72,7 +72,7 @@ class FileTree:
         self._prefix = os.fsencode(root) + b"/"
         self._is_import = is_import
 
-    # ── reading: the caller knows that the directories of `path` are no symbolic links ──
+    # ── reading: the caller guarantees that no directory in `path` is a symbolic link ──
 
     def absolute(self, path: bytes) -> bytes:
         """Return the path for system calls."""
@@ -84,7 +84,7 @@ class FileTree:
         return [path for path in paths if not self.exclusions.matches(path)]
 
     def entry(self, path: bytes) -> Entry:
-        """Return what is at a path now."""
+        """Return the current entry of a path."""
         try:
             status = os.lstat(self._prefix + path)
         except FileNotFoundError:
@@ -94,7 +94,7 @@ class FileTree:
             return Entry(UNSUPPORTED, target=reason)
         mode, uid, gid = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid
         if stat.S_ISREG(status.st_mode):
-            # Whole seconds: the disk of a virtual machine keeps no more, while that of a container does.
+            # Truncate to whole seconds: a VM's disk stores no more, while a container's disk does.
             return Entry(FILE, mode, uid, gid, status.st_mtime_ns // 10**9 * 10**9, status.st_size)
         if stat.S_ISDIR(status.st_mode):
             return Entry(DIRECTORY, mode, uid, gid)
@@ -169,7 +169,7 @@ class FileTree:
                 os.chown(name, entry.uid, entry.gid, dir_fd=parent, follow_symlinks=False)
 
     def replace(self, edits: Iterable[Edit]) -> None:
-        """Make the tree equal to a state.  Excluded paths stay, unless their directory is removed."""
+        """Make the tree equal to a snapshot. Excluded paths stay, unless their directory is removed."""
         written: Set[bytes] = set()
         directories = [b""]
         for edit in edits:
@@ -221,7 +221,7 @@ def content_edits(path: bytes, entry: Entry, descriptor: int) -> Iterator[Edit]:
 
 
 def write_content(descriptor: int, edit: Edit) -> None:
-    """Give an open file the size and the extents of an edit."""
+    """Write the extents of an edit to an open file, and set the file's size."""
     for offset, data in edit.extents:
         write_all(descriptor, memoryview(data), offset)
     if os.fstat(descriptor).st_size != edit.entry.size:

@@ -1,4 +1,4 @@
-"""Tells which paths of a directory tree may have changed, using inotify(7)."""
+"""Reports which paths of a directory tree may have changed, using inotify(7)."""
 
 import ctypes
 import errno
@@ -11,9 +11,10 @@ from exec_wrapper.adapters.stores.file_tree import FileTree
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 
 METADATA, CLOSED, CONTENT = 1, 2, 3
-"""How much of a path is in doubt; each includes the lower ones.
+"""Levels of doubt: how much of a path may have changed. Each level includes the lower ones.
 
-CLOSED: the file was open for writing.  A write through a memory mapping causes no other event.
+METADATA: the mode, owner or times.
+CLOSED: the file was open for writing. A write through a memory mapping causes no other event.
 CONTENT: the bytes of a file, or everything below a directory.
 """
 
@@ -28,10 +29,10 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class FileWatch:
-    """Watches on the directories of one tree.
+    """The inotify watches on the directories of one tree.
 
-    Reported paths are hints.  A renamed directory reports under its old path until `add` is called with the new one;
-    the rename itself puts both paths in doubt.
+    Reported paths are hints. A renamed directory reports under its old path until `add` is called with the new one; the
+    rename itself reports both paths as possibly changed.
     """
 
     def __init__(self, tree: FileTree) -> None:
@@ -43,7 +44,7 @@ class FileWatch:
             raise StoreError("cannot watch %s: %s; raise fs.inotify.max_user_instances" % (tree.root, reason))
 
     def add(self, directory: bytes) -> None:
-        """Watch a directory.  Call it before listing the directory, so that no change falls in between."""
+        """Watch a directory. Call this before listing the directory, so that no change is missed."""
         path = self._tree.absolute(directory)
         mask = _MASK if directory else _MASK | _DELETE_SELF | _MOVE_SELF
         watch = _LIBC.inotify_add_watch(self._descriptor, path, mask)
@@ -54,7 +55,10 @@ class FileWatch:
         self._directories[watch] = directory
 
     def read(self) -> Dict[bytes, int]:
-        """Return the paths in doubt since the last call.  After a queue overflow that is the empty path: everything."""
+        """Return the paths that may have changed since the last call, each with its level of doubt.
+
+        After an event queue overflow the result includes the empty path, which stands for the whole tree.
+        """
         doubts: Dict[bytes, int] = {}
         while True:
             try:

@@ -1,8 +1,7 @@
-"""The store for a directory of files, SQLite databases included.
+"""The store for a directory of files, including SQLite databases.
 
-inotify says which paths may have changed.  Comparing them with a shadow copy gives the update and its undo data.
-
-A write through a memory mapping is seen only when the file is closed, and a changed file is compared as a whole.
+inotify reports which paths may have changed. Comparing them with a shadow copy yields the update and its undo data. A
+write through a memory mapping is seen only when the file is closed, and a changed file is compared as a whole.
 """
 
 import os
@@ -34,7 +33,7 @@ from exec_wrapper.adapters.stores.file_watch import CLOSED, CONTENT, FileWatch
 from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 
 CHANGE_BYTES_MAX = 256 << 20
-"""Content that one request may write.  It is held in memory, and is above every limit on updates."""
+"""Limit on the content that one request may write, because it is held in memory. Above any limit on updates."""
 _SQLITE_MAGIC = b"SQLite format 3\0"
 _NO_CHANGE = Change(b"", b"")
 
@@ -75,13 +74,13 @@ class FileStore:
         """Events that were read during `apply` but not caused by it."""
 
     def open(self) -> None:
-        """Copy the present content to the shadow, and watch it."""
+        """Copy the current content to the shadow, and start watching for changes."""
         self.close()
         root, shadow = self._tree.root.resolve(), self._shadow_directory.resolve()
         if root == shadow or root in shadow.parents or shadow in root.parents:
             raise StoreError("store %r: %s overlaps the wrapper's own directory %s" % (self.name, root, shadow))
         with self._reporting():
-            self._tree.root.mkdir(parents=True, exist_ok=True)  # A power cut may have taken it.
+            self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
             empty_shadow = Shadow(self._shadow_directory)
             self._opened = (FileWatch(self._tree), empty_shadow)
             self._doubts = {}
@@ -197,7 +196,7 @@ class FileStore:
         return difference
 
     def _read_entries(self, doubts: Mapping[bytes, int]) -> Tuple[Dict[bytes, Entry], Set[bytes]]:
-        """Return the live entries of all paths in doubt, and the paths whose content must be compared."""
+        """Return the live entries of all paths that may have changed, and the paths whose content must be compared."""
         live: Dict[bytes, Entry] = {}
         suspects: Set[bytes] = set()
         for path in sorted(doubts):
@@ -209,7 +208,8 @@ class FileStore:
                 suspects.update(self._read_subtree(path, entry, live))
             else:
                 live[path] = entry
-                # SQLite opens its files for writing in order to read them, and never writes through a mapping.
+                # SQLite opens its files for writing even to read them, and never writes through a mapping, so skip
+                # them.
                 if doubts[path] == CLOSED and entry.kind == FILE and not self._is_sqlite(path):
                     suspects.add(path)
         live.pop(b"", None)
@@ -275,7 +275,7 @@ class FileStore:
             yield edit._replace(entry=edit.entry._replace(uid=uid, gid=gid))
 
     def _merge_sqlite_log(self, path: bytes) -> None:
-        import sqlite3  # Only an import needs it, and a minimal Python lacks it.
+        import sqlite3  # Only `load` needs it, and a minimal Python lacks it.
 
         entry = self._tree.entry(path)
         if entry.kind != FILE or not self._is_sqlite(path):

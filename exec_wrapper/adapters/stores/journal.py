@@ -33,7 +33,7 @@ class JournalError(StoreError):
 
 
 class _Position(NamedTuple):
-    """The end of a frame."""
+    """The file offset and the running checksum at the end of a frame."""
 
     offset: int
     checksum: int
@@ -43,7 +43,7 @@ _START = _Position(0, 0)
 
 
 class Journal:
-    """One such file.  Use `create` or `recover`."""
+    """An open journal file. Construct it with `create` or `recover`."""
 
     def __init__(self, path: Path, flags: int) -> None:
         self._path = path
@@ -92,7 +92,7 @@ class Journal:
                     self._snapshot_end = position
         if self._end == _START:
             raise JournalError("the snapshot in %s is damaged; the replica must be replaced" % self._path)
-        # After a crash of the process alone, the last COMMIT or the rename may still be in the page cache.
+        # If only the process crashed, the last COMMIT or the rename may exist only in the page cache.
         with _reporting("sync", self._path):
             os.fsync(self._descriptor)
             sync_directory(self._path.parent)
@@ -123,7 +123,7 @@ class Journal:
         self.cursor = cursor
 
     def install(self, path: Path) -> None:
-        """Make this file the one at `path`, atomically and durably."""
+        """Atomically and durably rename this file to `path`."""
         with _reporting("install", self._path):
             os.fsync(self._descriptor)
             os.replace(self._path, path)
@@ -210,7 +210,7 @@ def write_all(descriptor: int, data: memoryview, offset: int) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names in a directory durable."""
+    """Make the entries of a directory durable."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

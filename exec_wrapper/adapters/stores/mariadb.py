@@ -253,7 +253,10 @@ class MariaDbStore:
 
 
 def _affected_tables(old: Schema, new: Schema, statements: List[bytes]) -> Set[bytes]:
-    """TRUNCATE and RENAME can change rows and leave the definition equal, so a table that they name counts too."""
+    """Return the tables whose definition changed, or that a statement which can change rows mentions.
+
+    The second case covers TRUNCATE and RENAME, which can change a table's rows without changing its definition.
+    """
     joined = b"\n".join(statement for statement in statements if not _KEEPS_ROWS.match(statement))
     return {
         name

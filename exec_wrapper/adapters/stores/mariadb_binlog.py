@@ -53,7 +53,7 @@ class Rows(NamedTuple):
     kind: int
     checks_foreign_keys: bool
     images: List[bytes]
-    """For `UPDATE`, the old and the new image of each row in turn."""
+    """For `UPDATE`, the old and the new image of each row alternate."""
 
 
 Event = Union[Rows, bytes]
@@ -113,7 +113,10 @@ class BinlogReader:
 
 
 def _follow_statement(statement: bytes, committed: List[Event], pending: List[Event], marks: Dict[bytes, int]) -> None:
-    """Rolled-back rows are logged, followed by the rollback, if the transaction also changed a MyISAM table."""
+    """Apply a logged statement to the pending and committed events, honoring rollbacks and savepoints.
+
+    If a transaction also changed a MyISAM table, MariaDB logs its rolled-back rows, followed by the rollback.
+    """
     savepoint = re.fullmatch(rb"(SAVEPOINT|ROLLBACK TO) [`\"]?(.*?)[`\"]?", statement)
     if savepoint and savepoint[1] == b"SAVEPOINT":
         marks[savepoint[2].lower()] = len(pending)
@@ -127,7 +130,7 @@ def _follow_statement(statement: bytes, committed: List[Event], pending: List[Ev
 
 
 def build_events(database: bytes, rows: Rows) -> bytes:
-    """Return a table map and a row event, as the `BINLOG` statement takes them."""
+    """Return a table map event and a row event in the form that the `BINLOG` statement accepts."""
     names = b"".join(bytes([len(name)]) + name + b"\0" for name in (database, rows.table))
     count, end = _packed_integer(rows.layout, 0)
     present = b"\xff" * ((count + 7) // 8) * (2 if rows.kind == UPDATE else 1)
@@ -167,7 +170,7 @@ def split_image(columns: List[Column], data: bytes, start: int = 0) -> Tuple[Lis
 
 
 def render_value(column: Column, value: Optional[bytes]) -> bytes:
-    """Return a value for people: integers, times and strings as text, the rest in hexadecimal."""
+    """Format a value for display: integers, times and strings as text, everything else in hexadecimal."""
     if value is None:
         return b"NULL"
     if column.prefix:
@@ -235,7 +238,7 @@ def _parse_query(body: bytes) -> bytes:
 
 
 def _packed_integer(data: bytes, offset: int) -> Tuple[int, int]:
-    """A table has at most 4096 columns, so three bytes are the longest form."""
+    """Return a length-encoded integer and its end offset. With at most 4096 columns, it has at most three bytes."""
     if data[offset] < 251:
         return data[offset], offset + 1
     return int.from_bytes(data[offset + 1 : offset + 3], "little"), offset + 3

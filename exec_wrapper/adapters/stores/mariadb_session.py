@@ -57,7 +57,7 @@ class Schema(NamedTuple):
 
 
 class Cascades(NamedTuple):
-    """Changes of parent rows that foreign keys pass on to other rows.  The binary log omits those rows."""
+    """The parent tables whose changes cascade through foreign keys. The binary log omits the cascaded rows."""
 
     on_delete: Set[bytes]
     on_update: Dict[bytes, Set[int]]
@@ -90,7 +90,7 @@ class Session:
             return list(cursor.fetchall())
 
     def activity(self) -> Tuple[int, int]:
-        """Return the number of connections and that of all statements so far.  This is no statement itself."""
+        """Return the server's connection count and total statement count. This call does not count as a statement."""
         # PyMySQL has no public method for this command; SHOW STATUS takes ten times as long.
         self._connection._execute_command(COMMAND.COM_STATISTICS, b"")
         found = re.search(rb"Threads: (\d+) +Questions: (\d+)", self._connection._read_packet().get_all_data())
@@ -128,7 +128,7 @@ class Session:
         return Schema(collation, tables, [self._read_object(kind, name) for kind, name, _ in found])
 
     def cascades(self) -> Cascades:
-        """Read which foreign keys change rows."""
+        """Read which foreign keys cascade deletes or updates."""
         cascades = Cascades(set(), {})
         for parent, column, on_delete, on_update in self.query(
             b"SELECT k.referenced_table_name, k.referenced_column_name, r.delete_rule, r.update_rule"
@@ -144,7 +144,7 @@ class Session:
         return cascades
 
     def records(self, schema: Schema, tables: Iterable[bytes]) -> Generator[bytes, None, None]:
-        """Yield the records that create `tables`, and all that is not a table."""
+        """Yield the records that create `tables` and all routines, views and triggers."""
         counters = self.counters()
         yield pack_fields([b"schema", schema.collation])
         for name in sorted(tables):
@@ -156,7 +156,7 @@ class Session:
         yield pack_fields([b"objects", *schema.objects])
 
     def write(self, kind: bytes, fields: List[bytes]) -> None:
-        """Carry out one record of a state."""
+        """Apply one record of a snapshot."""
         if kind == b"schema":
             self._columns.clear()
             self.query(b"ALTER DATABASE COLLATE " + quote(fields[0]))
@@ -176,7 +176,7 @@ class Session:
             raise StoreError("a MariaDB record has the unknown kind %r" % kind[:20])
 
     def clear(self, database: bytes) -> None:
-        """Replace the database by an empty one.  Statements that still run would hold locks, so they are ended."""
+        """Replace the database with an empty one. Running statements would hold locks, so they are killed first."""
         self.query(b"ROLLBACK")
         self.query(_SETTINGS)
         self.end_open_transactions(0)
@@ -195,7 +195,7 @@ class Session:
             self.query(b"ALTER TABLE %s ORDER BY %s" % (quote(table), b",".join(order)))
 
     def reset_settings(self) -> None:
-        """Restore the session's settings; the `BINLOG` statement leaves those of its events."""
+        """Restore the session's settings, which the `BINLOG` statement overwrites with those of its events."""
         self.query(_SETTINGS)
 
     def _read_rows(self, table: bytes) -> Iterator[bytes]:
@@ -234,7 +234,9 @@ class Session:
         return pack_fields([kind, name, mode, collation, statement])
 
     def _create_objects(self, objects: List[List[bytes]]) -> None:
-        """A view may depend on another, so one that finds a table missing is tried again."""
+        """Create routines, views and triggers. A view may depend on a later one, so it is retried if that is
+        missing.
+        """
         while objects:
             postponed = []
             for fields in objects:
@@ -259,7 +261,7 @@ class Session:
 
     def _disconnect(self, threads: List[bytes]) -> None:
         for thread in threads:
-            with suppress(pymysql.err.OperationalError):  # it has just ended
+            with suppress(pymysql.err.OperationalError):  # The connection has just closed.
                 self.query(b"KILL CONNECTION %d" % int(thread))
 
 

@@ -1,4 +1,4 @@
-"""The changes that the stores have but the journal does not, with their undo data.
+"""The changes that are in the stores but not yet in the journal, with their undo data.
 
 The data is in an unnamed file that is never synced, so the kernel decides how much of it stays in memory.
 """
@@ -14,7 +14,7 @@ from exec_wrapper.adapters.stores.store import StoreError
 from exec_wrapper.service_adapter import SequencedUpdate
 
 _GARBAGE_BYTES_MIN = 1 << 20
-"""Less released data than this is not worth a new file."""
+"""The file is compacted only when that frees at least this many bytes."""
 
 
 class PendingChange(NamedTuple):
@@ -22,7 +22,7 @@ class PendingChange(NamedTuple):
 
     sequence: int
     without_undo: FrozenSet[str]
-    """The stores that only a rebuild can take back."""
+    """The stores in which this change can be reverted only by a rebuild."""
     offset: int
     update_bytes: int
     undo_bytes: int
@@ -44,7 +44,7 @@ class PendingChanges:
             write_all(self._file.fileno(), memoryview(update), self._end)
             write_all(self._file.fileno(), memoryview(undo), self._end + len(update))
         except OSError as error:
-            raise StoreError("cannot keep an update in %s: %s" % (self._directory, error.strerror)) from error
+            raise StoreError("cannot write a pending update in %s: %s" % (self._directory, error.strerror)) from error
         self._changes.append(PendingChange(sequence, without_undo, self._end, len(update), len(undo)))
         self._end += len(update) + len(undo)
 
@@ -68,7 +68,7 @@ class PendingChanges:
             self._end = self._changes.pop().offset
 
     def release_before(self, cursor: int) -> None:
-        """Forget the changes before `cursor`, and free their space once it exceeds that of the others."""
+        """Forget the changes before `cursor`. Compact the file once released data outweighs the remaining data."""
         self._changes = self.since(cursor)
         garbage_bytes = self._changes[0].offset if self._changes else self._end
         if garbage_bytes >= max(_GARBAGE_BYTES_MIN, self._end - garbage_bytes):
@@ -91,4 +91,4 @@ class PendingChanges:
         try:
             return os.pread(self._file.fileno(), size, offset)
         except OSError as error:
-            raise StoreError("cannot read an update in %s: %s" % (self._directory, error.strerror)) from error
+            raise StoreError("cannot read a pending update in %s: %s" % (self._directory, error.strerror)) from error

@@ -1,18 +1,18 @@
-"""A PostgreSQL database as a store.  Triggers log the changed rows, cascaded ones included.
+"""A PostgreSQL database as a store. Triggers log the changed rows, including cascaded ones.
 
-A state is a `schema` record followed by `rows` and `sequence` records.  An update is a list of records:
+A snapshot is a `schema` record followed by `rows` and `sequence` records. An update is a list of records:
 
-    schema    SQL              replaces everything by these definitions, from `pg_dump --schema-only`
+    schema    SQL              replaces everything with these definitions, from `pg_dump --schema-only`
     delete    NAME  ROW...     deletes rows, given in their text form
     rows      NAME  ROW...     inserts rows
     sequence  NAME  VALUE      sets a sequence
 
-An update is the net effect of a request, so swapping `delete` and `rows` gives the undo.  After a schema change the
+An update is the net effect of a request, so swapping `delete` and `rows` yields the undo. After a schema change the
 update is the whole state, and there is no undo.
 
 A query without a complete ORDER BY returns rows in their physical order, which depends on the table's history: it
-differs between a replica that executed, one that applied updates, and one that took a state.  Therefore a changed
-table is rewritten in key order before the next request, unless it is larger than `REORDERED_TABLE_BYTES_MAX`.
+differs between a replica that executed requests, one that applied updates, and one that loaded a snapshot. A changed
+table is therefore rewritten in key order before the next request, unless it is larger than `REORDERED_TABLE_BYTES_MAX`.
 """
 
 import re
@@ -177,7 +177,7 @@ class PostgreSqlStore:
         return self._client("pg_dump", "root", *options, part)
 
     def _schema(self, session: Session) -> bytes:
-        """`pg_dump` takes longer than reading the rows of a small site, so its output is kept until a schema change."""
+        """Return the schema. It is cached until it changes: `pg_dump` is slower than reading a small site's rows."""
         if self._restored_schema is None or session.query("TABLE spare_capture.schema_changes LIMIT 1"):
             return self._definitions("--schema-only")
         if self._restored_schema not in self._printed_schema:
@@ -195,21 +195,22 @@ class PostgreSqlStore:
         try:
             yield
         except (psycopg2.Error, OSError) as error:
-            # The lines after the first quote rows, which may contain the secrets of users.
+            # Keep only the first line: the others quote rows, which may contain users' secrets.
             raise StoreError("PostgreSQL database %s: %s" % (self._database, str(error).split("\n")[0])) from error
 
     def _poll(self) -> Tuple[bool, str]:
         try:
             return self._session.poll()
-        except psycopg2.Error:  # the service has dropped a sequence that the poll reads
+        except psycopg2.Error:  # The service has dropped a sequence that the poll reads.
             self._session.read_catalog()
             return self._session.poll()
 
     def _normalize(self) -> None:
-        """Restore the database from its own state.
+        """Reload the database from its own snapshot.
 
-        The server prints some definitions (CHECK constraints with lists, for one) differently once they have been
-        restored from their printed form.  Without this, a replica that took the state would give another.
+        The server prints some definitions (for example CHECK constraints with lists) differently once they have been
+        restored from their printed form. Without this step, a replica that loaded the snapshot would later produce a
+        different snapshot than its donor.
         """
         with spooled(self.snapshot_records()) as records:
             self.take_state(records)
@@ -242,7 +243,7 @@ class PostgreSqlStore:
     def _read_schema_change(self, commands: List[str]) -> Change:
         with closing(self.snapshot_records()) as state:
             records = limit_schema_change(state, ", ".join(commands[:5]))
-        self.take_state(iter(records))  # see `_normalize`
+        self.take_state(iter(records))  # See `_normalize` for the reason.
         return Change(pack_fields(records), None)
 
     def _write(self, records: Iterable[bytes]) -> None:

@@ -61,7 +61,7 @@ class Table(NamedTuple):
     columns: List[str]
     """Quoted; without generated columns."""
     key: List[str]
-    """The quoted columns of the primary key, if there is one."""
+    """The quoted columns of the primary key; empty if there is none."""
     key_index: Optional[str]
     is_referenced: bool
 
@@ -112,7 +112,7 @@ class Session:
         )
 
     def watch_tables(self) -> None:
-        """Add the triggers that log rows, and forget what was logged."""
+        """Add the triggers that log rows, and clear the logs."""
         trigger = "CREATE OR REPLACE TRIGGER spare_capture_%s ON %s %s EXECUTE FUNCTION spare_capture.log_row();"
         events = (("row AFTER INSERT OR UPDATE OR DELETE", "FOR EACH ROW"), ("truncate BEFORE TRUNCATE", ""))
         triggers = "".join(trigger % (event, name, scope) for name in self.tables for event, scope in events)
@@ -137,7 +137,7 @@ class Session:
         return {name: values[index] for index, name in enumerate(self._sequences)}
 
     def set_sequence(self, name: str, value: str) -> None:
-        """Restore a value of `sequences`."""
+        """Set a sequence to a value that `sequences` returned."""
         self.query("SELECT setval(%s, %s, %s)", (name, *value.split(",")))
 
     def read_rows(self, name: str) -> Iterator[bytes]:
@@ -157,7 +157,7 @@ class Session:
         self.query("INSERT INTO %s SELECT %s FROM %s" % (target, columns, self._unnest(name, rows)))
 
     def delete(self, name: str, rows: List[bytes]) -> None:
-        """Delete rows that are in text form; of equal rows in a table without a key, only as many as are given."""
+        """Delete rows given in text form. In a table without a key, delete only as many duplicates as are listed."""
         key = self._table(name).key
         if key:
             match = "(%s) IN (SELECT %s FROM %s)" % (",".join(key), ",".join(key), self._unnest(name, rows))
@@ -173,7 +173,7 @@ class Session:
             raise StoreError("table %s lacks %d rows that an update replaces" % (name, len(rows) - deleted))
 
     def reorder(self, name: str) -> None:
-        """Rewrite a small table in canonical order.  That also gives the planner the same statistics everywhere."""
+        """Rewrite a small table in canonical order. This also makes planner statistics equal on all replicas."""
         table = self.tables[name]
         if self.query("SELECT pg_table_size(%d)" % table.oid)[0][0] > REORDERED_TABLE_BYTES_MAX:
             return
@@ -186,7 +186,7 @@ class Session:
             self.query("COMMIT")
 
     def clear(self) -> None:
-        """Drop everything of the service.  The database stays, so that the service's idle connections do too."""
+        """Drop all of the service's objects. The database itself stays, so that idle connections survive."""
         self.query("ROLLBACK")
         self.query(_SETTINGS)
         self.end_open_transactions(0)

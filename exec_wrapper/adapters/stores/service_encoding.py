@@ -1,4 +1,4 @@
-"""One update and one state over all stores of a service.  Stores appear in the order of their names.
+"""Encodes the updates and the snapshot of all stores of a service as one. Stores are sorted by name.
 
 update = (name, the store's update)*         as fields; unchanged stores are left out
 state  = ("S" name, ("R" record)*)*, "E"     as fields, cut into parts
@@ -15,7 +15,7 @@ _STORE, _RECORD, _END = b"S", b"R", b"E"
 
 
 def join_updates(updates: Mapping[str, bytes]) -> bytes:
-    """Return the update of a service, given those of its stores by name."""
+    """Combine the updates of the stores, keyed by name, into one update."""
     return pack_fields(field for name in sorted(updates) if updates[name] for field in (name.encode(), updates[name]))
 
 
@@ -41,7 +41,7 @@ def state_fields(stores: Mapping[str, Store]) -> Iterator[bytes]:
 
 
 def split_state(fields: Iterable[bytes], names: Sequence[str]) -> Iterator[Tuple[str, Iterator[bytes]]]:
-    """Yield each store's name and records.  The records must be read before the next store is asked for.
+    """Yield each store's name and records. Consume a store's records before advancing to the next store.
 
     Raises:
         StoreError: the fields are not a complete state of the stores `names`.
@@ -51,7 +51,7 @@ def split_state(fields: Iterable[bytes], names: Sequence[str]) -> Iterator[Tuple
 
 
 def checked_fields(fields: Iterable[bytes], names: Sequence[str]) -> Iterator[bytes]:
-    """Yield the same fields, and raise as `split_state` does."""
+    """Yield the fields unchanged, and validate them as `split_state` does."""
     for _, field in _label(fields, sorted(names)):
         yield field
     yield _END

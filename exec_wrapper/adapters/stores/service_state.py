@@ -1,14 +1,14 @@
-"""Moves all stores of a service together, and makes them durable.
+"""Keeps all stores of a service at the same sequence number, and makes them durable.
 
-The live stores are scratch, and every start rebuilds them.  The durable state is the journal file: a snapshot and the
-settled updates since.  Changes between the journal's cursor and `cursor()` are pending: they are kept with their undo
-data, and a stop loses them.
+The live stores are disposable: every start rebuilds them. The durable state is the journal file, which holds a snapshot
+and the settled updates since. Changes between the journal's cursor and `cursor()` are pending: they are kept with their
+undo data, and are lost when the process stops.
 
-Invariant: every store that is not in `_unknown` holds the snapshot, the journal's updates and the pending updates.  A
-store is in `_unknown` while it is being changed, and stays there if the change fails.  Until it is rebuilt, nothing is
+Invariant: every store that is not in `_unknown` holds the snapshot, the journal's updates and the pending updates. A
+store is in `_unknown` while it is being changed, and stays there if the change fails. Until it is rebuilt, nothing is
 captured from it and no state is read from it.
 
-Source: docs/decisions/0033-snapshot-and-journal.md.
+Source: docs/decisions.md, 0033.
 """
 
 import importlib
@@ -81,7 +81,7 @@ class ServiceState:
     # ── start and stop ──
 
     def open(self) -> None:
-        """Open the stores and rebuild them from the journal.  Without a journal, their content is that of cursor 1."""
+        """Open the stores and rebuild them from the journal. Without a journal, adopt their content at cursor 1."""
         self._read_journal()
         if self._journal is not None:
             self.reopen()
@@ -122,7 +122,7 @@ class ServiceState:
 
     def _close_stores(self) -> None:
         for store in self.stores.values():
-            with suppress(StoreError):  # Its server may have ended.
+            with suppress(StoreError):  # Its database server may have exited.
                 store.close()
 
     # ── requests ──
@@ -224,10 +224,10 @@ class ServiceState:
         return cursor
 
     def _maybe_compact(self, cursor: int) -> None:
-        """Replace a journal that has outgrown its snapshot.
+        """Replace the journal with a new snapshot once its updates are larger than its snapshot.
 
-        Under steady load some change is always tentative, and the live stores are ahead of `cursor`.  The snapshot is
-        therefore taken at `cursor()` and installed by the first sync that reaches it; a rewind below it drops it.
+        Under steady load some change is always tentative, so the live stores are ahead of `cursor`. The snapshot is
+        therefore taken at `cursor()` and installed by the first sync that reaches it. A rewind below it discards it.
         """
         journal = self._open_journal
         is_due = journal.update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
@@ -245,7 +245,7 @@ class ServiceState:
             return  # No space for a second snapshot.  The journal is complete without it.
         self._install_next_journal()
 
-    # ── whole states ──
+    # ── snapshots ──
 
     def take_state(self, part_bytes_max: int) -> Iterator[bytes]:
         """Yield the canonical state, read from the live stores.  Nothing may change them until the iterator ends."""
@@ -270,7 +270,7 @@ class ServiceState:
         self._restart_from_next_journal()
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
-        """Return each changed row or file, as a label for people and its new value.  The stores need not be open."""
+        """Return a readable label and the new value of each changed row or file. The stores need not be open."""
         return [
             ("%s: %s" % (name, label), value)
             for name, store_update in split_update(update, self._names).items()
@@ -278,7 +278,7 @@ class ServiceState:
         ]
 
     def describe_state(self, parts: Iterable[bytes]) -> Iterator[Tuple[str, bytes]]:
-        """Yield the same for the parts of `take_state`."""
+        """Yield a readable label and the value of each row or file in the parts of `take_state`."""
         for name, records in split_state(read_fields(parts), self._names):
             for label, value in self.stores[name].describe_state(records):
                 yield "%s: %s" % (name, label), value
@@ -389,7 +389,9 @@ class ServiceState:
         self._unknown.clear()
 
     def _install_next_journal(self) -> None:
-        """After a failure either file may be the durable one, so neither is written to again."""
+        """Switch to the next journal. If that fails, either file may be the durable one, so neither is written
+        again.
+        """
         assert self._next_journal is not None
         previous, installed = self._journal, self._next_journal
         self._journal = self._next_journal = None

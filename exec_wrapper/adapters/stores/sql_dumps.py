@@ -1,6 +1,6 @@
-"""Ordinary SQL dumps: reading those of another installation, and running the servers' client programs.
+"""Filters for SQL dumps from other installations, and helpers that run the database client programs.
 
-A dump names the database and the accounts of the server that made it.  The filters remove these names, so that
+A dump names the database and the accounts of the server that created it. The filters remove these names, so that
 everything is created in the store's database and belongs to the service's account.
 """
 
@@ -43,14 +43,14 @@ def read_dump(path: Path) -> Generator[bytes, None, None]:
 
 
 def require_complete(lines: Iterable[bytes], first: bytes, last: bytes) -> Iterator[bytes]:
-    """Pass the lines on.  A dump that has a line matching `first` must also have one that starts with `last`."""
+    """Yield the lines, and detect truncation: a line matching `first` must be followed by one starting with `last`."""
     opening, is_open = re.compile(first), False
     for line in lines:
         if line.startswith(b"-- "):
             is_open = bool(opening.match(line)) or (is_open and not line.startswith(last))
         yield line
     if is_open:
-        raise StoreError("the dump is truncated: its closing line %r is missing; make the dump again" % text(last))
+        raise StoreError("the dump is truncated: its closing line %r is missing; create the dump again" % text(last))
 
 
 def portable_mariadb_dump(lines: Iterable[bytes]) -> Iterator[bytes]:
@@ -117,7 +117,7 @@ def _running(command: List[str], stdin: int, stdout: int) -> Iterator["subproces
 
 
 def _error_line(errors: IO[bytes]) -> str:
-    """The other lines repeat the statement, which may contain the secrets of users."""
+    """Return only the error line. The other lines repeat the statement, which may contain users' secrets."""
     errors.seek(0)
     lines = errors.read().splitlines() or [b"no message"]
     found = [line for line in lines if re.match(rb"(\S+ )?(ERROR|error)\b", line)] or lines

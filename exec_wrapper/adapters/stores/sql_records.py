@@ -14,15 +14,15 @@ from exec_wrapper.adapters.stores.store import UnsupportedChange
 BATCH_BYTES = 256 * 1024
 """Rows are grouped into records and statements of about this size."""
 SCHEMA_CHANGE_BYTES_MAX = 8 * 1024 * 1024
-"""A schema change travels with the rows that it may affect; this is half of the default limit for one update."""
+"""Limit on a schema change, which includes the rows that it may affect: half the default limit for an update."""
 REORDERED_TABLE_BYTES_MAX = 512 * 1024
-"""Tables up to this size are kept in canonical physical order.  Rewriting one takes up to some 20 ms."""
+"""Tables up to this size are kept in canonical physical order. Rewriting one takes up to about 20 ms."""
 TRANSACTION_END_TIMEOUT_S = 2.0
-"""The server rolls back the transaction of a closed connection a moment after the service has replied."""
+"""How long to wait for open transactions to end. The rollback after a disconnect can lag behind the reply."""
 
 
 def batches(rows: Iterable[bytes]) -> Iterator[List[bytes]]:
-    """Group rows; a group ends with the row that takes it to `BATCH_BYTES`."""
+    """Group rows into batches. A batch ends with the row that brings it to `BATCH_BYTES`."""
     batch: List[bytes] = []
     size = 0
     for row in rows:
@@ -61,7 +61,7 @@ def limit_schema_change(records: Iterable[bytes], what: str) -> List[bytes]:
 
 @contextmanager
 def spooled(records: Iterable[bytes]) -> Iterator[Iterator[bytes]]:
-    """Read all records into a temporary file, and give them from there."""
+    """Read all records into a temporary file, and provide an iterator that reads them back."""
     with tempfile.TemporaryFile() as file:
         lengths = [file.write(record) for record in records]
         file.seek(0)
@@ -77,5 +77,5 @@ def number_repeats(items: Iterable[Tuple[str, bytes]]) -> Iterator[Tuple[str, by
 
 
 def text(data: bytes) -> str:
-    """Return a name or a value for a message."""
+    """Decode a name or a value for use in a message."""
     return data.decode("utf-8", "replace")

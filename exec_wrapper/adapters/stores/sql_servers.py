@@ -15,7 +15,7 @@ from exec_wrapper.adapters.description import Directory, Process, StoreSpec
 from exec_wrapper.errors import UsageError
 
 POSTGRESQL_PROGRAMS = "/usr/lib/postgresql/15/bin"
-"""Debian 12."""
+"""The location in Debian 12."""
 
 MARIADB_DEFAULTS = {
     "character-set-server": "utf8mb4",
@@ -23,7 +23,7 @@ MARIADB_DEFAULTS = {
     "default-time-zone": "+00:00",
     "max-connections": "32",
     "max-allowed-packet": "256M",
-    # A kept connection must outlive a passive replica's idle time.
+    # A persistent connection must survive the time for which a passive replica is idle.
     "wait-timeout": "31536000",
     "performance-schema": "off",
     "key-buffer-size": "1M",
@@ -64,7 +64,7 @@ MARIADB_REQUIRED = {
     "max-binlog-size": "8M",
 }
 _MARIADB_LASTING = ("--innodb-", "--character-set-", "--collation-", "--lower-case-", "--debug-no-sync")
-"""The options that matter when a data directory is initialized."""
+"""The options that also apply when a data directory is initialized."""
 POSTGRESQL_DEFAULTS = {
     "max_connections": "24",
     "shared_buffers": "32MB",
@@ -82,14 +82,14 @@ POSTGRESQL_DEFAULTS = {
     "max_logical_replication_workers": "0",
     "log_checkpoints": "off",
     "checkpoint_warning": "0",
-    # Statements and their parameters may contain the secrets of users.
+    # Statements and their parameters may contain users' secrets.
     "log_min_error_statement": "panic",
     "log_error_verbosity": "terse",
 }
 POSTGRESQL_REQUIRED = {
     "listen_addresses": "",
     "max_prepared_transactions": "0",
-    # These three would make plans, and with them the order of rows, depend on timing.
+    # With their defaults, these three would make query plans, and thus the order of rows, depend on timing.
     "autovacuum_analyze_threshold": "2000000000",
     "max_parallel_workers_per_gather": "0",
     "synchronize_seqscans": "off",
@@ -132,7 +132,7 @@ def mariadb_server(
         "REVOKE EVENT ON `%s`.* FROM %s;" % (database, account),
     ]
     lasting = [option for option in options if option.startswith(_MARIADB_LASTING)]
-    # A server that starts deletes the temporary tables in its directory, also those of other servers.
+    # Use a private tmpdir: a starting server deletes all temporary tables there, even those of other servers.
     common = ["--no-defaults", "--datadir=%s/new" % directory, "--tmpdir=" + directory, *lasting]
     common.append("--innodb-fast-shutdown=1")
     initialize = "%s >/dev/null\n  %s" % (
@@ -166,7 +166,7 @@ def postgresql_server(
     """
     _check_names(database, user)
     if database in ("postgres", "template0", "template1"):
-        raise UsageError("the database name %r belongs to PostgreSQL; choose another name" % database)
+        raise UsageError("the database name %r is reserved by PostgreSQL; choose another name" % database)
     required = {**POSTGRESQL_REQUIRED, "unix_socket_directories": socket_directory}
     options = ["--%s=%s" % item for item in _merge(POSTGRESQL_DEFAULTS, settings or {}, required).items()]
     statements = [
@@ -203,7 +203,11 @@ def postgresql_server(
 
 
 def _prepare_command(directory: str, initialize: str) -> List[str]:
-    """Further arguments are stale lock files: after a restart, the process id in one may belong to another process."""
+    """Return the command that resets the data directory.
+
+    It also deletes any files appended as arguments. These are stale lock files: after a restart, the process id in one
+    may belong to another process.
+    """
     script = _PREPARE.format(directory=shlex.quote(directory), initialize=initialize) + 'rm -f "$@"\n'
     return ["/bin/sh", "-ec", script, "prepare"]
 

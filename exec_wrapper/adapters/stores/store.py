@@ -11,7 +11,7 @@ from exec_wrapper.errors import WrapperError
 
 
 class StoreError(WrapperError):
-    """Raised when a store cannot do what it is asked.  Its content is unknown until `take_state` replaces it."""
+    """Raised when a store operation fails. The store's content is unknown until `take_state` replaces it."""
 
 
 class UnsupportedChange(StoreError):
@@ -32,11 +32,11 @@ class Change(NamedTuple):
     update: bytes
     """Canonical: equal on replicas that made equal changes.  Empty if nothing changed."""
     undo: Optional[bytes]
-    """An update that takes the store back, counters and file times included; None if only `take_state` can."""
+    """An update that reverts the change, including counters and file times; None if that needs a rebuild."""
 
 
 class Store(Protocol):
-    """One place that holds state.  Calls come one at a time, while the service is idle."""
+    """A directory or database that holds state. Calls come one at a time, while the service is idle."""
 
     @property
     def name(self) -> str:
@@ -44,7 +44,7 @@ class Store(Protocol):
         ...
 
     def open(self) -> None:
-        """Start capturing changes from the present content.  A database's server is running."""
+        """Start capturing changes relative to the current content. A database's server must already be running."""
         ...
 
     def close(self) -> None:
@@ -68,21 +68,24 @@ class Store(Protocol):
         ...
 
     def take_state(self, records: Iterator[bytes]) -> None:
-        """Replace the whole content, whatever it is, by the records of `snapshot_records`."""
+        """Replace the whole content with the records of `snapshot_records`, even if the content is unknown.
+
+        Despite its name, this loads a snapshot, whereas `ServiceAdapter.take_state` produces one.
+        """
         ...
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
-        """Return each changed row or file, as a label for people and its new value.  The store need not be open."""
+        """Return a readable label and the new value of each changed row or file. The store need not be open."""
         ...
 
     def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
-        """Yield the same for the records of `snapshot_records`."""
+        """Yield a readable label and the value of each row or file in the records of `snapshot_records`."""
         ...
 
     def dump(self, path: Path) -> None:
-        """Write the content in its ordinary form: an SQL dump, or a copy of the directory."""
+        """Export the content as an SQL dump or as a copy of the directory."""
         ...
 
     def load(self, path: Path) -> None:
-        """Replace the content by an ordinary SQL dump or directory.  The next `capture` does not report it."""
+        """Replace the content with an SQL dump or a directory. The next `capture` does not report this as a change."""
         ...
