@@ -88,24 +88,24 @@ def check_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
 
 def check_state(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
     """Check that a snapshot's parts respect the size limit, and that a copy loaded from them behaves identically."""
-    giving, taking = make_adapter(), make_adapter()
+    donor, recipient = make_adapter(), make_adapter()
     middle = (len(requests) + 1) // 2
-    execute_all(taking, requests[middle:])  # Existing content, which `set_state` must discard.
-    execute_all(giving, requests[:middle])
-    parts = state_parts(giving)
+    execute_all(recipient, requests[middle:])  # Existing content, which `set_state` must discard.
+    execute_all(donor, requests[:middle])
+    parts = state_parts(donor)
     for index, part in enumerate(parts):
         _require(
             len(part) <= PART_BYTES_MAX, "state part %d has %d bytes; the limit is %d", index, len(part), PART_BYTES_MAX
         )
-    taking.set_state(giving.cursor(), giving.state_format, iter(parts))
-    _require_cursor(taking, giving.cursor(), "set_state")
-    _require(state_parts(taking) == parts, "take_state returned a different state than set_state loaded")
+    recipient.set_state(donor.cursor(), donor.state_format, iter(parts))
+    _require_cursor(recipient, donor.cursor(), "set_state")
+    _require(state_parts(recipient) == parts, "take_state returned a different state than set_state loaded")
     for request in requests[middle:]:
-        context = make_context(giving.cursor())
-        given, taken = giving.execute(request, context), taking.execute(request, context)
-        _require(given == taken, "after set_state, request %r returned %r instead of %r", request, taken, given)
-    _require_equal_states(giving, taking, "an instance and its copy, after further requests")
-    _close(giving, taking)
+        context = make_context(donor.cursor())
+        expected, actual = donor.execute(request, context), recipient.execute(request, context)
+        _require(expected == actual, "after set_state, request %r returned %r instead of %r", request, actual, expected)
+    _require_equal_states(donor, recipient, "an instance and its copy, after further requests")
+    _close(donor, recipient)
 
 
 def check_empty_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
@@ -143,9 +143,9 @@ def check_snapshot(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None
     middle = (len(requests) + 1) // 2
     execute_all(adapter, requests[:middle])
     expected = state_parts(adapter)
-    given_up = adapter.take_state(adapter.cursor(), adapter.state_format, PART_BYTES_MAX)
-    next(given_up, None)
-    close = getattr(given_up, "close", None)
+    aborted = adapter.take_state(adapter.cursor(), adapter.state_format, PART_BYTES_MAX)
+    next(aborted, None)
+    close = getattr(aborted, "close", None)
     if close is not None:
         close()
     if adapter.snapshot == "concurrent":
@@ -221,7 +221,7 @@ def check_upgrade(make_former: MakeAdapter, make_adapter: MakeAdapter, requests:
     Raises:
         ContractViolation: a check failed.
     """
-    former, adapter, filled, fed = make_former(), make_adapter(), make_adapter(), make_adapter()
+    former, adapter, loaded, fed = make_former(), make_adapter(), make_adapter(), make_adapter()
     state_format, newest = former.state_format, adapter.state_format
     rule = "state format %d cannot replace format %d: format numbers must not decrease"
     _require(newest >= state_format, rule, newest, state_format)
@@ -234,9 +234,9 @@ def check_upgrade(make_former: MakeAdapter, make_adapter: MakeAdapter, requests:
                 "the two versions return different states in the previous format %d",
                 state_format,
             )
-            filled.set_state(former.cursor(), state_format, iter(parts))
+            loaded.set_state(former.cursor(), state_format, iter(parts))
             _require(
-                _parts_in(filled, state_format) == parts,
+                _parts_in(loaded, state_format) == parts,
                 "a state in the previous format changed when it was loaded and read back",
             )
         context = make_context(former.cursor())
@@ -248,14 +248,14 @@ def check_upgrade(make_former: MakeAdapter, make_adapter: MakeAdapter, requests:
         else:
             fed.apply_updates([], context.sequence)
         if number >= middle:
-            filled.execute(request, context)
+            loaded.execute(request, context)
     _require_equal_states(
-        adapter, filled, "the new version, and an instance of it that loaded a snapshot of the previous version"
+        adapter, loaded, "the new version, and an instance of it that loaded a snapshot of the previous version"
     )
     _require_equal_states(
         adapter, fed, "the new version, and an instance of it that applied updates of the previous version"
     )
-    _close(former, adapter, filled, fed)
+    _close(former, adapter, loaded, fed)
 
 
 def _parts_in(adapter: ServiceAdapter, state_format: int) -> List[bytes]:
@@ -305,11 +305,11 @@ def _require_cursor(adapter: ServiceAdapter, expected: int, after: str) -> None:
     _require(cursor == expected, "after %s the cursor is %d instead of %d", after, cursor, expected)
 
 
-def _require_equal_states(first: ServiceAdapter, second: ServiceAdapter, who: str) -> None:
+def _require_equal_states(first: ServiceAdapter, second: ServiceAdapter, subject: str) -> None:
     ours, theirs = state_parts(first), state_parts(second)
-    _require(len(ours) == len(theirs), "%s: the states have %d and %d parts", who, len(ours), len(theirs))
+    _require(len(ours) == len(theirs), "%s: the states have %d and %d parts", subject, len(ours), len(theirs))
     for index, (our_part, their_part) in enumerate(zip(ours, theirs)):  # noqa: B905 - needs 3.10
-        _require(our_part == their_part, "%s: part %d of the states differs", who, index)
+        _require(our_part == their_part, "%s: part %d of the states differs", subject, index)
 
 
 def _close(*adapters: ServiceAdapter) -> None:

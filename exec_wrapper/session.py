@@ -275,9 +275,7 @@ class Session:
             raise AdapterError("after %s the cursor is %d instead of %d" % (method, cursor, self._covered + 1))
 
     def _gap(self, kind: str, previous: int, sequence: int) -> ProtocolError:
-        return ProtocolError(
-            "%s from %d to %d does not follow sequence number %d" % (kind, previous, sequence, self._covered)
-        )
+        return ProtocolError("%s from %d to %d does not follow %d" % (kind, previous, sequence, self._covered))
 
     def _omit_updates(self, message: OmitUpdates) -> None:
         # Deferred like a feed frame, because the requests deferred before it must still return their updates.

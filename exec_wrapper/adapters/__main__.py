@@ -53,26 +53,26 @@ def _parser() -> argparse.ArgumentParser:
     action.add_argument(
         "--point", type=int, default=1, help="snapshot position: the first sequence number that it does not include"
     )
-    action.set_defaults(action=lambda description, given: offline.set_state(description, given.file, given.point))
+    action.set_defaults(action=lambda description, args: offline.set_state(description, args.file, args.point))
 
     action = actions.add_parser("give-state", help="write a snapshot of the state to a file")
     action.add_argument("file", type=Path)
-    action.set_defaults(action=lambda description, given: offline.snapshot_records(description, given.file))
+    action.set_defaults(action=lambda description, args: offline.snapshot_records(description, args.file))
 
     action = actions.add_parser("dump", help="write each store as an SQL dump or a directory")
     action.add_argument("directory", type=Path)
-    action.set_defaults(action=lambda description, given: offline.dump(description, given.directory))
+    action.set_defaults(action=lambda description, args: offline.dump(description, args.directory))
 
     action = actions.add_parser("load", help="replace the content of stores with SQL dumps or directories")
     action.add_argument("directory", type=Path)
-    action.set_defaults(action=lambda description, given: offline.load(description, given.directory))
+    action.set_defaults(action=lambda description, args: offline.load(description, args.directory))
 
     action = actions.add_parser(
         "run", help="run a management command without capturing its changes, then save the state"
     )
     action.add_argument("name")
     action.add_argument("arguments", nargs=argparse.REMAINDER)
-    action.set_defaults(action=lambda description, given: offline.run_command(description, given.name, given.arguments))
+    action.set_defaults(action=lambda description, args: offline.run_command(description, args.name, args.arguments))
     return parser
 
 

@@ -193,7 +193,7 @@ class GenericAdapter:
         return True
 
     def _warm_up(self) -> None:
-        """Execute the warm-up requests and undo them.  Compiled code and the page cache stay warm."""
+        """Execute the warm-up requests and undo them. Compiled code and the page cache stay warm."""
         for request in self._description.warm_up:
             context = RequestContext(self.cursor(), time.time_ns() // 1000, os.urandom(32))
             self._begin_request(context)

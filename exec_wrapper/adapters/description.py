@@ -3,7 +3,7 @@
 The host compiles `service.toml` into a `Description`, with presets expanded, and writes `description.to_json()`.
 The JSON keys are the field names; a field with a default may be left out.
 
-An *address* is `unix:PATH` or `tcp:HOST:PORT`.  A *command* is a list of arguments; no shell is involved.
+An *address* is `unix:PATH` or `tcp:HOST:PORT`. A *command* is a list of arguments; no shell is involved.
 """
 
 import json
@@ -27,7 +27,7 @@ class Directory:
 
 @dataclass(frozen=True)
 class Process:
-    """A process of the service.  It stays in the foreground.  Databases start first, then the others in order."""
+    """A process of the service. It stays in the foreground. Databases start first, then the others in order."""
 
     name: str
     command: List[str]
@@ -47,7 +47,7 @@ class Process:
     preload: bool = True
     """Whether the process loads the shim, which supplies the agreed time and random stream."""
     is_database: bool = False
-    """A database runs whenever the stores are open.  The other processes are restarted after a crash or timeout."""
+    """A database runs whenever the stores are open. The other processes are restarted after a crash or timeout."""
     restart_on_rewind: bool = False
     """The process caches state, so it is restarted after a rewind and after updates were applied."""
     replace_workers: bool = False
@@ -98,7 +98,7 @@ class Request:
 
 @dataclass(frozen=True)
 class Command:
-    """A management command.  The operator's arguments are appended to `command`."""
+    """A management command. The operator's arguments are appended to `command`."""
 
     name: str
     command: List[str]

@@ -1,4 +1,4 @@
-"""Errors of the generic adapter.  Those of the stores are in `stores.store`."""
+"""Errors of the generic adapter. Those of the stores are in `stores.store`."""
 
 from exec_wrapper.errors import WrapperError
 
@@ -8,7 +8,7 @@ class StartFailed(WrapperError):
 
 
 class RequestFailed(WrapperError):
-    """Raised when the service does not complete a request.  The adapter undoes the request and continues."""
+    """Raised when the service does not complete a request. The adapter undoes the request and continues."""
 
 
 class WorkerCrashed(RequestFailed):

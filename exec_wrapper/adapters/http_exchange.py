@@ -39,7 +39,7 @@ def exchange(address: str, request: HttpRequest, deadline_s: float, body_bytes_m
 
 
 def await_close(address: str, deadline_s: float) -> None:
-    """Connect, send nothing, and return when the server has closed the connection.  Raises as `exchange` does."""
+    """Connect, send nothing, and return when the server has closed the connection. Raises as `exchange` does."""
     with closing(_Connection(address, [], deadline_s)) as connection:
         connection.end_output()
         while connection.read(_READ_BYTES):

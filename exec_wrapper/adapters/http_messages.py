@@ -119,7 +119,7 @@ def find_refusal(rules: Sequence[Refusal], request: HttpRequest) -> Optional[Htt
 
 
 def has_body(status: int, method: bytes) -> bool:
-    """Return whether a reply has a body.  Source: RFC 9112, section 6.3."""
+    """Return whether a reply has a body. Source: RFC 9112, section 6.3."""
     return method != b"HEAD" and status not in (204, 304)
 
 

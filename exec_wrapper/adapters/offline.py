@@ -66,7 +66,7 @@ def load(description: Description, directory: Path) -> None:
 
 
 def run_command(description: Description, name: str, arguments: Sequence[str]) -> None:
-    """Run a management command without capture, so that it may change the schema.  Save the state if it succeeds."""
+    """Run a management command without capture, so that it may change the schema. Save the state if it succeeds."""
     command = next((command for command in description.commands if command.name == name), None)
     if command is None:
         raise UsageError("the service has no command %r" % name)

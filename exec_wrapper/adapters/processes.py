@@ -104,7 +104,7 @@ def spawn(
     orphan_signal: int = signal.SIGKILL,
     **streams: Any,
 ) -> "subprocess.Popen[bytes]":
-    """Start `command` as `user`.  It receives `orphan_signal` when the calling thread ends.
+    """Start `command` as `user`. It receives `orphan_signal` when the calling thread ends.
 
     Args:
         streams: `stdin`, `stdout` and `stderr` of `subprocess.Popen`; by default no input, and our standard error.

@@ -26,7 +26,7 @@ _POLL_S = 0.02
 
 
 class Service:
-    """The processes of one service.  The databases start first and stop last; the rest is the application."""
+    """The processes of one service. The databases start first and stop last; the rest is the application."""
 
     def __init__(self, description: Description) -> None:
         """Prepare the processes without starting them."""
@@ -48,7 +48,7 @@ class Service:
     # ── processes ──
 
     def start_databases(self) -> None:
-        """Start the databases that are not running.  They start empty."""
+        """Start the databases that are not running. They start empty."""
         _start_missing(self._databases)
 
     def start_application(self) -> None:
@@ -59,7 +59,7 @@ class Service:
     def _await_worker(self) -> None:
         """Repeat the barrier probe until it is answered.
 
-        A process counts as ready when one socket accepts connections.  The barrier may need another one (nginx binds
+        A process counts as ready when one socket accepts connections. The barrier may need another one (nginx binds
         its sockets one after the other), or a worker that a web server cannot reach yet.
         """
         timeout_s = max(process.spec.ready_timeout_ms for process in self._application) / 1000

@@ -1,13 +1,14 @@
-/* The shim: preloaded into a service, it gives each request its agreed time and random stream.
+/* The shim: a library preloaded into a service, which supplies the agreed time and random stream of each request.
  *
- * The adapter opens a shared page before a request and closes it afterwards (shim.py).  A thread joins the request
- * when it accepts a connection or receives from one, and leaves when the page closes.  A program that starts while
- * the page is open, and a thread that a member creates, are members too.  All other threads see the real system.
+ * The adapter opens a shared page before a request and closes it afterwards (shim.py). A thread becomes a member
+ * of the request when it accepts a connection or receives data, and stays one until the page closes. A program that
+ * starts while the page is open, and a thread that a member creates, are members too. All other threads see the real
+ * system.
  *
  * A database (SPARE_SHIM_DATABASE) gets only the wall clock and the random stream, and only in threads that have
  * received a message: its other clocks, its process ids and its files are not visible to the service.
  *
- * For 64-bit glibc.  The reasons for each rule are in docs/decisions/0032-generic-adapter-and-shim.md.
+ * For 64-bit glibc. The reasons for each rule are in docs/decisions.md, 0032.
  */
 #undef _FORTIFY_SOURCE
 #define _GNU_SOURCE
@@ -48,13 +49,13 @@
 #define SECOND_NS 1000000000LL
 #define ACCEPTORS_MAX 16
 #define STREAM_SLOTS 1000
-#define SPIN_READS 20000            /* so many clock reads in a row from one place are a loop that waits for a tick */
+#define SPIN_READS 20000            /* this many consecutive clock reads from one call site indicate a busy wait */
 #define MONOTONIC_START_NS SECOND_NS /* below any real uptime, so that joining a request fires no timer */
-#define WALL_DEADLINE_MIN_S 400000000 /* a later deadline is a date, an earlier one an uptime */
+#define WALL_DEADLINE_MIN_S 400000000 /* later deadlines are wall-clock times, earlier ones monotonic */
 #define PID_BASE (1 << 22)          /* above the kernel's largest process id */
 #define HOST_NAME "localhost"
 
-/* The function that this library hides. */
+/* The original function that this library overrides. */
 #define REAL(name) ({ \
     static void *next; \
     if (!next) next = dlsym(RTLD_NEXT, #name); \
@@ -62,9 +63,9 @@
 /* A second exported name, such as the large-file variant. */
 #define ALIAS(other, name) __asm__(".globl " #other "\n.set " #other ", " #name);
 
-/* Keep the layout equal to shim.py. */
+/* This layout must match shim.py. */
 struct page {
-    uint64_t generation; /* 0 between requests; otherwise never the same twice */
+    uint64_t generation; /* 0 between requests; otherwise unique to the request */
     int64_t time_us;
     uint32_t key[8];
     uint32_t pid_offset;
@@ -97,7 +98,7 @@ static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1,
 
 static void join(void) {
     uint64_t generation = open_generation();
-    /* Each statement of a database starts at the agreed time, whatever the last one waited for. */
+    /* Each statement of a database starts at the agreed time, however long the previous one waited. */
     if (generation == self.generation && !is_database) return;
     self.generation = generation;
     self.waited_ns = self.ticks_ns = self.read_count = 0;
@@ -190,7 +191,7 @@ static size_t count_of(char *const environment[]) {
     return size;
 }
 
-/* The environment of a new program, with the shim's settings; `extended` has room for three more entries. */
+/* The environment of a new program, with the shim's settings; `extended` must have space for three more entries. */
 static char *const *with_shim(char *const environment[], char *extended[]) {
     if (!in_application() || !environment) return environment;
     size_t size = 0;
@@ -218,7 +219,7 @@ int execve(const char *path, char *const arguments[], char *const environment[])
 SPAWN(posix_spawn)
 SPAWN(posix_spawnp)
 
-/* PHP loads its extensions with RTLD_DEEPBIND, which bypasses a preloaded library.  This must stay a tail call: the
+/* PHP loads its extensions with RTLD_DEEPBIND, which bypasses a preloaded library. This must stay a tail call: the
  * loader finds the caller's search path by the return address. */
 void *dlopen(const char *path, int flags) { return REAL(dlopen)(path, flags & ~RTLD_DEEPBIND); }
 
@@ -254,8 +255,8 @@ static enum clock_kind kind_of(clockid_t clock) {
     return clock < 0 || clock == CLOCK_PROCESS_CPUTIME_ID || clock == CLOCK_THREAD_CPUTIME_ID ? CPU : MONOTONIC;
 }
 
-/* The clocks stand still, except by the length of waits that ran to their end.  An application's wall clock shows
- * only whole seconds of that: the number of short waits, for instance for a child process, differs between replicas. */
+/* The clocks advance only by the duration of waits that expired. An application's wall clock includes only the whole
+ * seconds of that, because the number of short waits, for example for a child process, differs between replicas. */
 static int64_t agreed_ns(enum clock_kind kind) {
     if (kind == CPU) return self.ticks_ns;
     if (kind == MONOTONIC) return MONOTONIC_START_NS + self.waited_ns + self.ticks_ns;
@@ -324,7 +325,7 @@ static void note_wait(bool ran_out, int64_t length_ns) {
 
 struct wait { struct timespec deadline; int64_t length_ns; };
 
-/* A deadline was computed from the thread's last clock read.  If that was the agreed clock, move it to the real one. */
+/* A deadline was computed from the thread's last clock read. If that read the agreed clock, convert it to real time. */
 static struct wait real_wait(const struct timespec *deadline) {
     enum clock_kind kind = deadline->tv_sec >= WALL_DEADLINE_MIN_S ? WALL : MONOTONIC;
     if (!self.last_read_ns[kind]) return (struct wait){*deadline, 0};
@@ -402,8 +403,8 @@ static void chacha20_block(const uint32_t input[16], uint32_t output[16]) {
     for (int i = 0; i < 16; i++) output[i] += input[i];
 }
 
-/* The nonce is the program, the stream and the number of the draw.  Each length has a stream of its own, so that what
- * only a cold process draws, such as the seed of a hash table, rarely shifts the bytes of a token. */
+/* The nonce is the program, the stream and the number of the draw. Each read length has its own stream, so that a draw
+ * that only a new process makes, such as the seed of a hash table, rarely shifts the bytes of a token. */
 static ssize_t draw_from(uint32_t stream, void *data, size_t size) {
     uint32_t input[16] = {0x61707865, 0x3320646e, 0x79622d32, 0x6b206574}, block[16];
     memcpy(input + 4, page->key, sizeof page->key);
@@ -434,7 +435,7 @@ ssize_t getrandom(void *data, size_t size, unsigned flags) {
 }
 int getentropy(void *data, size_t size) { return fill_random(data, size) ? 0 : -1; }
 
-/* OpenSSL's generator has state of its own.  The library may be loaded privately, so it is not called at all. */
+/* OpenSSL's generator has state of its own. The library may be loaded privately, so it is not called at all. */
 int RAND_bytes(unsigned char *data, int size) { return size >= 0 && fill_random(data, size); }
 ALIAS(RAND_priv_bytes, RAND_bytes)
 
@@ -468,7 +469,7 @@ long syscall(long number, ...) {
     return REAL(syscall)(number, a[0], a[1], a[2], a[3], a[4], a[5]);
 }
 
-/* Asking the kernel on every read finds the device also behind dup() and exec(). */
+/* Ask the kernel on every read, so that the device is recognized even after dup() and exec(). */
 static bool is_random_device(int fd) {
     struct stat status;
     if (REAL(syscall)(SYS_fstat, fd, &status) || !S_ISCHR(status.st_mode)) return false;
@@ -567,7 +568,7 @@ FILE *fopen(const char *path, const char *mode) {
 }
 ALIAS(fopen64, fopen)
 
-/* A stream gets its buffer with its first use. */
+/* A stream's buffer is allocated on first use, so a stream without one has not been written to. */
 static bool was_written(FILE *file) { return file && in_application() && __fwriting(file) && __fbufsize(file); }
 
 int fflush(FILE *file) {
@@ -596,7 +597,7 @@ static const struct timespec *with_agreed_now(const struct timespec *times, stru
     return result;
 }
 
-/* Only a file's owner may set a given time, but any writer may set "now": hence the second attempts. */
+/* Only a file's owner may set an explicit time, but any writer may set "now", so retry with the original times. */
 int utimensat(int directory, const char *path, const struct timespec times[2], int flags) {
     struct timespec agreed[2];
     int result = REAL(utimensat)(directory, path, with_agreed_now(times, agreed), flags);
@@ -615,7 +616,7 @@ int utimes(const char *path, const struct timeval times[2]) {
     return utime(path, times ? &(struct utimbuf){times[0].tv_sec, times[1].tv_sec} : NULL);
 }
 
-/* Of a file's three times only the modification time is state. */
+/* Only the modification time is replicated, so report it as the access and change time too. */
 #define WITH_ONE_TIME(call) { \
     int result = call; \
     if (!result && in_application()) \

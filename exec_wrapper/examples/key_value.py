@@ -174,11 +174,11 @@ class KeyValueAdapter:
         keys = self._keys()
         first = bisect.bisect_left(keys, start)
         entries: List[bytes] = []
-        room = commands.SCAN_BYTES_MAX
+        bytes_left = commands.SCAN_BYTES_MAX
         for key in keys[first : first + count]:
             entry = encode_field(key) + encode_field(self._values[key])
-            room -= len(entry)
-            if room < 0 and entries:
+            bytes_left -= len(entry)
+            if bytes_left < 0 and entries:
                 break
             entries.append(entry)
         return Outcome(OK + b"".join(entries), NO_UPDATE)

@@ -313,7 +313,7 @@ class FrameDecoder(Generic[Message]):
             length, kind = unpack_from(data, position)
             decode = decoders.get(kind)
             if decode is None:
-                raise WireError("a frame has the unknown kind 0x%02x" % kind)
+                raise WireError("a frame of unknown kind 0x%02x" % kind)
             if not 1 <= length <= frame_bytes_max:
                 raise WireError("a frame has %d bytes; the allowed range is 1 to %d" % (length, frame_bytes_max))
             stop = position + 4 + length

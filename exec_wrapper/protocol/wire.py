@@ -54,7 +54,7 @@ class Ping(NamedTuple):
 
 
 class Execute(NamedTuple):
-    """Execute one request.  Requests execute one at a time, in order."""
+    """Execute one request. Requests execute one at a time, in order."""
 
     previous: int
     sequence: int
@@ -132,7 +132,7 @@ class SyncBefore(NamedTuple):
 
 
 class Rewind(NamedTuple):
-    """Undo every request from `cursor` on; answered by `Rewound`.  Only in cells with best-effort determinism."""
+    """Undo every request from `cursor` on; answered by `Rewound`. Only in cells with best-effort determinism."""
 
     cursor: int
 

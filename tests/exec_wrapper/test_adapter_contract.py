@@ -129,15 +129,15 @@ class SyncsNothing(KeyValueAdapter):
     [
         (Nondeterministic, "replies to .* differ"),
         (NondeterministicUpdate, "updates of .* differ"),
-        (HidesAWrite, "executing, and applying batches of 1: part 0 of the states differs"),
-        (WritesOnlyForAnUpdate, "without an update the reply to"),
-        (ForgetsAnUpdate, "executing, and applying batches of 3"),
-        (LongParts, r"part 0 has \d+ bytes, allowed are 4096"),
-        (KeepsOldState, "a state that was set and given again differs"),
+        (HidesAWrite, "applying their updates in batches of 1: part 0 of the states differs"),
+        (WritesOnlyForAnUpdate, "with wants_update=False the reply to"),
+        (ForgetsAnUpdate, "applying their updates in batches of 3"),
+        (LongParts, r"part 0 has \d+ bytes; the limit is 4096"),
+        (KeepsOldState, "take_state returned a different state than set_state loaded"),
         (CursorStaysBehind, "after execute the cursor is 10 instead of 11"),
         (EmptyBatchIgnored, "cursor is .* instead of"),
         (CountsForItself, "after execute the cursor is 5 instead of 8"),
-        (MovingSnapshot, "a snapshot shows requests that came after it"),
+        (MovingSnapshot, "a snapshot includes the effects of requests that were executed after it"),
         (BreaksOnGarbage, "outcomes of .* differ"),
         (SyncsNothing, "sync returned 1 instead of 12"),
     ],
@@ -150,7 +150,7 @@ def test_a_planted_mistake_is_named(adapter: Callable[[], KeyValueAdapter], comp
 
 def test_a_state_that_crashes_lose_is_named() -> None:
     """What was synced must be there after a crash."""
-    with pytest.raises(ContractViolation, match="the cursor fell from 7, which was synced, to 1"):
+    with pytest.raises(ContractViolation, match="the cursor fell from the synced value 7 to 1"):
         check_adapter(KeyValueAdapter, REQUESTS, reopen=lambda adapter: KeyValueAdapter())
 
 

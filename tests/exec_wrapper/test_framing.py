@@ -119,7 +119,7 @@ def test_a_reflected_frame_is_not_understood(message: FromWrapper) -> None:
 def test_a_frame_over_the_limit_is_refused_by_its_header_alone() -> None:
     """Memory is bounded by the limit, whatever a header announces."""
     decoder = decode_from_wrapper(100)
-    with pytest.raises(WireError, match="a frame of 101 bytes, allowed are 1 to 100"):
+    with pytest.raises(WireError, match="a frame has 101 bytes; the allowed range is 1 to 100"):
         decoder.feed(struct.pack(">IB", 101, KIND_EXECUTED))
     assert decoder.pending_bytes == 0
 
@@ -150,19 +150,19 @@ def frame_of(kind: int, body: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (struct.pack(">IB", 0, 0x44) + bytes(8), "allowed are 1 to"),
+        (struct.pack(">IB", 0, 0x44) + bytes(8), "the allowed range is 1 to"),
         (frame_of(0x44, bytes(7)), "Applied frame cannot have a body of 7 bytes"),
         (frame_of(0x44, bytes(9)), "Applied frame cannot have a body of 9 bytes"),
         (frame_of(0x43, bytes(11)), "Executed frame cannot have"),
         (frame_of(0x43, bytes(8) + b"\0\0\0\2x"), "ends within its reply"),
-        (frame_of(0x46, bytes(12) + b"\2"), "a flag is 0 or 1"),
+        (frame_of(0x46, bytes(12) + b"\2"), "a flag must be 0 or 1"),
         (frame_of(0x46, bytes(12)), "StatePart frame cannot have"),
         (frame_of(0x48, b"\xff"), "not UTF-8"),
         (frame_of(0x48, b"x" * (TEXT_BYTES_MAX + 1)), "Failed frame cannot have"),
         (frame_of(0x41, bytes(30)), "WrapperHello frame cannot have"),
         (frame_of(0x41, bytes(31)), "ends within a text"),
-        (frame_of(0x41, bytes(31) + b"\0\5abc"), "a text of 5 bytes"),
-        (frame_of(0x41, bytes(31) + bytes(7)), "goes on after its last text"),
+        (frame_of(0x41, bytes(31) + b"\0\5abc"), "a text field of 5 bytes"),
+        (frame_of(0x41, bytes(31) + bytes(7)), "has extra bytes after its last text"),
     ],
 )
 def test_a_malformed_frame_of_a_wrapper_is_named(data: bytes, reason: str) -> None:
@@ -174,13 +174,13 @@ def test_a_malformed_frame_of_a_wrapper_is_named(data: bytes, reason: str) -> No
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (frame_of(0x01, bytes(50)), "without its magic bytes"),
+        (frame_of(0x01, bytes(50)), "wrong magic bytes"),
         (frame_of(0x01, bytes(49)), "Hello frame cannot have"),
         (frame_of(0x03, bytes(55)), "Execute frame cannot have"),
         (frame_of(0x04, bytes(19)), "ApplyUpdates frame cannot have"),
-        (frame_of(0x04, bytes(16) + b"\xff\xff\xff\xff"), "announces 4294967295 updates in 0 bytes"),
+        (frame_of(0x04, bytes(16) + b"\xff\xff\xff\xff"), "announces 4294967295 updates, which cannot fit in 0 bytes"),
         (frame_of(0x04, bytes(16) + b"\0\0\0\1" + bytes(8) + b"\0\0\0\1"), "ends within an update"),
-        (frame_of(0x04, bytes(16) + b"\0\0\0\0" + b"x"), "goes on after its last update"),
+        (frame_of(0x04, bytes(16) + b"\0\0\0\0" + b"x"), "has extra bytes after its last update"),
         (frame_of(0x04, bytes(16) + b"\0\0\0\2" + (bytes(8) + b"\0\0\0\4abcd") + bytes(8)), "ends within an update"),
         (frame_of(0x09, bytes(4)), "SetPart frame cannot have"),
         (frame_of(0x0A, bytes(1)), "Sync frame cannot have"),
@@ -194,11 +194,11 @@ def test_a_malformed_frame_of_a_manager_is_named(data: bytes, reason: str) -> No
 
 def test_a_field_of_the_wrong_length_is_not_encoded() -> None:
     """`struct` would pad or cut it silently."""
-    with pytest.raises(ValueError, match="a seed has 32 bytes, not 31"):
+    with pytest.raises(ValueError, match="a seed must have 32 bytes, not 31"):
         encode_execute(0, 1, 0, bytes(31), b"")
-    with pytest.raises(ValueError, match="an epoch has 16 bytes, not 17"):
+    with pytest.raises(ValueError, match="an epoch must have 16 bytes, not 17"):
         encode_frame(Hello(bytes(17), 1, 1))
-    with pytest.raises(ValueError, match="a text has at most 1024 bytes"):
+    with pytest.raises(ValueError, match="a text field may have at most 1024 bytes"):
         encode_frame(WrapperHello(bytes(16), 1, 1, True, "s" * 1025, "", ""))
     with pytest.raises(struct.error):
         encode_frame(Ping(2**64))

@@ -240,7 +240,7 @@ def test_a_damaged_state_leaves_the_old_one() -> None:
     ask(adapter, commands.encode_set(b"k", b"v"))
     with pytest.raises(ValueError, match="ends with a key"):
         adapter.set_state(9, 1, iter([commands.encode_field(b"k")]))
-    with pytest.raises(ValueError, match="not an update"):
+    with pytest.raises(ValueError, match="not a valid key-value update"):
         adapter.apply_updates([(2, b"?")], 2)  # type: ignore[list-item]
     assert (ask(adapter, commands.encode_get(b"k")), adapter.cursor()) == ((OK, [b"v"]), 3)
 

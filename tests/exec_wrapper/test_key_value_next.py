@@ -75,9 +75,9 @@ class LosesAnUpdate(KeyValueNextAdapter):
     [
         (RepliesOtherwise, "replies to"),
         (UpdatesOtherwise, "updates of"),
-        (ForgetsTheFormerFormat, "former format"),
-        (LosesInConversion, "former state"),
-        (LosesAnUpdate, "former updates"),
+        (ForgetsTheFormerFormat, "different states in the previous format"),
+        (LosesInConversion, "a state in the previous format changed"),
+        (LosesAnUpdate, "applied updates of the previous version"),
     ],
 )
 def test_a_version_that_cannot_take_its_place_is_found(wrong: type[KeyValueNextAdapter], rule: str) -> None:
@@ -86,5 +86,5 @@ def test_a_version_that_cannot_take_its_place_is_found(wrong: type[KeyValueNextA
 
 
 def test_a_version_with_an_older_format_is_no_upgrade() -> None:
-    with pytest.raises(ContractViolation, match="cannot take the place"):
+    with pytest.raises(ContractViolation, match="cannot replace format"):
         check_upgrade(KeyValueNextAdapter, KeyValueAdapter, REQUESTS)

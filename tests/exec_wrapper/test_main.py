@@ -13,10 +13,13 @@ KEY_VALUE = "exec_wrapper.examples.key_value"
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        (["--link", "pigeon:1", KEY_VALUE], "not a link: 'pigeon:1'"),
+        (["--link", "pigeon:1", KEY_VALUE], "invalid link 'pigeon:1'"),
         (["--link", "unix:/x", "no.such.module"], "cannot import the adapter module 'no.such.module'"),
         (["--link", "unix:/x", KEY_VALUE + ":nothing"], "has no function 'nothing'"),
-        (["--link", "unix:/no/such/directory/channel", KEY_VALUE], "unix:/no/such/directory/channel cannot be opened"),
+        (
+            ["--link", "unix:/no/such/directory/channel", KEY_VALUE],
+            "cannot open the link unix:/no/such/directory/channel",
+        ),
     ],
 )
 def test_a_mistake_is_one_sentence_and_exit_code_2(

@@ -102,7 +102,9 @@ def test_a_hello_in_a_payload_is_a_payload() -> None:
 def test_another_protocol_is_answered_and_ended() -> None:
     """The echo names our protocol, so that the manager can say what does not fit."""
     conversation = Conversation(RecordingAdapter())
-    with pytest.raises(ProtocolError, match="protocol 9 is not spoken here, only 1"):
+    with pytest.raises(
+        ProtocolError, match="protocol version 9 is not supported; this wrapper supports only version 1"
+    ):
         conversation.say(HELLO._replace(protocol=9))
     hello, failed = conversation.answers()
     assert isinstance(hello, WrapperHello)
@@ -247,7 +249,7 @@ def test_a_frame_over_the_announced_limit_ends_the_connection() -> None:
     """The limit of `Hello` holds for what follows it."""
     conversation = Conversation(RecordingAdapter())
     conversation.say(HELLO._replace(frame_bytes_max=200))
-    with pytest.raises(ProtocolError, match="allowed are 1 to 200"):
+    with pytest.raises(ProtocolError, match="the allowed range is 1 to 200"):
         conversation.say(execute(1, bytes(200)))
 
 
@@ -266,7 +268,9 @@ def test_an_oversized_update_is_the_adapters_fault() -> None:
     """It cannot be sent, and passive replicas would miss it."""
     conversation = Conversation(RecordingAdapter())
     conversation.say(HELLO._replace(frame_bytes_max=200))
-    with pytest.raises(AdapterError, match="request 1: reply of 109 and update of 100 bytes, a frame has at most 200"):
+    with pytest.raises(
+        AdapterError, match="request 1: a reply of 109 bytes and an update of 100 bytes exceed the frame limit of 200"
+    ):
         conversation.say(execute(1, b"w" * 100))
 
 
@@ -296,7 +300,7 @@ def test_the_feed_goes_on_from_where_a_rewind_ends() -> None:
 
 @pytest.mark.parametrize("frame", [SyncBefore(0), SyncBefore(2), Rewind(0), Rewind(2)])
 def test_a_cursor_that_the_service_never_had_is_refused(frame: ToWrapper) -> None:
-    with pytest.raises(ProtocolError, match="while the cursor is 1"):
+    with pytest.raises(ProtocolError, match="out of range: the cursor is 1"):
         greeted(RewindingAdapter()).say(frame)
 
 

@@ -116,7 +116,7 @@ def test_a_new_connection_ends_the_state_of_the_former_one() -> None:
 def test_one_state_at_a_time(frame: ToWrapper) -> None:
     """Two would need twice the memory and mix their credit."""
     conversation = with_effects(b"a", b"b")
-    with pytest.raises(ProtocolError, match=r"State\(3\) while the state of 3 streams"):
+    with pytest.raises(ProtocolError, match=r"State\(3\) while still sending the snapshot at 3"):
         conversation.say(TakeState(2, 3, 3), frame)
 
 
@@ -124,7 +124,7 @@ def test_a_part_over_the_limit_is_the_adapters_fault() -> None:
     """The limit was told to `take_state`."""
     conversation = Conversation(RecordingAdapter())
     conversation.say(HELLO._replace(state_part_bytes_max=3), execute(1, b"four"))
-    with pytest.raises(AdapterError, match="a state part of 4 bytes, allowed are 3"):
+    with pytest.raises(AdapterError, match="a state part has 4 bytes; the limit is 3"):
         conversation.say(TakeState(1, 2, 3), NextPart(1))
 
 
@@ -187,7 +187,7 @@ def test_parts_may_come_late() -> None:
 def test_anything_but_the_next_part_ends_the_wrapper(frame: ToWrapper, found: str) -> None:
     """Half a state is none."""
     conversation = greeted()
-    with pytest.raises(StateInterrupted, match=f"part 1 of a state expected, not {found}"):
+    with pytest.raises(StateInterrupted, match=f"expected part 1 of the snapshot, but received {found}"):
         conversation.say(SetState(9, 3), SetPart(0, False, b"x"), frame)
 
 
@@ -209,7 +209,7 @@ def test_an_adapter_that_does_not_read_the_whole_state_is_noticed() -> None:
     conversation = greeted()
     conversation.adapter.parts_wanted = 1
     parts = [SetPart(index, index == 2, b"x") for index in range(3)]
-    with pytest.raises(AdapterError, match="set_state returned before the last part"):
+    with pytest.raises(AdapterError, match="set_state returned before it had read the last part"):
         conversation.say(SetState(9, 3), *parts)
 
 

@@ -53,7 +53,7 @@ class Version:
 
 
 def changed_ranges(old: Files, new: Files, path: bytes, size: int) -> List[Range]:
-    """Return the blocks that differ within the first `size` bytes of a file.  Adjacent blocks are merged."""
+    """Return the blocks that differ within the first `size` bytes of a file. Adjacent blocks are merged."""
     ranges: List[Range] = []
     with closing_descriptor(old.open_file(path)) as before, closing_descriptor(new.open_file(path)) as after:
         for offset in range(0, size, _CHUNK_BYTES):

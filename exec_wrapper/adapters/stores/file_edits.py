@@ -1,7 +1,7 @@
-"""The encoding of a file store's updates and states.  No I/O.
+"""The encoding of a file store's updates and states. No I/O.
 
-An update is a list of edits in the order of their paths, so a directory precedes its content.  A state is a series of
-edits to an empty directory, one per record.  Paths are bytes, relative to the store's directory.
+An update is a list of edits in the order of their paths, so a directory precedes its content. A state is a series of
+edits to an empty directory, one per record. Paths are bytes, relative to the store's directory.
 
 Inode numbers, access times, and the modification times of directories and symbolic links are not state.
 """
@@ -32,7 +32,7 @@ class Entry(NamedTuple):
     mtime_ns: int = 0
     size: int = 0
     target: bytes = b""
-    """The target of a symbolic link.  For `UNSUPPORTED`, the reason."""
+    """The target of a symbolic link. For `UNSUPPORTED`, the reason."""
 
 
 NO_ENTRY = Entry(ABSENT)
@@ -103,7 +103,7 @@ def join(directory: bytes, name: bytes) -> bytes:
 
 
 def display(path: bytes) -> str:
-    """Return a path as one line of printable text.  Clients choose the names of uploads."""
+    """Return a path as one line of printable text. Clients choose the names of uploads."""
     text = path.decode(errors="backslashreplace")
     return text if text.isprintable() else text.encode("unicode_escape").decode()
 

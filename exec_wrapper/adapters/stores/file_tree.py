@@ -31,7 +31,7 @@ RECORD_BYTES = 1 << 20
 """Maximum file content in one record of a snapshot."""
 WAL_SUFFIX = b"-wal"
 _WAL_STARTS = (b"", b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")
-"""An empty log, or its magic number.  Source: SQLite, "Database File Format", 4.1."""
+"""An empty log, or its magic number. Source: SQLite, "Database File Format", 4.1."""
 _OPEN_WAL = (
     b"is the write-ahead log of an SQLite database that is still open; "
     b"close the connection after each request, or use journal_mode=DELETE"
@@ -41,7 +41,7 @@ _FILE_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
 class Exclusions:
-    """Shell patterns.  One with a slash is matched against the whole path, one without against each name."""
+    """Shell patterns. One with a slash is matched against the whole path, one without against each name."""
 
     def __init__(self, patterns: Sequence[str]) -> None:
         stripped = [pattern.rstrip("/") for pattern in patterns]
@@ -63,7 +63,7 @@ class Exclusions:
 
 
 class FileTree:
-    """A directory without its excluded paths.  Methods raise `OSError`."""
+    """A directory without its excluded paths. Methods raise `OSError`."""
 
     def __init__(self, root: Path, exclusions: Exclusions, is_import: bool = False) -> None:
         """With `is_import`, hard links and SQLite logs read as plain files, and extended attributes are ignored."""
@@ -151,7 +151,7 @@ class FileTree:
     # ── writing: paths come from other domains, so every directory on the way is checked ──
 
     def write(self, edit: Edit, is_fresh: bool = False) -> None:
-        """Apply an edit without a `source`.  Unless `is_fresh`, an existing file is changed in place."""
+        """Apply an edit without a `source`. Unless `is_fresh`, an existing file is changed in place."""
         name, entry = edit.path.rpartition(b"/")[2], edit.entry
         with closing_descriptor(self._open_parent(edit.path)) as parent:
             is_kept = self._keep_or_remove(parent, name, edit, is_fresh)
@@ -213,7 +213,7 @@ class FileTree:
 
 
 def content_edits(path: bytes, entry: Entry, descriptor: int) -> Iterator[Edit]:
-    """Yield the edits that write a whole file, at least one.  Closes the descriptor."""
+    """Yield the edits that write a whole file, at least one. Closes the descriptor."""
     with closing_descriptor(descriptor):
         for offset in range(0, entry.size or 1, RECORD_BYTES):
             data = os.pread(descriptor, min(RECORD_BYTES, entry.size - offset), offset)
@@ -250,7 +250,7 @@ def _set_permissions(descriptor: int, entry: Entry) -> None:
 
 
 def _attributes(path: bytes) -> List[str]:
-    """Return the extended attributes that a service can set.  Security labels belong to the host."""
+    """Return the extended attributes that a service can set. Security labels belong to the host."""
     try:
         names = os.listxattr(path, follow_symlinks=False)
     except OSError as error:

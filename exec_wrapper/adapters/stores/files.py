@@ -54,7 +54,7 @@ class _Difference(NamedTuple):
 
 
 class FileStore:
-    """A `Store` over one directory.  The directory's own mode and owner are not state."""
+    """A `Store` over one directory. The directory's own mode and owner are not state."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class FileStore:
             return self._accept(difference) if difference.entries else _NO_CHANGE
 
     def apply(self, update: bytes) -> None:
-        """Apply an update or undo data.  Existing files keep their inodes, for processes that have them open."""
+        """Apply an update or undo data. Existing files keep their inodes, for processes that have them open."""
         edits = [edit for edit in decode_update(update) if not self._tree.exclusions.covers(edit.path)]
         sources = [edit.source for edit in edits if edit.source]
         if len(set(sources)) < len(sources) or any(self._shadow.entry(path).kind != FILE for path in sources):
@@ -139,7 +139,7 @@ class FileStore:
             yield from map(encode_edit, self._tree.read_edits())
 
     def take_state(self, records: Iterator[bytes]) -> None:
-        """Replace the content.  Excluded paths stay."""
+        """Replace the content. Excluded paths stay."""
         with self._replacing():
             self._tree.replace(map(decode_edit, records))
 
@@ -164,7 +164,7 @@ class FileStore:
         """Replace the content by a copy of a directory.
 
         User ids differ between machines, so a path keeps the owner that it has in the store, and a new path gets the
-        owner of its directory.  Hard links become copies, and SQLite logs are merged into their databases.
+        owner of its directory. Hard links become copies, and SQLite logs are merged into their databases.
         """
         source = FileTree(path, self._tree.exclusions, is_import=True)
         with self._reporting():

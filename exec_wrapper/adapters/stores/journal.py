@@ -3,8 +3,8 @@
     file  = HEAD(cursor) FIELD* COMMIT(cursor) (UPDATE(sequence, update)* COMMIT(cursor))*
     frame = kind (1 byte), length (8), checksum (4), payload
 
-A checksum is the CRC-32 of its frame, continued from the checksum of the previous frame.  Bytes left over from a failed
-append therefore never pass as frames.  Everything after the last valid COMMIT is ignored and later overwritten.
+A checksum is the CRC-32 of its frame, continued from the checksum of the previous frame. Bytes left over from a failed
+append therefore never pass as frames. Everything after the last valid COMMIT is ignored and later overwritten.
 
 A new snapshot is written under another name and renamed when it is complete and synced.
 """
@@ -29,7 +29,7 @@ _BUFFER_BYTES = 1 << 20
 
 
 class JournalError(StoreError):
-    """Raised when the journal cannot be read or written.  What was reported durable before is not affected."""
+    """Raised when the journal cannot be read or written. What was reported durable before is not affected."""
 
 
 class _Position(NamedTuple):
@@ -55,7 +55,7 @@ class Journal:
 
     @classmethod
     def create(cls, path: Path, cursor: int, fields: Iterable[bytes]) -> "Journal":
-        """Write a snapshot to a new file.  It is durable only after `install`."""
+        """Write a snapshot to a new file. It is durable only after `install`."""
         journal = cls(path, os.O_CREAT | os.O_TRUNC)
         try:
             journal._end = journal._write([(_HEAD, _MAGIC + _NUMBER.pack(cursor))])
@@ -72,7 +72,7 @@ class Journal:
         """Open an installed file and find its last COMMIT.
 
         Raises:
-            JournalError: the snapshot is damaged.  The file is left as it is.
+            JournalError: the snapshot is damaged. The file is left as it is.
         """
         journal = cls(path, 0)
         try:
@@ -108,7 +108,7 @@ class Journal:
         return self._end.offset - self._snapshot_end.offset
 
     def append(self, updates: Iterable[SequencedUpdate], cursor: int) -> None:
-        """Add the updates up to `cursor` and sync.  After a failure the call may be repeated."""
+        """Add the updates up to `cursor` and sync. After a failure the call may be repeated."""
         end = self._end
         try:
             self._end = self._write((_UPDATE, _NUMBER.pack(sequence) + update) for sequence, update in updates)
@@ -203,7 +203,7 @@ class Journal:
 
 
 def write_all(descriptor: int, data: memoryview, offset: int) -> None:
-    """Write all of `data` at `offset`.  `pwrite` alone writes only a part when the disk is nearly full."""
+    """Write all of `data` at `offset`. `pwrite` alone writes only a part when the disk is nearly full."""
     while data:
         written = os.pwrite(descriptor, data, offset)
         data, offset = data[written:], offset + written

@@ -1,4 +1,4 @@
-"""A MariaDB database as a store.  Changes are read from the binary log and applied with the `BINLOG` statement.
+"""A MariaDB database as a store. Changes are read from the binary log and applied with the `BINLOG` statement.
 
 An update is a list of records: those of a state (see `mariadb_session`), and
 
@@ -10,8 +10,8 @@ It takes one of three forms:
 1. Usually it is the net effect: the rows that are gone, then those that are new, with foreign keys not checked.
    Swapping the two gives the undo.
 2. If a foreign key may have cascaded, it is the events in their logged order, so that the cascade happens again on
-   the replica that applies them.  The log does not contain the cascaded rows, so there is no undo.
-3. After a schema change it also replaces the affected tables, rows included.  There is no undo.
+   the replica that applies them. The log does not contain the cascaded rows, so there is no undo.
+3. After a schema change it also replaces the affected tables, rows included. There is no undo.
 
 Counters move without an event (a rolled-back insert, INSERT IGNORE), so they are compared after every request.
 """
@@ -43,7 +43,7 @@ def make_store(name: str, options: Mapping[str, Any]) -> "MariaDbStore":
 
 
 class MariaDbStore:
-    """See `Store`.  The server must run with the options of `sql_servers`."""
+    """See `Store`. The server must run with the options of `sql_servers`."""
 
     def __init__(self, name: str, socket: str, database: str, user: str) -> None:
         self.name = name
@@ -82,7 +82,7 @@ class MariaDbStore:
                 self._set_counters({})
 
     def capture(self) -> Change:
-        """See `Store`.  A transaction that is still open is rolled back and raises `UnsupportedChange`."""
+        """See `Store`. A transaction that is still open is rolled back and raises `UnsupportedChange`."""
         with self._errors():
             connection_count, statement_count = self._session.activity()
             if statement_count == self._statement_count:
@@ -122,7 +122,7 @@ class MariaDbStore:
             self._start_capture()
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
-        """See `Store`.  A row is named by its first column."""
+        """See `Store`. A row is named by its first column."""
         return list(self.describe_state(iter(unpack_fields(update))))
 
     def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
@@ -136,7 +136,7 @@ class MariaDbStore:
             file.writelines(portable_mariadb_dump(output_of(self._client("mariadb-dump", "root", *options))))
 
     def load(self, path: Path) -> None:
-        """See `Store`.  The dump may be compressed with gzip.  It runs with the rights of the service's account."""
+        """See `Store`. The dump may be compressed with gzip. It runs with the rights of the service's account."""
         with self._errors():
             self._session.clear(self._database.encode())
             client = self._client("mariadb", self._user, "--binary-mode", "--local-infile=0")

@@ -70,7 +70,7 @@ def quote(name: bytes) -> bytes:
 
 
 class Session:
-    """A connection as `root` whose changes are not logged.  All names and values are bytes."""
+    """A connection as `root` whose changes are not logged. All names and values are bytes."""
 
     def __init__(self, socket: str, database: str) -> None:
         self._connection = pymysql.connect(
@@ -98,7 +98,7 @@ class Session:
         return int(found[1]), int(found[2])
 
     def end_open_transactions(self, timeout_s: float = TRANSACTION_END_TIMEOUT_S) -> bool:
-        """Close the connections whose transactions do not end in time.  Return whether there were any."""
+        """Close the connections whose transactions do not end in time. Return whether there were any."""
         deadline = time.monotonic() + timeout_s
         while True:
             # information_schema.innodb_trx would be simpler, but it is a cache that may be 100 ms old.

@@ -18,7 +18,7 @@ _GARBAGE_BYTES_MIN = 1 << 20
 
 
 class PendingChange(NamedTuple):
-    """One request's change.  The undo data follows the update in the file."""
+    """One request's change. The undo data follows the update in the file."""
 
     sequence: int
     without_undo: FrozenSet[str]

@@ -52,7 +52,7 @@ def make_store(name: str, options: Mapping[str, Any]) -> "PostgreSqlStore":
 
 
 class PostgreSqlStore:
-    """See `Store`.  The server must run with the settings of `sql_servers`."""
+    """See `Store`. The server must run with the settings of `sql_servers`."""
 
     def __init__(self, name: str, socket_directory: str, database: str, user: str) -> None:
         self.name = name
@@ -86,13 +86,13 @@ class PostgreSqlStore:
         self._connected = None
 
     def begin_request(self, seed: bytes) -> None:
-        """Restore the canonical order of rows.  `random()` needs no seed: it draws from the shim's stream."""
+        """Restore the canonical order of rows. `random()` needs no seed: it draws from the shim's stream."""
         with self._errors():
             while self._unordered:
                 self._session.reorder(self._unordered.pop())
 
     def capture(self) -> Change:
-        """See `Store`.  A transaction that is still open is rolled back and raises `UnsupportedChange`."""
+        """See `Store`. A transaction that is still open is rolled back and raises `UnsupportedChange`."""
         with self._errors():
             is_open, position = self._poll()
             if is_open and self._session.end_open_transactions():
@@ -135,7 +135,7 @@ class PostgreSqlStore:
             self._start_capture()
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
-        """See `Store`.  A row is named by its first column."""
+        """See `Store`. A row is named by its first column."""
         return list(self.describe_state(iter(unpack_fields(update))))
 
     def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
@@ -151,7 +151,7 @@ class PostgreSqlStore:
             file.write(self._definitions("--section=post-data"))
 
     def load(self, path: Path) -> None:
-        """See `Store`.  The dump is plain, compressed with gzip, or in custom format.  It runs as the service."""
+        """See `Store`. The dump is plain, compressed with gzip, or in custom format. It runs as the service."""
         with self._errors():
             with closing(read_dump(path)) as start:
                 is_archive = next(start, b"").startswith(b"PGDMP")

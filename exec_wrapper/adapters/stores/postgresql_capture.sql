@@ -1,9 +1,9 @@
--- What the PostgreSQL store adds to a database.  None of it is part of a state or a dump.
+-- The objects that the PostgreSQL store adds to a database. None of them is part of a snapshot or a dump.
 -- The store's own session has session_replication_role = replica, in which these triggers do not fire.
 CREATE SCHEMA spare_capture;
 CREATE UNLOGGED TABLE spare_capture.changed_rows (relation oid, is_new boolean, image text);
 CREATE UNLOGGED TABLE spare_capture.schema_changes (command text);
--- Whatever the database contains already was not created by the store.
+-- Existing content was not restored by the store, so record a schema change; the store then normalizes it.
 INSERT INTO spare_capture.schema_changes VALUES ('installation');
 
 -- The settings make the text of a row independent of the service's session.
@@ -37,7 +37,7 @@ END $$;
 CREATE EVENT TRIGGER spare_capture_command ON ddl_command_end EXECUTE FUNCTION spare_capture.log_command();
 CREATE EVENT TRIGGER spare_capture_drop ON sql_drop EXECUTE FUNCTION spare_capture.log_command();
 
--- The built-in generator is seeded once for each connection.  gen_random_uuid() draws from the random stream of the
+-- The built-in generator is seeded once for each connection. gen_random_uuid() draws from the random stream of the
 -- request, also on a connection that the service keeps.
 DO $$ BEGIN
     IF to_regproc('random_per_connection') IS NULL THEN

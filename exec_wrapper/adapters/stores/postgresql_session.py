@@ -124,7 +124,7 @@ class Session:
         return is_open, position
 
     def end_open_transactions(self, timeout_s: float = TRANSACTION_END_TIMEOUT_S) -> bool:
-        """Close the connections whose transactions do not end in time.  Return whether there were any."""
+        """Close the connections whose transactions do not end in time. Return whether there were any."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline and self.query("SELECT pid" + _IN_TRANSACTION):
             time.sleep(0.001)

@@ -41,7 +41,7 @@ _JOURNAL, _NEXT_JOURNAL = "journal", "journal.next"
 
 
 def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) -> Store:
-    """Return a store that is not yet open.  A database's driver is imported only if it is used.
+    """Return a store that is not yet open. A database's driver is imported only if it is used.
 
     Args:
         kind: one of `STORE_KINDS`.
@@ -57,7 +57,7 @@ def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) 
 
 
 class ServiceState:
-    """The stores of one service, and their cursor.  Calls come one at a time, while the service is idle."""
+    """The stores of one service, and their cursor. Calls come one at a time, while the service is idle."""
 
     def __init__(
         self, directory: Path, stores: Sequence[Store], compaction_bytes_min: int = COMPACTION_BYTES_MIN
@@ -71,7 +71,7 @@ class ServiceState:
         self._compaction_bytes_min = compaction_bytes_min
         self._journal: Optional[Journal] = None
         self._next_journal: Optional[Journal] = None
-        """A snapshot that includes pending changes.  It replaces the journal once they are settled."""
+        """A snapshot that includes pending changes. It replaces the journal once they are settled."""
         self._pending: Optional[PendingChanges] = None
         self._unknown: Set[str] = set(self._names)
         self._rejected: Dict[str, Change] = {}
@@ -100,7 +100,7 @@ class ServiceState:
         self._rebuild()
 
     def close(self) -> None:
-        """Release stores and files.  Pending changes are lost, as in a crash."""
+        """Release stores and files. Pending changes are lost, as in a crash."""
         self._drop_next_journal()
         for resource in (self._journal, self._pending):
             if resource is not None:
@@ -132,7 +132,7 @@ class ServiceState:
         return self._cursor
 
     def check_unchanged(self) -> None:
-        """Raise `StrayChange` if a store has changed since the last request.  `discard` undoes that change."""
+        """Raise `StrayChange` if a store has changed since the last request. `discard` undoes that change."""
         try:
             self._read_changes()
         except UnsupportedChange as error:
@@ -207,7 +207,7 @@ class ServiceState:
         """Make the state before `cursor` durable, and nothing later; return the durable cursor.
 
         Raises:
-            JournalError: for example on a full disk.  The durable state is unchanged, and the call may be repeated.
+            JournalError: for example on a full disk. The durable state is unchanged, and the call may be repeated.
         """
         journal = self._open_journal
         if cursor > self._cursor:
@@ -242,18 +242,18 @@ class ServiceState:
             self._drop_next_journal()
             if isinstance(error, StrayChange):
                 raise
-            return  # No space for a second snapshot.  The journal is complete without it.
+            return  # No space for a second snapshot. The journal is complete without it.
         self._install_next_journal()
 
     # ── snapshots ──
 
     def take_state(self, part_bytes_max: int) -> Iterator[bytes]:
-        """Yield the canonical state, read from the live stores.  Nothing may change them until the iterator ends."""
+        """Yield the canonical state, read from the live stores. Nothing may change them until the iterator ends."""
         self._require_known()
         return cut_into_parts((pack_fields([field]) for field in state_fields(self.stores)), part_bytes_max)
 
     def set_state(self, point: int, parts: Iterator[bytes]) -> None:
-        """Replace the whole state, atomically and durably.  After a failure the durable state is the previous one."""
+        """Replace the whole state, atomically and durably. After a failure the durable state is the previous one."""
         self._next_journal = self._write_snapshot(point, checked_fields(read_fields(parts), self._names))
         try:
             self._unknown.update(self._names)

@@ -69,7 +69,7 @@ def portable_mariadb_dump(lines: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def portable_postgresql_dump(lines: Iterable[bytes], omitted: bytes = b"") -> Iterator[bytes]:
-    """Filter the plain output of `pg_dump`.  The line `omitted` is removed too, unless it is data."""
+    """Filter the plain output of `pg_dump`. The line `omitted` is removed too, unless it is data."""
     databases: Set[bytes] = set()
     is_data = False
     for line in require_complete(lines, rb"-- PostgreSQL database dump\s*$", b"-- PostgreSQL database dump complete"):

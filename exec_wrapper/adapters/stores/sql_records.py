@@ -1,6 +1,6 @@
 """What the two SQL stores share: limits, batches of rows, and the net effect of row changes.
 
-A record is a list of packed fields; the first names its kind.  A state is a series of records, and an update is a
+A record is a list of packed fields; the first names its kind. A state is a series of records, and an update is a
 list of records.
 """
 

@@ -1,10 +1,10 @@
 """How the MariaDB and PostgreSQL servers of a service are initialized and started.
 
 A server starts from an empty database every time: its data directory is copied from a template, which the first start
-creates.  The content then comes from the service's snapshot and journal.  So a server never syncs, never recovers from
+creates. The content then comes from the service's snapshot and journal. So a server never syncs, never recovers from
 a crash, and is not affected by files that a power cut has damaged.
 
-The servers listen only on a Unix socket and have no passwords.  `root` administers them; `user` owns the database.
+The servers listen only on a Unix socket and have no passwords. `root` administers them; `user` owns the database.
 """
 
 import re
@@ -114,14 +114,14 @@ def mariadb_server(
     directory: str = "/var/lib/spare-mariadb",
     socket_directory: str = "/run/mysqld",
 ) -> Tuple[Process, StoreSpec]:
-    """Return the server process and the store of a MariaDB database.  `settings` are options of `mariadbd`.
+    """Return the server process and the store of a MariaDB database. `settings` are options of `mariadbd`.
 
     Raises:
         UsageError: a name is invalid, or a setting would break the capture of changes.
     """
     _check_names(database, user)
-    given = {name.replace("_", "-"): value for name, value in (settings or {}).items()}
-    options = ["--%s=%s" % item for item in _merge(MARIADB_DEFAULTS, given, MARIADB_REQUIRED).items()]
+    custom = {name.replace("_", "-"): value for name, value in (settings or {}).items()}
+    options = ["--%s=%s" % item for item in _merge(MARIADB_DEFAULTS, custom, MARIADB_REQUIRED).items()]
     socket = socket_directory + "/mysqld.sock"
     account = "'%s'@localhost" % user
     statements = [
@@ -159,7 +159,7 @@ def postgresql_server(
     directory: str = "/var/lib/spare-postgresql",
     socket_directory: str = "/run/postgresql",
 ) -> Tuple[Process, StoreSpec]:
-    """Return the server process and the store of a PostgreSQL database.  `settings` are parameters of the server.
+    """Return the server process and the store of a PostgreSQL database. `settings` are parameters of the server.
 
     Raises:
         UsageError: a name is invalid, or a setting would break the capture of changes.
@@ -216,11 +216,11 @@ def _piped(lines: List[str], command: List[str]) -> str:
     return "%s | %s" % (shlex.join(["printf", "%s\\n", *lines]), shlex.join(command))
 
 
-def _merge(defaults: Mapping[str, str], given: Mapping[str, str], required: Mapping[str, str]) -> Dict[str, str]:
-    for name in given:
+def _merge(defaults: Mapping[str, str], custom: Mapping[str, str], required: Mapping[str, str]) -> Dict[str, str]:
+    for name in custom:
         if name in required:
             raise UsageError("the database setting %s cannot be changed: replication depends on it" % name)
-    return {**defaults, **given, **required}
+    return {**defaults, **custom, **required}
 
 
 def _check_names(database: str, user: str) -> None:

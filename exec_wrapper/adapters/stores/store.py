@@ -1,6 +1,6 @@
 """The interface of one store.
 
-A store is the live copy that the service reads and writes.  It is not durable by itself: at every start,
+A store is the live copy that the service reads and writes. It is not durable by itself: at every start,
 `service_state` rebuilds it from a snapshot and a journal of settled updates.
 """
 
@@ -15,7 +15,7 @@ class StoreError(WrapperError):
 
 
 class UnsupportedChange(StoreError):
-    """Raised by `capture` for a change that no update can represent.  The message names the table or the file."""
+    """Raised by `capture` for a change that no update can represent. The message names the table or the file."""
 
 
 class UndoneChange(UnsupportedChange):
@@ -23,14 +23,14 @@ class UndoneChange(UnsupportedChange):
 
 
 class StrayChange(StoreError):
-    """Raised when a store has changed between two requests.  The message names the table or the file."""
+    """Raised when a store has changed between two requests. The message names the table or the file."""
 
 
 class Change(NamedTuple):
     """What the service has changed in one store."""
 
     update: bytes
-    """Canonical: equal on replicas that made equal changes.  Empty if nothing changed."""
+    """Canonical: equal on replicas that made equal changes. Empty if nothing changed."""
     undo: Optional[bytes]
     """An update that reverts the change, including counters and file times; None if that needs a rebuild."""
 
@@ -60,7 +60,7 @@ class Store(Protocol):
         ...
 
     def apply(self, update: bytes) -> None:
-        """Apply the `update` or the `undo` of a `Change`.  The next `capture` does not report it."""
+        """Apply the `update` or the `undo` of a `Change`. The next `capture` does not report it."""
         ...
 
     def snapshot_records(self) -> Iterator[bytes]:

@@ -240,7 +240,7 @@ def test_set_up_and_offline_operations_carry_a_state_to_another_instance(sites: 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"processes": [Process("app", ["false"], USER, ready_address="unix:/none")]}, "'app' ended with status 1"),
+        ({"processes": [Process("app", ["false"], USER, ready_address="unix:/none")]}, "'app' exited with status 1"),
         ({"processes": [Process("app", ["true"], "no-such-user")]}, "no user 'no-such-user'"),
         ({"shim_path": "/none"}, "shim /none is missing"),
     ],
@@ -279,7 +279,7 @@ def test_a_start_and_a_restart_wait_until_the_barrier_answers(sites: Sites) -> N
 
 
 def test_a_wrong_barrier_path_fails_the_start_at_once(sites: Sites) -> None:
-    with pytest.raises(StartFailed, match="GET /ping was answered with status 404"):
+    with pytest.raises(StartFailed, match="GET /ping returned status 404"):
         sites.start(with_late_barrier(sites, "404"))
 
 
