@@ -1,11 +1,11 @@
-"""What domains are booted from: recipes, the builder, the catalog.
+"""Guest images: their recipes, the builder, the catalog, and signed approvals.
 
-In:     a recipe (`recipes/NAME.toml`), packages of the Debian mirrors that this machine's apt uses, wheels by hash,
-        the project's own packages.
-Out:    an image: root file system archive, kernel, initrd, disk, and the manifest that names them by digest;
-        unpacked, what containers stand on; for child processes a directory with one version of a program.
-Owns:   the catalog directory; `guest/`, the first programs that run in a domain.
-Never:  mounts on the host, leaves a process or a half-built image behind, trusts a file whose digest it has not
-        checked, names a mirror.
-Source: design "Images"; `docs/decisions/0011-image-format.md`.
+In:     a recipe (`recipes/NAME.toml`) or a service description (`services`); Debian packages from the mirrors that this
+        machine's apt uses; wheels pinned by hash; the project's own packages.
+Out:    an image: a root file system archive, kernel, initrd and disk, and a manifest with their digests. Containers use
+        an unpacked copy of the archive. Child processes use a directory with one version of a program.
+Owns:   the catalog directory, and the init scripts of a domain (`guest/`).
+Never:  mounts anything on the host, leaves a process or a half-built image behind, trusts a file whose digest it has
+        not checked, or hard-codes a mirror.
+Source: docs/images.md; docs/decisions.md, 0011.
 """

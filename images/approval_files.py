@@ -1,4 +1,4 @@
-"""The approvals beside the images: a directory of the catalog with one file per statement, each written once."""
+"""Stores approvals in the catalog's `approvals` directory: one file per signed statement, never modified."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,6 +20,7 @@ from images.approvals import (
 )
 from images.catalog import Catalog, Image
 from images.errors import ImageNotApproved, ImageUnknown
+from images.image_names import stored_image_name
 from images.whole_files import write_whole
 
 APPROVALS = "approvals"
@@ -27,10 +28,10 @@ SUFFIX = ".approval"
 
 
 def read_ledger(catalog: Catalog, service: str, key: str) -> Ledger:
-    """Return the statements about `service` by the public key `key` in a catalog.
+    """Return the catalog's statements about `service` that were signed with the public key `key`.
 
     Raises:
-        ImageNotApproved: the directory, or a file in it, cannot be read: it may hold a revocation.
+        ImageNotApproved: the directory or one of its files cannot be read. It might contain a revocation.
     """
     directory = catalog.directory / APPROVALS
     try:
@@ -50,19 +51,19 @@ def add_statement(
     servers: Sequence[int],
     at_us: int,
 ) -> Statement:
-    """Sign a statement and put it into a catalog, behind all that are there.
+    """Sign a statement with the next serial number and write it to the catalog.
 
     Args:
-        catalog: where images and approvals are.
-        ledger: what `read_ledger` gave.
-        key: the operator's.
-        action: what is said.
-        image: its name and the digest of its manifest.
-        servers: for which; empty: all.
-        at_us: wall clock.
+        catalog: holds the images and the approvals.
+        ledger: the result of `read_ledger`.
+        key: the operator's private key.
+        action: whether to approve or revoke the image.
+        image: the image's name and the digest of its manifest.
+        servers: the servers to which the statement applies; empty means all.
+        at_us: the wall-clock time, in microseconds since 1970.
 
     Raises:
-        ImageNotApproved: a statement is missing: the next number could be one that exists elsewhere.
+        ImageNotApproved: a statement is missing or invalid, so the next serial number might already be in use.
         OSError: the file cannot be written.
     """
     require_complete(ledger)
@@ -80,29 +81,30 @@ def add_statement(
 def approved_image(
     catalog: Catalog, wanted: str, ledger: Ledger, server: int, *, is_fault_injection_allowed: bool = False
 ) -> Image:
-    """Find the image that a server may boot.
+    """Find an image that is approved for a server.
 
     Args:
-        catalog: the images.
-        wanted: a name, which means its newest approved image; or `NAME-DIGEST` or a digest, which mean exactly one.
-        ledger: the statements.
-        server: which one.
-        is_fault_injection_allowed: whether an image that misbehaves on purpose will do.
+        catalog: holds the images.
+        wanted: a name, which selects its most recently approved image; or `NAME-DIGEST` or a digest.
+        ledger: the signed statements.
+        server: the id of the server that will boot the image.
+        is_fault_injection_allowed: whether to accept a fault-injecting image.
 
     Raises:
-        ImageNotApproved: it is not approved for this server.
-        ImageUnknown: it is approved and not in the catalog, or there is no such image.
-        ImageRefused: it misbehaves on purpose and that is not allowed.
+        ImageNotApproved: the image is not approved for this server.
+        ImageUnknown: the image is not in the catalog.
+        ImageRefused: the image is fault-injecting and that is not allowed.
     """
+    wanted = stored_image_name(wanted)
     is_name = any(one.image_name == wanted for one in ledger.statements)
     if is_name or any(image.name == wanted for image in catalog.list()):
         newest = newest_approved(ledger, server, wanted)
-        # By what it is: a name is whatever somebody has written into a manifest, an approved digest too.
+        # Look it up by digest only. Anyone can put any name in a manifest, even one that equals an approved digest.
         if not any(image.digest == newest.manifest_digest for image in catalog.list()):
             raise ImageUnknown(
                 f"{newest.image_id}, approved for server {server} with serial {newest.serial}, is not in the catalog"
                 f" {catalog.directory}.",
-                "Copy its directory from where it was built.",
+                "Copy its directory from the machine where it was built.",
             )
         return catalog.resolve(newest.manifest_digest, is_fault_injection_allowed=is_fault_injection_allowed)
     image = catalog.resolve(wanted, is_fault_injection_allowed=is_fault_injection_allowed)

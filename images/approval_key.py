@@ -1,6 +1,8 @@
-"""The key with which an operator approves images: Ed25519, the private half in a file of mode 0600.
+"""The Ed25519 key with which an operator approves images. The private key is kept in a file with mode 0600.
 
-Source: RFC 8032; the public key in hexadecimal, as it stands in the configuration, is its 32 bytes.
+The configuration holds the 32 bytes of the public key in hexadecimal.
+
+Source: RFC 8032.
 """
 
 import os
@@ -16,7 +18,7 @@ from images.whole_files import write_whole
 
 KEY_BYTES_MAX = 16 * 1024
 SIGNED_FOR = b"spare image approval\0"
-"""Before what is signed: a signature is of no use anywhere else."""
+"""Prefix of all signed data, so that a signature cannot be reused for another purpose."""
 
 
 class ApprovalKey:
@@ -27,7 +29,7 @@ class ApprovalKey:
 
     @property
     def public(self) -> str:
-        """The public key, hexadecimal."""
+        """The public key in hexadecimal."""
         return self._key.public_key().public_bytes_raw().hex()
 
     def sign(self, content: bytes) -> bytes:
@@ -36,13 +38,13 @@ class ApprovalKey:
 
 
 def make_key(path: Path) -> ApprovalKey:
-    """Make a key and write it to the file `path`, which must not exist.
+    """Generate a key and write it to `path`.
 
     Raises:
-        ApprovalKeyRefused: the file is there, or cannot be written.
+        ApprovalKeyRefused: the file already exists or cannot be written.
     """
     if path.exists() or path.is_symlink():
-        raise ApprovalKeyRefused(f"{path} is there already and is not overwritten.", "Name another file with --key.")
+        raise ApprovalKeyRefused(f"{path} already exists and is not overwritten.", "Choose another file with --key.")
     key = Ed25519PrivateKey.generate()
     content = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -55,35 +57,35 @@ def make_key(path: Path) -> ApprovalKey:
 
 
 def read_key(path: Path) -> ApprovalKey:
-    """Return the private key in the file `path`.
+    """Read the private key from `path`.
 
     Raises:
-        ApprovalKeyRefused: it cannot be read, holds no Ed25519 key, or others than its owner may read or write it.
+        ApprovalKeyRefused: the file cannot be read, contains no Ed25519 key, or is accessible to other users.
     """
     try:
         with path.open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             content = file.read(KEY_BYTES_MAX)
     except FileNotFoundError as error:
-        raise ApprovalKeyRefused(f"There is no key {path}.", "Make one, once: spare image keygen") from error
+        raise ApprovalKeyRefused(f"The key {path} does not exist.", "Generate one with: spare image keygen") from error
     except OSError as error:
         raise ApprovalKeyRefused(f"The key {path} cannot be read: {error.strerror}.") from error
     if mode & 0o077:
         raise ApprovalKeyRefused(
-            f"The key {path} has mode {mode:04o}: others than its owner may use it.",
-            f"chmod 600 {path}; if somebody else was on this machine meanwhile, make another key.",
+            f"The key {path} has mode {mode:04o}, so other users can access it.",
+            f"Run chmod 600 {path}. If another user may have read the key, generate a new one.",
         )
     try:
         key = serialization.load_pem_private_key(content, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise ApprovalKeyRefused(f"{path} holds no private key without a password.") from error
+        raise ApprovalKeyRefused(f"{path} does not contain an unencrypted private key.") from error
     if not isinstance(key, Ed25519PrivateKey):
-        raise ApprovalKeyRefused(f"{path} holds a key that is not Ed25519.", "Make one: spare image keygen")
+        raise ApprovalKeyRefused(f"{path} contains a key that is not Ed25519.", "Generate one with: spare image keygen")
     return ApprovalKey(key)
 
 
 def is_signed_by(public: str, content: bytes, signature: bytes) -> bool:
-    """Whether `signature` is that of `content` by the key `public` (64 hexadecimal digits)."""
+    """Return whether `signature` is a valid signature of `content` by the key `public` (64 hexadecimal digits)."""
     try:
         Ed25519PublicKey.from_public_bytes(bytes.fromhex(public)).verify(signature, SIGNED_FOR + content)
     except (InvalidSignature, ValueError):

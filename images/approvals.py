@@ -1,9 +1,10 @@
-"""Which images may be booted: signed statements of an operator, and what follows from them.  Pure.
+"""Decides from the operator's signed statements which images a server may boot. No I/O.
 
-A statement approves an image, or revokes it, for the servers of one service.  Those of one key are numbered: each
-number exists once, so that one that was taken away is missed.  For a server the newest statement about an image counts.
+A statement approves or revokes one image for some or all servers of a cell. For each server, the newest statement about
+an image applies. The statements of one key have consecutive serial numbers, so deleting a revocation leaves a gap, and
+a ledger with a gap approves nothing. Deleting the newest statements leaves no gap and is not detected here.
 
-Source: SPARE §4.5.4; design "Choice and evolution"; `docs/decisions/0021-image-approval.md`.
+Source: SPARE §4.5.4; docs/decisions.md, 0021.
 """
 
 import re
@@ -15,6 +16,7 @@ import msgspec
 
 from images.approval_key import is_signed_by
 from images.errors import ImageNotApproved
+from images.image_names import stored_image_name
 from images.manifest import DIGEST_CHARACTERS, Sha256
 
 STATEMENT_FORMAT = 1
@@ -24,23 +26,23 @@ _FILE_NAME = re.compile(r"(.+)-\d{6,}-[0-9a-f]{8}\.approval")
 
 
 class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What an operator signs."""
+    """An approval or a revocation, as the operator signs it."""
 
     format: int
     action: Literal["approve", "revoke"]
     service: str
-    """The cell's name: an approval is of no use to another one."""
+    """The name of the cell. The statement is not valid for any other cell."""
     serial: int
-    """Ascending by one from 1 for each service and key."""
+    """Consecutive from 1, separately for each cell and key."""
     image_name: str
     manifest_digest: Sha256
-    """Of the image's manifest, which has the digests of all its files."""
+    """Digest of the image's manifest, which contains the digests of all its files."""
     servers: tuple[int, ...] | None
-    """For which it holds, ascending; `None`: all."""
+    """The servers to which the statement applies, in ascending order; `None` means all."""
     at_us: int
-    """The operator's clock, microseconds since 1970-01-01 UTC: for people, nothing follows from it."""
+    """The operator's clock, in microseconds since 1970-01-01 UTC. Only breaks ties between equal serial numbers."""
     key: Sha256
-    """The public key, hexadecimal."""
+    """The public key in hexadecimal."""
 
     @property
     def image_id(self) -> str:
@@ -48,29 +50,29 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return f"{self.image_name}-{self.manifest_digest[:DIGEST_CHARACTERS]}"
 
     def holds_for(self, server: int) -> bool:
-        """Whether it says something about images of `server`."""
+        """Return whether the statement applies to `server`."""
         return self.servers is None or server in self.servers
 
 
 class Rejected(NamedTuple):
-    """A file that is no statement of the wanted key, and why."""
+    """A file that does not contain a valid signed statement, and the reason."""
 
     file_name: str
     reason: str
 
 
 class Ledger(NamedTuple):
-    """All statements about one service by one key."""
+    """All statements about one cell that were signed with one key."""
 
     service: str
     statements: tuple[Statement, ...]
-    """By serial number, all of them signed."""
+    """The statements with a valid signature, sorted by serial number."""
     rejected: tuple[Rejected, ...] = ()
-    """Tampered, or something else."""
+    """Files that are malformed or were tampered with."""
 
     @property
     def missing(self) -> tuple[int, ...]:
-        """Serial numbers below the newest one that are not there: any of them may be a revocation."""
+        """The gaps in the serial numbers. Any missing statement might be a revocation."""
         present = {statement.serial for statement in self.statements}
         return tuple(number for number in range(1, max(present, default=0)) if number not in present)
 
@@ -80,37 +82,37 @@ class Ledger(NamedTuple):
         return max((statement.serial for statement in self.statements), default=0) + 1
 
     def newest_about(self, manifest_digest: str, server: int) -> Statement | None:
-        """Return the statement that decides about an image on a server; `None`: there is none."""
+        """Return the newest statement about an image that applies to `server`, or `None` if there is none."""
         about = (one for one in self.statements if one.manifest_digest == manifest_digest and one.holds_for(server))
         return max(about, key=_order, default=None)
 
     def was_approved(self, manifest_digest: str, server: int) -> bool:
-        """Whether an image was ever approved for a server, revoked since or not."""
+        """Return whether an image was ever approved for `server`, even if it has been revoked since."""
         about = (one for one in self.statements if one.manifest_digest == manifest_digest and one.holds_for(server))
         return any(one.action == "approve" for one in about)
 
     def approved(self, server: int, image_name: str = "") -> Sequence[Statement]:
-        """Return the approvals that count for `server`, the newest first; of images of that name, or of all."""
+        """Return the approvals in effect for `server`, newest first; with `image_name`, only those for that name."""
         return [
             one
             for one in sorted(self.statements, key=_order, reverse=True)
             if one.action == "approve"
             and one.holds_for(server)
-            and image_name in ("", one.image_name)
+            and stored_image_name(image_name) in ("", one.image_name)
             and self.newest_about(one.manifest_digest, server) == one
         ]
 
 
 def newest_approved(ledger: Ledger, server: int, image_name: str = "") -> Statement:
-    """Return the newest approved image of the ledger's service for `server`.
+    """Return the most recent approval that is in effect for `server`.
 
     Args:
         ledger: all statements.
-        server: whose domains are to boot it.
-        image_name: only images of this name; empty: whichever.
+        server: the id of the server that will boot the image.
+        image_name: consider only images with this name; empty means any.
 
     Raises:
-        ImageNotApproved: there is none, or a statement that may have revoked it is missing or tampered.
+        ImageNotApproved: there is none, or a statement that might revoke it is missing or was tampered with.
     """
     require_complete(ledger)
     found = ledger.approved(server, image_name)
@@ -124,10 +126,10 @@ def newest_approved(ledger: Ledger, server: int, image_name: str = "") -> Statem
 
 
 def require_approved(ledger: Ledger, manifest_digest: str, image_id: str, server: int) -> None:
-    """Refuse an image that does not count as approved for `server`.
+    """Check that an image is currently approved for `server`.
 
     Raises:
-        ImageNotApproved: it was never approved, was revoked, or a statement that may have is missing or tampered.
+        ImageNotApproved: it was never approved or was revoked, or a statement is missing or was tampered with.
     """
     require_complete(ledger)
     newest = ledger.newest_about(manifest_digest, server)
@@ -141,13 +143,13 @@ def require_approved(ledger: Ledger, manifest_digest: str, image_id: str, server
 
 
 def require_once_approved(ledger: Ledger, manifest_digest: str, image_id: str, server: int) -> None:
-    """Refuse an image that was never approved for `server`: for a domain that comes back with its own disk.
+    """Check that an image was approved for `server` at some time. Used when a domain restarts from its own disk.
 
-    A revocation does not count: together with a power cut it would take the cell's state with it.  What the guest has
-    written to that disk no approval speaks of in any case.
+    Revocations are ignored: otherwise a revocation followed by a power failure would leave no disk bootable, and the
+    cell would lose its state. An approval does not cover what the guest has written to its disk in any case.
 
     Raises:
-        ImageNotApproved: no signed statement approves it.
+        ImageNotApproved: no signed statement approves the image.
     """
     if not ledger.was_approved(manifest_digest, server):
         raise ImageNotApproved(
@@ -157,15 +159,15 @@ def require_once_approved(ledger: Ledger, manifest_digest: str, image_id: str, s
 
 
 def require_complete(ledger: Ledger) -> None:
-    """Refuse a ledger of which statements are missing or tampered: any of them may be a revocation.
+    """Check that no statement is missing or invalid, because any such statement might be a revocation.
 
     Raises:
-        ImageNotApproved: names the first of them.
+        ImageNotApproved: names the first missing or invalid statement.
     """
-    hint = "Copy all files of the directory `approvals` again from where images are approved."
+    hint = "Copy the whole `approvals` directory again from the machine where images are approved."
     if ledger.rejected:
         name, reason = ledger.rejected[0]
-        raise ImageNotApproved(f"The approval {name} of {ledger.service} does not count: {reason}.", hint)
+        raise ImageNotApproved(f"The approval {name} of {ledger.service} is invalid: {reason}.", hint)
     if ledger.missing:
         raise ImageNotApproved(f"Approval {ledger.missing[0]} of {ledger.service} is missing.", hint)
 
@@ -176,25 +178,23 @@ def encode_statement(statement: Statement) -> bytes:
 
 
 def encode_approval(encoded: bytes, signature: bytes) -> bytes:
-    """Return the content of a file: the statement in one line, its signature in another one."""
+    """Return the content of an approval file: one line with the statement and one with its signature."""
     return encoded + f"\n{SIGNATURE_LABEL}{signature.hex()}\n".encode()
 
 
 def file_name_of(statement: Statement) -> str:
-    """Return the name of the file of a statement; two operators with one serial number do not overwrite each other."""
+    """Return the file name of a statement. It includes a digest, so equal serial numbers do not collide."""
     digest = sha256(encode_statement(statement)).hexdigest()
     return f"{statement.service}-{statement.serial:06d}-{digest[:8]}.approval"
 
 
 def ledger_of(service: str, key: str, files: Iterable[tuple[str, bytes]]) -> Ledger:
-    """Return what files say about a service.
-
-    Statements of other keys and services are left out.
+    """Build the ledger of a cell from approval files, ignoring statements for other keys and other cells.
 
     Args:
         service: the cell's name.
-        key: the public key, hexadecimal.
-        files: name and content of each.
+        key: the public key in hexadecimal.
+        files: the name and the content of each file.
     """
     statements, rejected = list[Statement](), list[Rejected]()
     for name, content in files:
@@ -215,12 +215,13 @@ def _decode(name: str, content: bytes, key: str) -> Statement | Rejected | None:
         label, hexadecimal = rest.decode()[: len(SIGNATURE_LABEL)], rest.decode()[len(SIGNATURE_LABEL) :]
         signature = bytes.fromhex(hexadecimal)
     except (msgspec.DecodeError, ValueError):
-        return Rejected(name, "it is no signed statement")
+        return Rejected(name, "it is not a signed statement")
     if statement.format != STATEMENT_FORMAT or label != SIGNATURE_LABEL or statement.serial < 1:
-        return Rejected(name, "it is no signed statement of this version")
-    # With the key that it names itself: a statement of a former key is none of ours, a tampered one is told.
+        return Rejected(name, "its format is not supported by this release")
+    # Verify against the key that the statement itself names. That distinguishes a statement signed with an earlier key,
+    # which is ignored, from a tampered one, which is reported.
     if not is_signed_by(statement.key, encoded, signature):
-        return Rejected(name, "its signature is not that of its content: it was tampered with")
+        return Rejected(name, "its signature does not match its content: it was tampered with")
     return statement if statement.key == key else None
 
 

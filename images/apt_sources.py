@@ -1,6 +1,6 @@
-"""Which mirrors and keys this machine's own apt uses; images are built from the same ones.
+"""Finds the mirrors and keys that this machine's apt uses, so that images are built from the same ones.
 
-apt itself is asked, so that every way of writing sources, proxies and mirror lists works.
+It queries apt instead of parsing its configuration, so every syntax for sources, proxies and mirror lists works.
 """
 
 import os
@@ -16,7 +16,7 @@ from images.errors import BuildFailed, BuildToolMissing
 _FIELDS: Final = "$(REPO_URI)|$(RELEASE)|$(COMPONENT)|$(ORIGIN)|$(SOURCESENTRY)"
 _COMPONENT: Final = "main"
 DEBIAN_RELEASES: Final = ("bullseye", "bookworm", "trixie")
-"""Those that images are built of and on."""
+"""The releases that are supported, both in images and on the build machine."""
 _SIGNED_BY: Final = re.compile(r"signed-by\s*[:=]\s*(/[^\s\],]+)", re.IGNORECASE)
 
 
@@ -28,7 +28,7 @@ class AptSource:
     suite: str
     component: str
     keyring: Path | None
-    """The key that apt accepts for it; `None`: any key that apt trusts."""
+    """The key that apt accepts for this source; `None` means any key that apt trusts."""
 
     def as_line(self) -> str:
         """Return the source in the one-line format of sources.list(5)."""
@@ -37,16 +37,16 @@ class AptSource:
 
 
 def sources_for(release: str) -> tuple[AptSource, ...]:
-    """Return the sources of a Debian release, its updates and security updates.
+    """Return the sources of a Debian release, including its updates and security updates.
 
-    A release that apt is not configured for is looked up on the mirrors of the one that it is configured for.
+    If apt is not configured for that release, the mirrors of the configured release are used.
 
     Args:
         release: code name, such as `bookworm`.
 
     Raises:
-        BuildToolMissing: there is no apt on this machine.
-        BuildFailed: its apt has no source of any Debian release.
+        BuildToolMissing: apt is not installed.
+        BuildFailed: apt has no source for any supported Debian release.
     """
     configured = tuple(
         parse_index_targets(_ask("apt-get", "indextargets", "--format", _FIELDS, "Identifier: Packages"))
@@ -61,7 +61,7 @@ def sources_for(release: str) -> tuple[AptSource, ...]:
 
 
 def select_sources(configured: Iterable[AptSource], release: str) -> tuple[AptSource, ...]:
-    """Return those of `configured` that belong to `release`, or else the same mirrors' sources for `release`."""
+    """Return the `configured` sources of `release`. If there are none, derive them from another release's mirrors."""
     candidates = [source for source in configured if _base_suite(source.suite) in DEBIAN_RELEASES]
     found = tuple(source for source in candidates if _base_suite(source.suite) == release)
     if found or not candidates:
@@ -72,14 +72,14 @@ def select_sources(configured: Iterable[AptSource], release: str) -> tuple[AptSo
 
 
 def parse_index_targets(text: str) -> Iterable[AptSource]:
-    """Read what `apt-get indextargets` prints in the format of this module; sources of other vendors are left out.
+    """Parse the output of `apt-get indextargets` in the format `_FIELDS`, and keep only Debian's own sources.
 
-    The same index is listed once for each architecture.
+    apt lists an index once per architecture; the duplicates are removed.
     """
     seen = set()
     for line in text.splitlines():
         uri, suite, component, origin, entry = line.split("|")
-        # apt leaves the word as it is while it has not fetched the index yet.
+        # apt leaves the placeholder unexpanded until it has fetched the index.
         if component != _COMPONENT or origin not in ("Debian", "", "$(ORIGIN)"):
             continue
         source = AptSource(uri, suite, component, _keyring_of(entry))
@@ -90,7 +90,7 @@ def parse_index_targets(text: str) -> Iterable[AptSource]:
 
 def proxy_options() -> tuple[str, ...]:
     """Return the proxy settings of this machine's apt, as lines of apt.conf(5)."""
-    # A scheme's settings only; the rest of the machine's configuration is about the machine.
+    # Only the proxy settings: the rest of the configuration is specific to this machine.
     text = _ask("apt-config", "dump", "Acquire::http::Proxy", "Acquire::https::Proxy")
     return tuple(line for line in text.splitlines() if re.match(r'Acquire::https?::Proxy\S* ".+";', line))
 
@@ -100,7 +100,7 @@ def _base_suite(suite: str) -> str:
 
 
 def _keyring_of(sources_entry: str) -> Path | None:
-    """Return the first key file named in the file of a source: `FILE:NUMBER` as apt gives it."""
+    """Return the first key file that a source's file mentions. `sources_entry` is apt's `FILE:NUMBER`."""
     path = Path(sources_entry.rpartition(":")[0])
     if not path.is_file():
         return None
@@ -113,7 +113,7 @@ def _ask(*command: str) -> str:
     try:
         result = subprocess.run(command, capture_output=True, text=True, check=True, env=environment, timeout=60)
     except FileNotFoundError as error:
-        raise BuildToolMissing(f"{command[0]} is missing.", "Images are built on Debian.") from error
+        raise BuildToolMissing(f"{command[0]} is missing.", "Build images on a Debian machine.") from error
     except subprocess.CalledProcessError as error:
         raise BuildFailed(f"{command[0]} failed: {error.stderr.strip()}", "Check /etc/apt.") from error
     return result.stdout

@@ -1,7 +1,7 @@
-"""Root file systems and kernels out of Debian packages, by mmdebstrap.
+"""Builds root file systems and kernels from Debian packages with mmdebstrap.
 
-Three archives: the kernel package unpacked, the packages of the guest installed, and the latter with the overlay and
-the recipe's steps applied.  The first two are layers that several images share.
+There are three archives: the unpacked kernel package; the base system with the guest's packages installed; and the base
+system with the overlay and the recipe's steps applied. The first two are layers that images share.
 """
 
 import os
@@ -18,7 +18,7 @@ from images.overlay import BUILD_SCRIPT, GUEST_ROOT
 from images.progress import ProgressLog
 
 LAYER_FORMAT: Final = 1
-"""Counts up whenever the same packages give another layer."""
+"""Increment this whenever the same packages produce a different layer, to invalidate cached layers."""
 _EXCLUDED_PATHS: Final = (
     "/usr/share/doc/*",
     "/usr/share/info/*",
@@ -32,15 +32,15 @@ _CLEAN_ENVIRONMENT: Final = (
     " HOME=/root LC_ALL=C.UTF-8 PYTHONHASHSEED=0 SOURCE_DATE_EPOCH=$SOURCE_DATE_EPOCH"
 )
 _BASE_HOOK: Final = (
-    # The standard library's bytecode names the times of its sources, which are cut to the image's date: Python would
-    # compile all of it again at every start.
+    # Compile the standard library with hash-based bytecode. Ordinary bytecode records the times of its sources, which
+    # are clamped to the image's date, so Python would recompile everything at every start.
     'if [ -x "$1/usr/bin/python3" ]; then'
     f' {_CLEAN_ENVIRONMENT} chroot "$1" python3 -m compileall -q -f --invalidation-mode unchecked-hash'
     " /usr/lib/python3* > /dev/null; fi"
 )
 _COMPILE_SHIM: Final = "gcc -O2 -shared -fPIC -fno-delete-null-pointer-checks -o shim.so shim.c -ldl"
 _STRIP_HOOK: Final = (
-    # Nothing of the building machine stays: its name, its resolver, its mirrors; nor logs and caches.
+    # Remove every trace of the build machine (its id, resolver and mirrors), and all logs and caches.
     'cd "$1" && rm -rf etc/apt etc/resolv.conf etc/passwd- etc/group- etc/shadow- etc/gshadow- etc/.pwd.lock'
     " etc/machine-id etc/dpkg/dpkg.cfg.d/99mmdebstrap"
     " var/lib/apt var/lib/dpkg/*-old var/cache/debconf var/cache/apt var/cache/ldconfig"
@@ -50,17 +50,17 @@ _STRIP_HOOK: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Workshop:
-    """Where and with what a build works."""
+    """The working directory and the settings of one build."""
 
     directory: Path
-    """Temporary; removed at the end."""
+    """A temporary directory that is removed when the build ends."""
     log: Path
     source_date_epoch: int
     progress: ProgressLog
     secrets: tuple[str, ...] = field(default=(), repr=False)
     """Replaced by a placeholder wherever a step prints them."""
     memory_mib: int = 0
-    """Size of the file system in memory in which mmdebstrap unpacks its trees; 0: it unpacks them on the disk."""
+    """Size of the tmpfs in which mmdebstrap unpacks its trees; with 0 it unpacks them on disk."""
 
     def environment(self) -> Mapping[str, str]:
         """Return the environment of mmdebstrap."""
@@ -88,21 +88,21 @@ def bootstrap_kernel(release: str, package: str, target: Path, workshop: Worksho
 
 
 def bootstrap_base(release: str, packages: tuple[str, ...], target: Path, workshop: Workshop) -> None:
-    """Install packages, with what they depend on, into the archive `target`.
+    """Install packages and their dependencies into the archive `target`.
 
     Raises:
         BuildFailed: mmdebstrap failed.
         DiskFull: no space left.
     """
     options = ["--variant=essential", f"--include={','.join(packages)}"]
-    # What a crash in the middle would break is thrown away anyway; without it dpkg waits for the disk most of the time.
+    # Without this, dpkg spends most of its time in fsync. The result of a crashed build is discarded anyway.
     options.append("--dpkgopt=force-unsafe-io")
     options += [f"--dpkgopt=path-exclude={pattern}" for pattern in _EXCLUDED_PATHS]
     _mmdebstrap([*options, f"--customize-hook={_BASE_HOOK}"], release, target, workshop)
 
 
 def assemble_rootfs(base: Path, overlay: Path, target: Path, workshop: Workshop) -> None:
-    """Lay `overlay` over `base`, run the recipe's steps there, and pack the result as `target`.
+    """Extract `overlay` on top of `base`, run the recipe's steps there, and pack the result as `target`.
 
     Raises:
         BuildFailed: a step failed.
@@ -111,7 +111,7 @@ def assemble_rootfs(base: Path, overlay: Path, target: Path, workshop: Workshop)
     command = [
         *("mmdebstrap", "--format=tar", "--variant=custom", "--skip=setup,update,cleanup"),
         f"--setup-hook={_unpack(base)}",
-        # Inside the root: a path may lead through an absolute symbolic link, which must not reach this machine's files.
+        # Extract inside the chroot, so that an absolute symbolic link cannot redirect a path to this machine's files.
         f'--customize-hook=chroot "$1" tar --extract --directory / --numeric-owner < {shlex.quote(str(overlay))}',
         f'--customize-hook={_CLEAN_ENVIRONMENT} chroot "$1" {BUILD_SCRIPT}',
         f'--customize-hook=rm -rf "$1{GUEST_ROOT}/build"',
@@ -140,8 +140,8 @@ def compile_shim(compiler: Path, source: bytes, target: Path, workshop: Workshop
 def _unpack(archive: Path) -> str:
     """Return a hook that unpacks an archive over the root file system.
 
-    mmdebstrap's own `tar-in` goes through a protocol of 4 KiB pieces, and fails now and then: tar ends at the end mark,
-    and the helper is killed by SIGPIPE when it passes on the zeros behind it ("special hook failed with exit code 13").
+    mmdebstrap's own `tar-in` transfers 4 KiB pieces and fails intermittently: tar exits at the end-of-archive marker,
+    and the helper gets SIGPIPE when it writes the padding after it ("special hook failed with exit code 13").
     """
     return f'tar --extract --directory "$1" --numeric-owner --file {shlex.quote(str(archive))}'
 
@@ -154,7 +154,7 @@ def _mmdebstrap(options: list[str], release: str, target: Path, workshop: Worksh
 
 
 def _run_mmdebstrap(command: list[str], workshop: Workshop) -> None:
-    """Run mmdebstrap, in memory if there is enough: creating and deleting its files takes most of its time."""
+    """Run mmdebstrap, on a tmpfs if there is enough memory: it spends most of its time creating and deleting files."""
     trees = workshop.directory / "trees"
     trees.mkdir(exist_ok=True)
     environment = {**workshop.environment(), "TMPDIR": str(trees)}

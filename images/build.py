@@ -1,7 +1,8 @@
-"""Building an image: recipe → layers → root file system → initrd and disk → manifest → catalog.
+"""Builds an image: recipe → layers → root file system → initrd and disk → manifest → catalog.
 
-A build works in a hidden directory of the catalog and ends with one rename.  Whatever interrupts it leaves the
-catalog as it was; the hidden directory is removed at the end, or, after a `kill -9`, by the next build of that image.
+A build works in a hidden directory of the catalog and publishes the image with one rename, so an interrupted build
+leaves the catalog unchanged. The build removes the hidden directory; after a `kill -9`, the next build of that image
+does.
 """
 
 import errno
@@ -40,9 +41,9 @@ from images.recipe import RECIPES, ImageDefinition, define_image
 from images.wheels import NO_WHEELS, Wheels, fetch_wheels
 
 STEP_COUNT: Final = 7
-"""As many as `_run_steps` has."""
+"""Must equal the number of steps in `_run_steps`."""
 FREE_MIB_MIN: Final = 1024
-"""What a build needs besides three times the recipe's disk."""
+"""Free space that a build needs in addition to three times the recipe's disk size."""
 _TOOLS: Final = {"mmdebstrap": "mmdebstrap", "unshare": "util-linux", "setpriv": "util-linux"}
 _REMOVAL_TRIES: Final = 5
 _OUTPUT_LINES_SHOWN: Final = 12
@@ -59,23 +60,23 @@ def build(
     recipes: Path = RECIPES,
     project_root: Path = PROJECT_ROOT,
 ) -> Image:
-    """Return the image of a recipe; build it unless the catalog has one of the same inputs.
+    """Return the image of a recipe. Build it unless the catalog has one that was built from the same inputs.
 
     Args:
-        recipe_name: of the recipe, or `RECIPE+VARIANT`.
-        catalog: where the image goes.
-        report: called in this thread with every sign of progress.
-        variant: of the recipe; `None`: the plain image.
-        is_refresh: build in any case, with the newest packages of the mirrors.
-        recipes: directory of the recipes.
-        project_root: where the project's own packages are.
+        recipe_name: `RECIPE` or `RECIPE+VARIANT`.
+        catalog: receives the image.
+        report: called in this thread with each progress report.
+        variant: a variant of the recipe; `None` for the plain image.
+        is_refresh: always build, with the newest packages from the mirrors.
+        recipes: the directory of the recipes.
+        project_root: the directory that contains the project's own packages.
 
     Raises:
-        RecipeUnknown: no such recipe or variant.
-        RecipeInvalid: the recipe has a mistake.
-        BuildToolMissing: a program is missing on this machine.
+        RecipeUnknown: the recipe or the variant does not exist.
+        RecipeInvalid: the recipe contains an error.
+        BuildToolMissing: a required program is not installed.
         BuildFailed: a step failed.
-        DiskFull: not enough space.
+        DiskFull: there is not enough space.
     """
     definition = define_image(recipe_name, variant, recipes)
     return build_definition(definition, catalog, report, is_refresh=is_refresh, project_root=project_root)
@@ -100,10 +101,10 @@ def build_definition(
 
 
 def check_tools() -> None:
-    """Look for what a build needs of this machine.
+    """Check that this machine can build images.
 
     Raises:
-        BuildToolMissing: programs are missing, or the rights of root.
+        BuildToolMissing: a required program is not installed, or the user is not root.
     """
     if os.geteuid() != 0:
         raise BuildToolMissing("Images can only be built as root.", "Run the command with sudo.")
@@ -121,7 +122,7 @@ def _reuse(catalog: Catalog, definition: ImageDefinition, inputs: BuildInputs) -
     intact = _intact_image(catalog, image.directory)
     if intact is None:
         return None
-    # The newest image of a name is the one that is used: this is what was asked for last.
+    # A name resolves to its newest image, so mark the one that was just requested as the newest.
     os.utime(image.directory)
     return intact
 
@@ -142,16 +143,16 @@ def _build_new(
 
 
 def _memory_mib(disk_mib: int) -> int:
-    """Return how much memory a build may unpack its trees in: enough for them, or none if that is over a quarter."""
+    """Return the tmpfs size for a build, or 0 if it would need more than a quarter of the available memory."""
     needed_mib = disk_mib + FREE_MIB_MIN
     available = re.search(r"^MemAvailable: *(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
     return needed_mib if available and int(available[1]) // 1024 >= 4 * needed_mib else 0
 
 
 def _private_directory(directory: Path) -> Path:
-    """Close `directory` to other users: it holds apt's mirrors and proxies, which may have passwords."""
+    """Create a directory that only its owner can access: mirror and proxy URLs in it may contain passwords."""
     directory.mkdir(exist_ok=True)
-    directory.chmod(0o700)  # a former release may have made it, open to all
+    directory.chmod(0o700)  # An earlier release may have created it world-readable.
     return directory
 
 
@@ -171,7 +172,7 @@ def _run_steps(
         wheels = _fetch_wheels(definition, inputs, workshop)
     with progress.step("root file system"):
         if definition.service is not None:
-            workshop.directory.chmod(0o700)  # from here on it holds secrets
+            workshop.directory.chmod(0o700)  # From here on the directory contains secrets.
         overlay = workshop.directory / "overlay.tar"
         write_overlay(overlay, (*wheels.files, *inputs.files, *shim), recipe.source_date_epoch)
         with _named_step_errors() if definition.service else nullcontext():
@@ -219,19 +220,22 @@ def _publish(
     existing = _intact_image(catalog, target)
     if existing is None:
         if target.exists():
-            # It is damaged, and disks of domains may stand on it: every file is given back what it had.
+            # The existing image is damaged. Domain disks may use it as their base, so restore its files in place.
             for path in result.iterdir():
                 path.replace(target / path.name)
         else:
             result.rename(target)
         return open_image(target)
-    # A refresh that brought nothing new.  Domains may be running from the image that is there.
+    # A refresh produced an identical image. Keep the existing files, because domains may be running from them.
     os.utime(target)
     return existing
 
 
 def _intact_image(catalog: Catalog, directory: Path) -> Image | None:
-    """Return the image in `directory`; None: it is damaged, and stays, for disks of domains may stand on it."""
+    """Return the image in `directory`, or None if it is missing or damaged.
+
+    A damaged image is not deleted, because domain disks may use it as their base.
+    """
     if not directory.is_dir():
         return None
     try:
@@ -244,14 +248,15 @@ def _intact_image(catalog: Catalog, directory: Path) -> Image | None:
 
 @contextmanager
 def _work_directory(catalog: Path, name: str) -> Iterator[Path]:
-    """Give a temporary directory on the catalog's file system, and remove what killed builds of `name` left."""
+    """Provide a temporary directory on the catalog's file system, after removing those of killed builds of `name`."""
     prefix = f".building-{name}-"
     for found in catalog.glob(f"{prefix}*"):
-        # `mkdtemp` adds no hyphen.  With one it is of a longer name: `shop-db` may be building now, beside `shop`.
+        # `mkdtemp` adds no hyphen, so a directory with one belongs to a longer name: `shop-db` may be building at the
+        # same time as `shop`.
         if "-" not in found.name.removeprefix(prefix):
             _remove_tree(found)
     directory = Path(tempfile.mkdtemp(prefix=prefix, dir=catalog))
-    # Programs in the root file system run under their own users, and look through it from above.
+    # Programs in the root file system run as various users, who must be able to traverse this directory.
     directory.chmod(0o755)
     try:
         yield directory
@@ -280,7 +285,7 @@ def _check_space(directory: Path, definition: ImageDefinition) -> None:
 
 @contextmanager
 def _named_step_errors() -> Iterator[None]:
-    """Give the adapter's own sentence about a failed set-up, and the output before it, instead of mmdebstrap's."""
+    """Report a failed setup with the adapter's error line and the output before it, instead of mmdebstrap's error."""
     try:
         yield
     except BuildFailed as error:

@@ -1,7 +1,7 @@
-"""The catalog: a directory of images, each in a directory named `NAME-DIGEST` with the first 12 digits of its digest.
+"""The catalog: a directory of images, each in a subdirectory `NAME-DIGEST` with the first 12 digits of its digest.
 
-Several processes may use one catalog: an image appears by one rename, complete, and is never changed afterwards.
-Names that begin with a dot are the builder's.
+Several processes may share a catalog: an image appears complete, through one rename, and its content never changes.
+Entries whose names start with a dot are working directories and caches.
 """
 
 import shutil
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from images.errors import ImageCorrupt, ImageRefused, ImageUnknown
+from images.image_names import stored_image_name
 from images.manifest import (
     BOOT_FILES,
     DIGEST_CHARACTERS,
@@ -27,7 +28,7 @@ from images.manifest import (
 
 DIGEST_PREFIX_CHARACTERS_MIN: Final = 6
 CONTAINERS_DIRECTORY: Final = ".containers"
-"""What `container_root` unpacks, in a directory per image."""
+"""Holds the root file systems that `container_root` unpacks, one directory per image."""
 SANDBOXES_DIRECTORY: Final = ".sandboxes"
 """The same for `sandbox_root`."""
 
@@ -38,17 +39,17 @@ class Image:
 
     name: str
     digest: str
-    """SHA-256 of the manifest, hexadecimal."""
+    """SHA-256 of the manifest, in hexadecimal."""
     directory: Path
     kernel: Path
     initrd: Path
     disk: Path
-    """Base of the copy-on-write disk of every domain; never written."""
+    """The read-only base of each domain's copy-on-write disk."""
     rootfs_tar: Path
     manifest: Manifest
     memory_mib: int
     cmdline: str
-    """Kernel parameters of this image, besides those of the hypervisor driver."""
+    """Kernel parameters of this image, in addition to those of the hypervisor driver."""
 
     @property
     def image_id(self) -> str:
@@ -57,29 +58,30 @@ class Image:
 
 
 class Catalog:
-    """The images below one directory."""
+    """The images in one catalog directory."""
 
     def __init__(self, directory: Path) -> None:
         """Use `directory`, which need not exist yet."""
-        # The disk of a domain names the image's disk: a relative path would be one from the domain's directory.
+        # A domain's disk refers to the image's disk by path; a relative path would be resolved from the domain's
+        # directory.
         self.directory = directory.absolute()
 
     def list(self) -> tuple[Image, ...]:
-        """Return all images, by name, the newest of a name first.
+        """Return all images, sorted by name and then newest first.
 
-        A directory whose manifest cannot be read is left out: `damaged` names it.
+        Images whose manifest cannot be read are omitted; `damaged` reports them.
         """
         images = []
         for directory in self._image_directories():
             try:
                 images.append((directory.stat().st_mtime_ns, open_image(directory)))
-            except (ImageCorrupt, FileNotFoundError):  # damaged, or removed by another process meanwhile
+            except (ImageCorrupt, FileNotFoundError):  # Damaged, or just removed by another process.
                 continue
         images.sort(key=lambda item: (item[1].name, -item[0], item[1].digest))
         return tuple(image for _, image in images)
 
     def damaged(self) -> tuple[ImageCorrupt, ...]:
-        """Return why directories of the catalog that look like images are none; intact files are not read."""
+        """Return an error for each image directory whose manifest is invalid. Other files are not checked."""
         errors = []
         for directory in self._image_directories():
             try:
@@ -101,36 +103,36 @@ class Catalog:
         """Find an image.
 
         Args:
-            name_or_digest: a name (its newest image), `NAME-DIGEST`, or at least 6 digits of a digest.
-            is_fault_injection_allowed: whether an image that misbehaves on purpose will do.
+            name_or_digest: a name, which selects its newest image; `NAME-DIGEST`; or at least 6 digits of a digest.
+            is_fault_injection_allowed: whether to accept a fault-injecting image.
 
         Raises:
-            ImageUnknown: there is none, or more than one begins with these digits.
-            ImageRefused: it misbehaves on purpose and `is_fault_injection_allowed` is false.
+            ImageUnknown: no image matches, or several digests start with these digits.
+            ImageRefused: the image is fault-injecting and `is_fault_injection_allowed` is false.
         """
-        images = self.list()
-        # A digest first: a name is whatever somebody has written into a manifest.
-        found = [image for image in images if image.digest == name_or_digest][:1]
+        images, wanted = self.list(), stored_image_name(name_or_digest)
+        # Try the full digest first: anyone can put any name in a manifest, even one that equals another image's digest.
+        found = [image for image in images if image.digest == wanted][:1]
         if not found:
-            found = [image for image in images if image.name == name_or_digest][:1]
+            found = [image for image in images if image.name == wanted][:1]
         if not found:
-            found = [image for image in images if _is_meant(image, name_or_digest)]
+            found = [image for image in images if _matches_id_or_prefix(image, wanted)]
         if len(found) != 1:
             raise self._unknown(name_or_digest, found)
         if found[0].manifest.fault_injection and not is_fault_injection_allowed:
             raise ImageRefused(
-                f"The image {found[0].image_id} misbehaves on purpose and is for tests only.",
-                "Choose an image without a fault variant.",
+                f"The image {found[0].image_id} is a fault-injecting image, which is for tests only.",
+                "Choose an image that does not inject faults.",
             )
         return found[0]
 
     def find_by_input(self, name: str, input_digest: str) -> Image | None:
-        """Return the image that was built from exactly these inputs; `None`: it has to be built."""
+        """Return the image that was built from exactly these inputs, or `None` if there is none."""
         found = (image for image in self.list() if image.name == name)
         return next((image for image in found if image.manifest.input_digest == input_digest), None)
 
     def verify(self, image: Image) -> None:
-        """Compare every file of an image with its digest.
+        """Check every file of an image against its digest.
 
         Raises:
             ImageCorrupt: names the first file that is missing or differs.
@@ -138,7 +140,7 @@ class Catalog:
         _verify_files(image, IMAGE_FILES)
 
     def verify_boot_files(self, image: Image) -> None:
-        """Compare what a virtual machine is booted from, before each boot; the archive for containers is left out.
+        """Check the files that a virtual machine boots from; call this before each boot. The archive is not checked.
 
         Raises:
             ImageCorrupt: names the first file that is missing or differs.
@@ -146,18 +148,18 @@ class Catalog:
         _verify_files(image, BOOT_FILES)
 
     def verify_archive(self, image: Image) -> None:
-        """Compare what containers are unpacked from with its digest.
+        """Check the root file system archive, from which containers are unpacked, against its digest.
 
         Raises:
-            ImageCorrupt: it is missing or differs.
+            ImageCorrupt: the archive is missing or differs.
         """
         _verify_files(image, (ROOTFS_FILE,))
 
     def remove(self, image: Image) -> None:
-        """Delete an image; domains that run from its disk keep it open, but cannot be started again."""
-        grave = self.directory / f".removed-{image.directory.name}"
-        image.directory.rename(grave)
-        shutil.rmtree(grave)
+        """Delete an image. Domains that are running from it keep its disk open, but cannot be restarted."""
+        removed = self.directory / f".removed-{image.directory.name}"
+        image.directory.rename(removed)
+        shutil.rmtree(removed)
         for unpacked in (CONTAINERS_DIRECTORY, SANDBOXES_DIRECTORY):
             shutil.rmtree(self.directory / unpacked / image.image_id, ignore_errors=True)
 
@@ -170,7 +172,7 @@ class Catalog:
     def _unknown(self, wanted: str, found: Sequence[Image]) -> ImageUnknown:
         if found:
             ids = ", ".join(image.image_id for image in found)
-            return ImageUnknown(f"{wanted!r} may mean {ids}.", "Write more digits of the digest.")
+            return ImageUnknown(f"{wanted!r} is ambiguous: it matches {ids}.", "Specify more digits of the digest.")
         recipe = wanted.rsplit("-", 1)[0] if wanted[-1:].isdigit() else wanted
         return ImageUnknown(
             f"The catalog {self.directory} has no image {wanted!r}.", f"Build it: spare image build {recipe}"
@@ -183,7 +185,7 @@ def image_directory_name(name: str, digest: str) -> str:
 
 
 def open_image(directory: Path) -> Image:
-    """Return the image in `directory`, without a look at its files but the manifest.
+    """Return the image in `directory`. Only its manifest is read.
 
     Raises:
         ImageCorrupt: the manifest is damaged or belongs to another image.
@@ -208,14 +210,14 @@ def open_image(directory: Path) -> Image:
     )
 
 
-def _is_meant(image: Image, wanted: str) -> bool:
+def _matches_id_or_prefix(image: Image, wanted: str) -> bool:
     is_long_enough = len(wanted) >= DIGEST_PREFIX_CHARACTERS_MIN
     return image.image_id == wanted or (is_long_enough and image.digest.startswith(wanted))
 
 
 def _verify_files(image: Image, names: tuple[str, ...]) -> None:
     manifest, digest = read_manifest(image.directory)
-    hint = f"Do not boot it: build the image again. Remove {image.directory} only if no domain's disk stands on it."
+    hint = f"Do not boot it: build the image again. Remove {image.directory} only if no domain's disk is based on it."
     if digest != image.digest:
         raise ImageCorrupt(f"The manifest of {image.image_id} has changed: its digest is {digest[:12]}.", hint)
     for name in names:

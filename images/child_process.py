@@ -1,8 +1,8 @@
-"""Running the programs that build an image, so that nothing of them outlives the build.
+"""Runs the programs of an image build so that no process or mount outlives the build.
 
-A program runs in a session and in mount and process namespaces of its own, which needs root.  When the build ends,
-whatever the reason (an error, Ctrl-C, `kill -9` of the builder), the kernel ends every process of that namespace and
-takes its mounts away.
+Each program runs in its own session and in its own mount and PID namespaces, which requires root. When the build ends
+for any reason (an error, Ctrl-C, or `kill -9` of the builder), the kernel kills every process in the namespace and
+removes its mounts.
 """
 
 import os
@@ -20,14 +20,14 @@ from images.errors import BuildFailed, DiskFull
 from images.progress import ProgressLog
 
 OUTPUT_LINES_KEPT: Final = 40
-"""As many lines as an error shows; the log file has all."""
+"""Number of output lines kept for an error; the log file has all of them."""
 DETAIL_CHARACTERS_MAX: Final = 100
 POLL_S: Final = 0.5
 _NO_SPACE: Final = "No space left on device"
 _SET_UP_STEP: Final = re.compile(r"exec_wrapper\.adapters\.service: (set-up step: .*)")
-"""What the generic adapter logs before a step of a service description."""
+"""Matches the line that the generic adapter logs before each setup step."""
 _USER_INFORMATION: Final = re.compile(r"(?<=://)[^/\s]*@")
-"""User and password in an address (RFC 3986, section 3.2.1); mirrors and proxies of apt may have them."""
+"""Matches the user and password in a URL (RFC 3986, section 3.2.1), as in apt's mirrors and proxies."""
 
 
 def run(
@@ -38,20 +38,20 @@ def run(
     secrets: Sequence[str] = (),
     in_memory: tuple[Path, int] | None = None,
 ) -> None:
-    """Run a program to its end; its last line of output is the detail of the current step.
+    """Run a program to completion, and show its latest line of output as the detail of the current step.
 
     Args:
-        command: the program and its arguments, not interpreted by a shell.
-        progress: told about every line, and at least every `POLL_S`.
-        log: the command without passwords in addresses, and all output, are appended to it.  A new file is for its
-            owner alone: what the program prints may have passwords, too.
-        environment: the whole environment of the program.
+        command: the program and its arguments; no shell is involved.
+        progress: updated when there is output, and at least every `POLL_S`.
+        log: the command, without passwords in URLs, and all output are appended to this file. It is created with mode
+            0600, because the output may contain passwords too.
+        environment: the complete environment of the program.
         secrets: replaced by a placeholder in the log, the progress display and errors.
-        in_memory: a directory on which the program finds an empty file system in memory, and its size in MiB.
+        in_memory: a directory on which to mount an empty tmpfs for the program, and its size in MiB.
 
     Raises:
-        BuildFailed: its exit code is not 0.
-        DiskFull: so, and it wrote that there is no space left.
+        BuildFailed: the exit code is not 0.
+        DiskFull: the exit code is not 0, and the output reports that no space is left.
     """
     with open(log, "a", encoding="utf-8", opener=partial(os.open, mode=0o600)) as log_file:
         log_file.write("$ " + _USER_INFORMATION.sub("", " ".join(command)) + "\n")
@@ -73,7 +73,7 @@ def run(
 
 
 def _contained(command: Sequence[str]) -> list[str]:
-    """Return `command` wrapped so that it ends with its parent, together with all its descendants and mounts."""
+    """Wrap `command` so that it dies with its parent, together with all its descendants and mounts."""
     parent_watch = ["setpriv", "--pdeathsig", "KILL", "--"]
     namespaces = ["unshare", "--mount", "--pid", "--fork", "--kill-child=KILL", "--mount-proc", "--"]
     return [*parent_watch, *namespaces, *command]
@@ -124,12 +124,12 @@ def _redacted(line: str, secrets: Sequence[str]) -> str:
 
 
 def _readable(line: str) -> str:
-    """Return a line of output without mmdebstrap's mark for information."""
+    """Shorten a line of output for display, and remove mmdebstrap's `I: ` prefix."""
     return line.strip().removeprefix("I: ")[:DETAIL_CHARACTERS_MAX]
 
 
 def _end(process: "subprocess.Popen[bytes]") -> None:
-    """End what is left of the program's session; after a normal end there is nothing."""
+    """Kill the program's process group if it is still running, and release the process."""
     if process.poll() is None:
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()
@@ -144,5 +144,5 @@ def _failure(command: Sequence[str], code: int, lines: "deque[str]", log: Path) 
     reason = next((line for line in lines if line.startswith(("E:", "ERROR", "error:", "step "))), "")
     reason = reason or (lines[-1] if lines else "no output")
     return BuildFailed(
-        f"{name} failed with exit code {code}: {reason.strip()}", f"The whole output is in {log}.", tuple(lines)
+        f"{name} failed with exit code {code}: {reason.strip()}", f"The full output is in {log}.", tuple(lines)
     )

@@ -1,6 +1,6 @@
-"""The root file system of containers: an image's archive, unpacked once, kept in the catalog's `.containers`.
+"""The root file system of containers: an image's archive, unpacked once into the catalog's `.containers`.
 
-It is read by every container of the image and written by none: each has an overlay of its own.
+All containers of an image share it read-only; each writes to its own overlay.
 """
 
 import fcntl
@@ -19,8 +19,11 @@ from images.errors import BuildFailed, ImageCorrupt
 from images.manifest import file_digest
 
 FIRST_USER: Final = 0x7000_0000
-"""The host's user and group that are root in a container, the next 65535 are its others; none of them owns anything
-else.  Behind the range that systemd-nspawn takes for its containers (524288 to 1879048191)."""
+"""The host uid and gid that map to root in a container. The next 65535 ids map to its other users.
+
+These ids own nothing else on the host. They start just above the range that systemd-nspawn uses for its containers
+(524288 to 1879048191).
+"""
 USER_COUNT: Final = 65536
 _ROOT: Final = "root"
 _FINGERPRINT: Final = "fingerprint"
@@ -28,24 +31,24 @@ _UNPACK_TIMEOUT_S: Final = 1800.0
 
 
 def container_root(catalog: Catalog, image: Image) -> Path:
-    """Return the unpacked root file system of `image`; the first call takes seconds.
+    """Return the unpacked root file system of `image`. The first call unpacks it, which takes seconds.
 
-    The archive's digest is compared before it is unpacked.  Later calls compare what the file system knows of every
-    file (inode, size, owner, mode, times of change): whatever writes to a file changes that.  It is no protection from
-    whoever may write the catalog, and so what is compared with.
+    The archive is checked against its digest before it is unpacked. Later calls compare a fingerprint of every file's
+    metadata (inode, size, owner, mode, mtime and ctime), which any write changes. This does not protect against someone
+    with write access to the catalog, who could also replace the stored fingerprint.
 
-    Where that differs, the files are compared with the archive, in seconds again.  What is there is never replaced:
-    containers may stand on it, and their disks name its path.
+    If the fingerprint differs, the files are compared with the archive, which again takes seconds. An existing tree is
+    never replaced, because containers may be using it and their disks refer to its path.
 
     Raises:
-        ImageCorrupt: the archive is damaged, or what was unpacked is not what the archive holds any more.
-        BuildFailed: it cannot be unpacked.
+        ImageCorrupt: the archive is damaged, or the unpacked tree no longer matches it.
+        BuildFailed: the archive cannot be unpacked.
     """
     return _root(catalog, image, catalog.directory / CONTAINERS_DIRECTORY / image.image_id, FIRST_USER)
 
 
 def sandbox_root(catalog: Catalog, image: Image) -> Path:
-    """Return the same as `container_root` with the archive's own users, for processes without a user namespace."""
+    """Like `container_root`, but keep the archive's owners, for processes that run without a user namespace."""
     return _root(catalog, image, catalog.directory / SANDBOXES_DIRECTORY / image.image_id, 0)
 
 
@@ -60,14 +63,14 @@ def _root(catalog: Catalog, image: Image, place: Path, first_user: int) -> Path:
             return root
         found = fingerprint(root)
         if found != (place / _FINGERPRINT).read_text():
-            # Not always damage: a copy of the whole catalog brings the fingerprint of another machine's files along.
+            # Not necessarily damage: copying the catalog to another machine also changes inodes and ctimes.
             _compare_with_archive(catalog, image, place, first_user)
             (place / _FINGERPRINT).write_text(found)
     return root
 
 
 def fingerprint(root: Path) -> str:
-    """Return a digest over what the file system knows of every file below `root`; 0.1 s for ten thousand."""
+    """Return a digest of the metadata of every file below `root`. Takes about 0.1 s per 10,000 files."""
     digest = hashlib.sha256()
     for path, status in _walk(root):
         known = (
@@ -85,13 +88,13 @@ def _compare_with_archive(catalog: Catalog, image: Image, place: Path, first_use
         is_same = found == _contents(pristine / _ROOT)
     if not is_same:
         raise ImageCorrupt(
-            f"The unpacked root file system {place} was changed after it was made.",
-            f"End the cells that use {image.image_id} and remove {place}; it is unpacked again.",
+            f"The root file system {place} was changed after it was unpacked.",
+            f"Stop the cells that use {image.image_id} and remove {place}; it will be unpacked again.",
         )
 
 
 def _contents(root: Path) -> list[tuple[object, ...]]:
-    """Return all that a container can tell of every file below `root`, but for what differs between equal copies."""
+    """Return the content and metadata of every file below `root`, except what differs between identical copies."""
     found: list[tuple[object, ...]] = []
     for name, status in _walk(root):
         path = root / name
@@ -108,7 +111,7 @@ def _contents(root: Path) -> list[tuple[object, ...]]:
 
 
 def _unpack(image: Image, place: Path, first_user: int) -> None:
-    """Unpack into another name, have it on the disk, and rename: a crash leaves nothing that looks complete."""
+    """Unpack under a temporary name, sync, and rename, so that a crash leaves no partial tree that looks complete."""
     with _unpacked(image, place, first_user) as unfinished:
         (unfinished / _FINGERPRINT).write_text(fingerprint(unfinished / _ROOT))
         _run("sync", "--file-system", str(unfinished))
@@ -117,11 +120,11 @@ def _unpack(image: Image, place: Path, first_user: int) -> None:
 
 @contextmanager
 def _unpacked(image: Image, place: Path, first_user: int) -> Iterator[Path]:
-    """Unpack beside `place`; what the body does not rename is removed behind it."""
+    """Unpack into a directory next to `place`. It is removed after the block, unless the block has renamed it."""
     unfinished = place.with_name(f"{place.name}.new")
     shutil.rmtree(unfinished, ignore_errors=True)
     root, archive = unfinished / _ROOT, image.rootfs_tar
-    # Other users must reach neither a site's secrets nor programs that are set-user-ID root.
+    # Keep other users away from a site's secrets and from set-user-ID-root programs.
     is_private = image.manifest.has_generic_adapter or first_user == 0
     try:
         unfinished.mkdir(mode=0o700 if is_private else 0o777)
@@ -141,18 +144,20 @@ def _shift_owners(root: Path) -> None:
     done: set[int] = set()
     for name, status in _walk(root):
         if status.st_ino in done:
-            continue  # another name of a file
+            continue  # A hard link to a file that was already handled.
         done.add(status.st_ino)
         if status.st_uid >= USER_COUNT or status.st_gid >= USER_COUNT:
-            raise BuildFailed(f"{name} belongs to user {status.st_uid}:{status.st_gid}; containers know {USER_COUNT}.")
+            raise BuildFailed(
+                f"{name} belongs to {status.st_uid}:{status.st_gid}, but ids in a container must be below {USER_COUNT}."
+            )
         path = root / name
         os.chown(path, FIRST_USER + status.st_uid, FIRST_USER + status.st_gid, follow_symlinks=False)
         if not stat.S_ISLNK(status.st_mode):
-            path.chmod(stat.S_IMODE(status.st_mode))  # the change of owner takes set-user-ID away
+            path.chmod(stat.S_IMODE(status.st_mode))  # Changing the owner cleared the set-user-ID bit.
 
 
 def _walk(root: Path) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield every file below `root` and itself, by its path from there, in an order of names."""
+    """Yield the relative path and the status of `root` and of everything below it, in a fixed order."""
     yield ".", root.lstat()
     for directory, directories, files in os.walk(root):
         directories.sort()
@@ -165,7 +170,7 @@ def _run(*command: str) -> None:
     try:
         done = subprocess.run(command, capture_output=True, check=False, timeout=_UNPACK_TIMEOUT_S)
     except subprocess.TimeoutExpired as error:
-        raise BuildFailed(f"{command[0]} has not finished in {_UNPACK_TIMEOUT_S:.0f} s.") from error
+        raise BuildFailed(f"{command[0]} did not finish within {_UNPACK_TIMEOUT_S:.0f} s.") from error
     if done.returncode:
         words = done.stderr.decode(errors="replace").strip().splitlines()
         raise BuildFailed(f"{' '.join(command)} failed: {words[-1] if words else done.returncode}.")

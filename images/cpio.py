@@ -1,6 +1,7 @@
-"""Deterministic cpio archives in the `newc` format, which the kernel unpacks as its first file system.
+"""Writes deterministic cpio archives in the `newc` format, which the kernel unpacks as its initial file system.
 
-Inode numbers count up, owner is root, times are zero: equal entries give equal bytes.
+Inode numbers are sequential, the owner is root and all times are zero, so equal entries produce equal bytes.
+
 Source: Linux, Documentation/driver-api/early-userspace/buffer-format.rst.
 """
 
@@ -13,7 +14,7 @@ _MAGIC: Final = b"070701"
 _TRAILER: Final = "TRAILER!!!"
 _ALIGNMENT: Final = 4
 FILE_BYTES_MAX: Final = 0xFFFF_FFFF
-"""A length has eight hexadecimal digits."""
+"""The format stores a length as eight hexadecimal digits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,11 +22,11 @@ class CpioEntry:
     """A directory, file, symbolic link or device."""
 
     name: str
-    """Relative path; every directory above it has an entry of its own before it."""
+    """Relative path. Each of its parent directories must have an earlier entry."""
     mode: int
     """Type and permission bits, as in `st_mode`."""
     content: bytes = b""
-    """Of a file; for a symbolic link its target."""
+    """The content of a file, or the target of a symbolic link."""
     device: tuple[int, int] = (0, 0)
     """Major and minor number of a device."""
 
@@ -51,16 +52,16 @@ def character_device_entry(name: str, major: int, minor: int, permissions: int =
 
 
 def encode_cpio(entries: Iterable[CpioEntry]) -> bytes:
-    """Return the archive of `entries`, in their order.
+    """Return an archive of `entries`, in the given order.
 
     Raises:
-        ValueError: a name is absolute or doubled, or a content is too long for the format.
+        ValueError: a name is absolute, repeated or reserved, or a file is too large for the format.
     """
     archive = bytearray()
     names = set()
     for inode, entry in enumerate(entries, start=1):
         if entry.name.startswith("/") or entry.name in names or entry.name == _TRAILER:
-            raise ValueError(f"not a new relative path: {entry.name!r}")
+            raise ValueError(f"the path {entry.name!r} is absolute, repeated or reserved")
         names.add(entry.name)
         archive += _encode_entry(inode, entry)
     archive += _encode_entry(0, CpioEntry(_TRAILER, 0))

@@ -1,37 +1,33 @@
-"""What can go wrong with images.  Every error is one sentence for the operator, and a hint."""
+"""Errors of the `images` package. Each has a one-sentence message for the operator and an optional hint."""
 
 
 class ImageError(Exception):
-    """Any failure of this package; not raised itself.
+    """Base class of this package's errors.
 
     Attributes:
-        hint: what the operator can do about it; one sentence, or empty.
+        hint: what the operator can do about the error; one sentence, or empty.
     """
 
     def __init__(self, message: str, hint: str = "") -> None:
-        """Keep sentence and hint apart, so that a caller can print them on two lines."""
+        """Store the hint separately from the message, so that a caller can print them on two lines."""
         super().__init__(message)
         self.hint = hint
 
 
 class RecipeInvalid(ImageError):
-    """Raised when a recipe cannot be used: the fault of who wrote it; nothing was built.
-
-    An unknown recipe is `RecipeUnknown`.
-    """
+    """Raised when a recipe contains an error; nothing was built. For a missing recipe, see `RecipeUnknown`."""
 
 
 class RecipeUnknown(ImageError):
-    """Raised when no recipe, or no variant of it, has that name: the caller's mistake."""
+    """Raised when the requested recipe or variant does not exist."""
 
 
 class BuildToolMissing(ImageError):
-    """Raised before a build when this machine lacks a program (the hint names its Debian package), or the user is not
-    root."""
+    """Raised before a build if the user is not root or a program is missing. The hint names the package to install."""
 
 
 class BuildFailed(ImageError):
-    """Raised when a step of a build fails; the catalog is as before.  A full disk is `DiskFull`.
+    """Raised when a build step fails; the catalog is unchanged. For a full disk, see `DiskFull`.
 
     Attributes:
         output: the last lines that the failed program wrote.
@@ -44,24 +40,24 @@ class BuildFailed(ImageError):
 
 
 class DiskFull(ImageError):
-    """Raised when a build has, or will run, out of space; the catalog is as before."""
+    """Raised when a build has run, or would run, out of space; the catalog is unchanged."""
 
 
 class ImageUnknown(ImageError):
-    """Raised when the catalog has no image with that name or digest: the caller's mistake."""
+    """Raised when the catalog has no image with the requested name or digest, or a digest prefix is ambiguous."""
 
 
 class ImageRefused(ImageError):
-    """Raised when an image was built to misbehave (a fault variant of a recipe) and the caller did not ask for one."""
+    """Raised for a fault-injecting image where fault injection is not allowed, and for an invalid program image."""
 
 
 class ImageCorrupt(ImageError):
-    """Raised when a file of an image is not what its digest says; it must not be booted."""
+    """Raised when a file of an image does not match its digest. The image must not be booted."""
 
 
 class ImageNotApproved(ImageError):
-    """Raised when a cell boots only approved images and nothing, or not everything, says that this one is."""
+    """Raised when a cell requires approval and the image has none, or the approvals are incomplete or invalid."""
 
 
 class ApprovalKeyRefused(ImageError):
-    """Raised when an operator's private key cannot be used or made: missing, readable by others, not Ed25519."""
+    """Raised when the operator's private key cannot be created, or is missing, accessible to others, or not Ed25519."""

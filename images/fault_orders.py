@@ -1,12 +1,12 @@
-"""Orders for domains of the image variants `treacherous`: the requests of clients that carry them.
+"""Builds the client requests that carry fault commands to fault-injecting images (variant `+faulty`).
 
-Any client may give an order.  It goes through the cell like every request and is answered alike by all domains, those
-of images without this variant included: to the service it is a request among others.
+A fault command (`FaultOrder`) is embedded in an ordinary request, so any client can send one. The service treats that
+request like any other, and all domains return the same reply, including those that run ordinary images.
 
-A read reaches the active domains alone.  A write reaches the passive ones too, with its update: send one to order what
-a passive domain shall do.
+A read reaches only the active replicas. A write also reaches the passive replicas, through its update, so use a write
+to inject a fault into a passive replica.
 
-Source: `docs/testing.md`, "Treacherous domains".
+Source: docs/contributing.md.
 """
 
 import sys
@@ -29,32 +29,32 @@ __all__ = [
 ]
 
 ORDER_KEY: Final = b"spare-fault"
-"""Where the key-value store keeps the last order that was written."""
+"""The key under which the key-value store keeps the most recently written fault commands."""
 
 
 def key_value_read(*orders: FaultOrder) -> bytes:
-    """Return a request to the key-value store that changes nothing; for active domains."""
+    """Return a read-only key-value request that carries fault commands to the active replicas."""
     return encode_echo(_text(orders))
 
 
 def key_value_write(*orders: FaultOrder) -> bytes:
-    """Return a request to the key-value store that stores the orders below `ORDER_KEY`; for passive domains too."""
+    """Return a key-value request that writes fault commands to `ORDER_KEY`, so that passive replicas get them too."""
     return encode_set(ORDER_KEY, _text(orders))
 
 
 def http_read(order: FaultOrder) -> bytes:
-    """Return a request for a page that a web site does not have; for active domains."""
+    """Return a request for a nonexistent page, whose path carries a fault command to the active replicas."""
     return b"GET /" + encode_order(order) + b" HTTP/1.1\r\nHost: spare\r\n\r\n"
 
 
 def http_form(target: str, form: Mapping[str, object], field: str, *orders: FaultOrder) -> bytes:
-    """Return a request with a form, one of whose fields carries the orders; for passive domains too.
+    """Return a form submission that carries fault commands in one field, so that passive replicas get them too.
 
     Args:
-        target: path of a page that stores what is written in the form.
+        target: the path of a page that stores the submitted form.
         form: the other fields.
-        field: one that goes into the database, and so into the update, as it is.
-        orders: what is to be done.
+        field: a field that is stored unchanged in the database, and therefore appears in the update.
+        orders: the fault commands.
     """
     body = urlencode({**form, field: _text(orders).decode()}).encode()
     head = f"POST {target} HTTP/1.1\r\nHost: spare\r\nContent-Type: application/x-www-form-urlencoded\r\n"
@@ -62,10 +62,10 @@ def http_form(target: str, form: Mapping[str, object], field: str, *orders: Faul
 
 
 def treacherous_command(*program: str) -> Sequence[str]:
-    """Return the `[service] command` of a cell of child processes that obey orders.
+    """Return the `[service] command` for a cell of child processes that execute fault commands.
 
     Args:
-        program: `exec_wrapper` or `rubis_adapter.guest` with its arguments; `{channel}` and `{disk}` are filled in.
+        program: `exec_wrapper` or `rubis_adapter.guest` and its arguments; `{channel}` and `{disk}` are substituted.
     """
     layer = "images.recipes.fault_injection.treacherous"
     own = ("--domain", "{domain}", "--orders-file", "{disk}/orders")

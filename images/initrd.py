@@ -1,6 +1,6 @@
-"""The first file system of a guest: loads the drivers of its devices, mounts the disk, and goes on there.
+"""Builds a guest's initial file system, which loads the device drivers, mounts the disk and switches to it.
 
-It is made from the image's own packages, so that nothing of the building machine gets in.
+It is built from the image's own packages, so it contains nothing from the build machine.
 """
 
 import gzip
@@ -27,34 +27,34 @@ _DEPENDS: Final = re.compile(rb"\0depends=([^\0]*)\0")
 
 @dataclass(frozen=True, slots=True)
 class Kernel:
-    """A kernel as it comes out of its package."""
+    """A kernel and its modules, as extracted from a Debian package."""
 
     release: str
     """As `uname -r` prints it."""
     package_version: str
-    """Of the Debian package, from its changelog."""
+    """The version of the Debian package, from its changelog."""
     image: bytes
     modules: Mapping[str, bytes]
-    """Loadable modules by name, dashes written as underscores; uncompressed."""
+    """Uncompressed loadable modules by name, with dashes replaced by underscores."""
     builtin: frozenset[str]
     """Names of modules that are part of `image`."""
 
 
 def read_kernel(archive: Path, wanted: Iterable[str]) -> Kernel:
-    """Read a kernel and the modules `wanted`, with those that they need.
+    """Read a kernel, the modules `wanted`, and their dependencies.
 
     Args:
         archive: an unpacked kernel package, as a tar file.
         wanted: names of modules.
 
     Raises:
-        BuildFailed: there is no kernel in it, or it lacks a module.
+        BuildFailed: the archive contains no kernel, or lacks a module.
     """
     with tarfile.open(archive) as tar:
         members = {posixpath.normpath(member.name): member for member in tar}
         image_name = next((name for name in members if name.startswith("boot/vmlinuz-")), None)
         if image_name is None:
-            raise BuildFailed("The kernel package holds no /boot/vmlinuz.", "Check kernel_package in the recipe.")
+            raise BuildFailed("The kernel package contains no /boot/vmlinuz.", "Check kernel_package in the recipe.")
         release = image_name.removeprefix("boot/vmlinuz-")
         modules, builtin = _read_modules(tar, members, wanted)
         version = _package_version(tar, members, release)
@@ -68,7 +68,7 @@ def module_dependencies(module: bytes) -> tuple[str, ...]:
 
 
 def load_order(kernel: Kernel, wanted: Iterable[str]) -> tuple[str, ...]:
-    """Return the modules to load, each behind those that it needs; what is built in is left out."""
+    """Return the modules to load, each after its dependencies. Built-in modules are omitted."""
     order: list[str] = []
 
     def visit(name: str) -> None:
@@ -84,7 +84,7 @@ def load_order(kernel: Kernel, wanted: Iterable[str]) -> tuple[str, ...]:
 
 
 def build_initrd(kernel: Kernel, wanted: Iterable[str], busybox: bytes) -> bytes:
-    """Return the archive; equal arguments give equal bytes.
+    """Return the initrd archive. Equal arguments produce equal bytes.
 
     Args:
         kernel: from `read_kernel`.
@@ -152,5 +152,5 @@ def _uncompressed(name: str, content: bytes) -> bytes:
 
 
 def _module_name(name: str) -> str:
-    # The kernel treats both spellings as one; files use either.
+    # The kernel treats dashes and underscores as equivalent, and file names use both.
     return name.replace("-", "_")

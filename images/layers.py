@@ -1,7 +1,7 @@
-"""Layers: archives that several images share and that take long to make, kept in the catalog's `.layers`.
+"""Layers: archives that are slow to build and shared between images, cached in the catalog's `.layers`.
 
-A layer is found by what it was made of.  It stays as it is until a build is asked to fetch newer packages, so that
-building again after a change of the project's own code needs no network.
+A layer is keyed by its inputs and reused until a build asks for newer packages. Rebuilding an image after a change to
+the project's own code therefore does not contact the Debian mirrors.
 """
 
 import hashlib
@@ -18,7 +18,7 @@ from images.recipe import Recipe
 _KEY_CHARACTERS: Final = 16
 _COMPILER_PACKAGES: Final = ("gcc", "libc6-dev")
 _REPORTED_KINDS: Final = ("kernel", "base")
-"""The layers that a build step is named after.  A cached shim says nothing about the packages of the same step."""
+"""The layers whose cache hits are shown. A cached shim is not, because its step may still install packages."""
 _DIGEST_SUFFIX: Final = ".sha256"
 
 
@@ -26,11 +26,11 @@ class LayerStore:
     """The layers of one catalog."""
 
     def __init__(self, directory: Path, is_refresh: bool) -> None:
-        """Use `directory`.
+        """Use the layers in `directory`.
 
         Args:
-            directory: holds the layers; made when needed.
-            is_refresh: make every layer anew that is asked for, once, with the newest packages.
+            directory: created when needed.
+            is_refresh: rebuild each requested layer with the newest packages.
         """
         self._directory = directory
         self._is_refresh = is_refresh
@@ -39,7 +39,7 @@ class LayerStore:
         """Return the unpacked kernel package of `recipe`.
 
         Raises:
-            BuildFailed: it cannot be made.
+            BuildFailed: the layer cannot be built.
             DiskFull: no space left.
         """
 
@@ -52,7 +52,7 @@ class LayerStore:
         """Return the root file system with the packages of `recipe`.
 
         Raises:
-            BuildFailed: it cannot be made.
+            BuildFailed: the layer cannot be built.
             DiskFull: no space left.
         """
 
@@ -65,7 +65,7 @@ class LayerStore:
         """Return the shim, compiled from `source` for the C library of `release`.
 
         Raises:
-            BuildFailed: it cannot be made.
+            BuildFailed: the shim cannot be built.
             DiskFull: no space left.
         """
 
@@ -107,7 +107,7 @@ def _publish(fresh: Path, layer: Path) -> None:
     digest_file = layer.with_suffix(_DIGEST_SUFFIX)
     fresh_digest = fresh.with_suffix(_DIGEST_SUFFIX)
     fresh_digest.write_text(file_digest(fresh) + "\n")
-    # Between these two renames digest and archive differ; whoever finds them so makes the layer again.
+    # A crash between the two renames leaves a digest that does not match; the next build then rebuilds the layer.
     os.replace(fresh, layer)
     os.replace(fresh_digest, digest_file)
 

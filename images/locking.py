@@ -1,4 +1,4 @@
-"""One builder at a time: locks that the kernel lets go of when their process ends, however it ends."""
+"""File locks that serialize builds. The kernel releases them when the process exits, even after a crash."""
 
 import fcntl
 import time
@@ -14,15 +14,15 @@ RETRY_S: Final = 0.5
 
 @contextmanager
 def exclusive(path: Path, progress: ProgressLog, what: str) -> Iterator[None]:
-    """Hold the lock `path` in the body; wait for it with signs of life.
+    """Hold the lock `path` during the block, and report progress while waiting for it.
 
     Args:
-        path: of the lock file, which stays.
-        progress: told what is waited for.
-        what: what the other builder works on, for the display.
+        path: the lock file; it is not deleted afterwards.
+        progress: shows that the build is waiting.
+        what: what the other build is working on, for display.
 
     Raises:
-        OSError: the lock file cannot be made.
+        OSError: the lock file cannot be created.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w") as file:

@@ -1,7 +1,7 @@
-"""What an image consists of: the file that gives it its name.
+"""The manifest, which describes an image and defines its identity.
 
-The digest of an image is the SHA-256 of its `manifest.json`, and the manifest has the digest of every other file.
-It holds nothing that differs between two builds of the same inputs: no time, no path, no host.
+An image's digest is the SHA-256 of its `manifest.json`, and the manifest contains the digest of every other file. It
+records no build time, build path or host name, which would differ between two builds of the same inputs.
 """
 
 import hashlib
@@ -19,9 +19,9 @@ ROOTFS_FILE: Final = "rootfs.tar"
 DISK_FILE: Final = "disk.qcow2"
 IMAGE_FILES: Final = (KERNEL_FILE, INITRD_FILE, ROOTFS_FILE, DISK_FILE)
 BOOT_FILES: Final = (KERNEL_FILE, INITRD_FILE, DISK_FILE)
-"""What a virtual machine is started from; containers use `ROOTFS_FILE`."""
+"""The files that a virtual machine boots from; containers use `ROOTFS_FILE`."""
 DIGEST_CHARACTERS: Final = 12
-"""How much of the digest is in a directory's name: 48 bits, against accidents; `verify` compares all of it."""
+"""Digits of the digest in a directory name. These 48 bits prevent accidental collisions; `verify` checks all 256."""
 MANIFEST_FORMAT: Final = 1
 MANIFEST_BYTES_MAX: Final = 4 * 1024 * 1024
 
@@ -36,50 +36,50 @@ class ManifestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything that is known about an image."""
+    """The content of `manifest.json`."""
 
     format: int
     name: str
-    """Of the recipe, with `+VARIANT`."""
+    """The recipe's name, followed by `+VARIANT` for a variant."""
     summary: str
     fault_injection: bool
-    """It misbehaves on purpose: for tests only."""
+    """Whether the image is fault-injecting. Such images are for tests only."""
     release: str
     kernel_release: str
     memory_mib: int
     disk_mib: int
     cmdline: str
-    """Kernel parameters besides those of the hypervisor driver."""
+    """Kernel parameters in addition to those of the hypervisor driver."""
     entry: str
     packages: dict[str, str]
-    """Debian packages of the root file system: version by name."""
+    """The version of each Debian package in the root file system."""
     kernel_package: str
-    """Name and version of the package that kernel and modules are from."""
+    """Name and version of the package that supplied the kernel and its modules."""
     wheels: dict[str, Sha256]
-    """Python wheels by file name."""
+    """The digest of each Python wheel, by file name."""
     files: dict[str, ManifestFile]
     recipe_digest: Sha256
-    """Of the recipe's content, without its layout and comments."""
+    """Digest of the recipe's content, ignoring its formatting and comments."""
     input_digest: Sha256
-    """Of everything that a build reads from this project; equal inputs need no second build."""
+    """Digest of everything that a build reads from this project. An image with equal inputs is not built again."""
     source_date_epoch: int
     data_set: dict[str, str | int] | None
-    """What the recipe's data step said about the data it loaded, with a content digest."""
+    """The recipe's description of the data that it loaded, including a content digest."""
     not_reproducible: tuple[str, ...]
     """Paths whose bytes differ between two builds of the same inputs, with the reason."""
     project_packages: dict[str, Sha256] = {}
-    """This project's own packages: SHA-256 over the files of each, by name."""
+    """SHA-256 over the files of each of this project's packages, by package name."""
     adapter: Literal["generic"] | msgspec.UnsetType = msgspec.UNSET
     """Present in images that were built from a service description."""
 
     @property
     def has_generic_adapter(self) -> bool:
-        """Whether the image wraps an unmodified service.  Such an image holds the site's secrets."""
+        """Whether the image wraps an unmodified service. Such an image holds the site's secrets."""
         return self.adapter == "generic"
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Return the only spelling of a manifest: sorted keys, indented for readers."""
+    """Return the canonical encoding of a manifest: indented JSON with sorted keys."""
     return msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=2) + b"\n"
 
 
@@ -92,7 +92,7 @@ def read_manifest(directory: Path) -> tuple[Manifest, str]:
     """Return the manifest of an image directory and the image's digest.
 
     Raises:
-        ImageCorrupt: there is none, or it cannot be read.
+        ImageCorrupt: the manifest is missing, unreadable or malformed.
     """
     path = directory / MANIFEST_FILE
     hint = "Remove the directory and build the image again."

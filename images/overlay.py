@@ -1,4 +1,4 @@
-"""What is laid over the packages of Debian: the project's own files, as a deterministic archive."""
+"""The overlay: the project's own files, as a deterministic archive that is extracted over the Debian packages."""
 
 import hashlib
 import io
@@ -16,7 +16,7 @@ from images.recipe import ImageDefinition, Recipe, RecipeFile, canonical_recipe
 from images.services.schema import SECRETS_DIRECTORY
 
 BUILD_FORMAT: Final = 3
-"""Counts up whenever the builder makes something else of the same inputs."""
+"""Increment this whenever the builder produces a different image from the same inputs."""
 GUEST_ROOT: Final = "/opt/spare"
 WHEELS_ROOT: Final = f"{GUEST_ROOT}/lib"
 BUILD_SCRIPT: Final = f"{GUEST_ROOT}/build/run"
@@ -31,14 +31,14 @@ class OverlayFile:
     """A regular file of the overlay, owned by root."""
 
     path: str
-    """Absolute, in the guest."""
+    """The absolute path in the guest."""
     content: bytes
     permissions: int = 0o644
 
 
 @dataclass(frozen=True, slots=True)
 class BuildInputs:
-    """Everything that a build reads from this project, read once, so that editors may go on meanwhile."""
+    """Everything that a build reads from this project. It is read once, so edits during the build have no effect."""
 
     files: tuple[OverlayFile, ...]
     requirements: bytes | None
@@ -50,11 +50,11 @@ class BuildInputs:
 
 
 def collect_inputs(definition: ImageDefinition, project_root: Path = PROJECT_ROOT) -> BuildInputs:
-    """Read what `definition` asks for.
+    """Read all files that go into the image of `definition`.
 
     Args:
-        definition: what is to be built.
-        project_root: where the project's packages are.
+        definition: the image to build.
+        project_root: the directory that contains the project's packages.
 
     Raises:
         RecipeInvalid: a project package does not exist.
@@ -75,12 +75,12 @@ def collect_inputs(definition: ImageDefinition, project_root: Path = PROJECT_ROO
 
 
 def write_overlay(path: Path, files: Iterable[OverlayFile], time_s: int) -> None:
-    """Write an archive of `files`; of two with the same path the later one counts.
+    """Write an archive of `files`. If two have the same path, the later one wins.
 
     Args:
-        path: of the archive.
+        path: the archive to write.
         files: in any order.
-        time_s: modification time of every file, seconds since 1970.
+        time_s: modification time of every file, in seconds since 1970.
 
     Raises:
         OSError: the archive cannot be written.
@@ -111,8 +111,8 @@ def _guest_files(recipe: Recipe) -> Iterator[OverlayFile]:
 
 def _build_script(recipe: Recipe, exports: str) -> str:
     lines = ["#!/bin/sh", "set -eu", exports, "export PYTHONDONTWRITEBYTECODE=1"]
-    # An emulated processor compiles a large library for minutes; and the bytecode must not depend on file times,
-    # which are cut to the image's date.
+    # Compile at build time, because an emulated CPU needs minutes for a large library. The bytecode must not depend on
+    # file times, which are clamped to the image's date.
     compile_all = f"python3 -m compileall -q -f --invalidation-mode unchecked-hash {GUEST_ROOT} >&2"
     lines += ["if command -v python3 > /dev/null; then", "  echo 'compiling Python files'", f"  {compile_all}", "fi"]
     for number, step in enumerate(recipe.steps, start=1):

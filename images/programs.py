@@ -1,8 +1,8 @@
-"""Program images: what the domains of a cell of child processes run, one directory for each version.
+"""Program images: the code that a cell of child processes runs, with one directory per version.
 
-Such a cell boots nothing, but its service changes as one in virtual machines does: by an image with a name and a
-digest that is the same wherever the files are the same, that is compared before it is run, and that several versions
-of may stand beside each other.  The directory is `NAME-DIGEST`, as in the catalog of virtual machine images.
+Such a cell boots nothing, but its service is upgraded like one in virtual machines. A program image has a name and a
+digest that depends only on its files, it is verified before it runs, and several versions can coexist. Its directory is
+named `NAME-DIGEST`, as in the catalog of virtual machine images.
 """
 
 import os
@@ -14,13 +14,14 @@ from hashlib import sha256
 from pathlib import Path
 
 from images.errors import ImageCorrupt, ImageRefused, ImageUnknown
+from images.image_names import stored_image_name
 from images.manifest import DIGEST_CHARACTERS, file_digest
 
 NAME_PATTERN = re.compile(r"[a-z][a-z0-9+-]{0,63}")
 FILES_MAX = 10_000
-"""More is no program but somebody's home directory."""
+"""A larger directory was probably chosen by mistake, such as a home directory."""
 _LEFT_OUT = "__pycache__"
-"""Python writes it beside what it runs: it says nothing about the program."""
+"""Python creates this cache next to the code that it runs; it is not part of the program."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +30,7 @@ class Program:
 
     name: str
     digest: str
-    """SHA-256 over names, modes and contents of its files, hexadecimal."""
+    """SHA-256 over the names, executable bits and contents of its files, in hexadecimal."""
     directory: Path
 
     @property
@@ -39,13 +40,13 @@ class Program:
 
 
 def add_program(catalog: Path, name: str, source: Path) -> Program:
-    """Copy the files of `source` into the catalog, unless they are there already; it becomes the newest of its name.
+    """Copy `source` into the catalog unless that version is present, and make it the newest image of its name.
 
     Raises:
-        ImageRefused: the name, or what is in the directory, cannot be one.
+        ImageRefused: the name is invalid, or the directory cannot be used as a program image.
     """
     if not NAME_PATTERN.fullmatch(name):
-        raise ImageRefused(f"{name!r} cannot be the name of an image.", "Use a-z, 0-9, + and -.")
+        raise ImageRefused(f"{name!r} is not a valid image name.", "Use a-z, 0-9, + and -.")
     program = Program(name, program_digest(source), catalog / "")
     directory = catalog / program.image_id
     if directory.exists():
@@ -56,7 +57,7 @@ def add_program(catalog: Path, name: str, source: Path) -> Program:
         shutil.copytree(source, building, symlinks=True, ignore=shutil.ignore_patterns(_LEFT_OUT))
         os.utime(building)
         if program_digest(building) != program.digest:
-            raise ImageRefused(f"{source} was changed while it was copied.", "Add it again.")
+            raise ImageRefused(f"{source} changed while it was being copied.", "Add it again.")
         building.rename(directory)
     finally:
         shutil.rmtree(building, ignore_errors=True)
@@ -68,16 +69,17 @@ def resolve_program(catalog: Path, wanted: str) -> Program:
 
     Args:
         catalog: the directory of images.
-        wanted: a name (its newest image) or `NAME-DIGEST`.
+        wanted: a name, which selects its newest image, or `NAME-DIGEST`.
 
     Raises:
-        ImageUnknown: there is none.
+        ImageUnknown: no image matches.
     """
-    found = []
+    # Both sides are normalized: an operator chooses the names of program images, and may have used either spelling.
+    stored, found = stored_image_name(wanted), []
     for directory in catalog.iterdir() if catalog.is_dir() else ():
         name, _, digits = directory.name.rpartition("-")
         is_image = NAME_PATTERN.fullmatch(name) and re.fullmatch(f"[0-9a-f]{{{DIGEST_CHARACTERS}}}", digits)
-        if is_image and wanted in (name, directory.name) and directory.is_dir():
+        if is_image and stored in map(stored_image_name, (name, directory.name)) and directory.is_dir():
             found.append((directory.stat().st_mtime_ns, directory))
     if not found:
         hint = f"Add it: spare image add {wanted} DIRECTORY"
@@ -88,10 +90,10 @@ def resolve_program(catalog: Path, wanted: str) -> Program:
 
 
 def verify_program(program: Program) -> None:
-    """Compare the files with the digest in the directory's name, before they are run.
+    """Check the files against the digest in the directory's name. Call this before running them.
 
     Raises:
-        ImageCorrupt: they have changed.
+        ImageCorrupt: the files have changed.
     """
     found = program_digest(program.directory)
     if not found.startswith(program.digest):
@@ -100,13 +102,13 @@ def verify_program(program: Program) -> None:
 
 
 def program_digest(directory: Path) -> str:
-    """Return a digest over names, modes and contents of all files.
+    """Return a digest over the names, executable bits and contents of all files.
 
     Raises:
-        ImageRefused: it is no directory, holds nothing, too much, or what is no file.
+        ImageRefused: `directory` is not a directory, is empty, has too many files, or contains a special file or link.
     """
     if not directory.is_dir():
-        raise ImageRefused(f"{directory} is no directory.")
+        raise ImageRefused(f"{directory} is not a directory.")
     digest, count = sha256(), 0
     for path in sorted(directory.rglob("*")):
         name = path.relative_to(directory)
@@ -116,7 +118,7 @@ def program_digest(directory: Path) -> str:
         if count > FILES_MAX:
             raise ImageRefused(f"{directory} has more than {FILES_MAX} files.")
         if not stat.S_ISREG(path.lstat().st_mode):
-            raise ImageRefused(f"{path} is no regular file.", "Links and devices cannot be part of a program image.")
+            raise ImageRefused(f"{path} is not a regular file.", "Links and devices cannot be part of a program image.")
         is_executable = bool(path.lstat().st_mode & stat.S_IXUSR)
         for word in (str(name), "x" if is_executable else "-", file_digest(path)):
             encoded = word.encode()

@@ -1,4 +1,4 @@
-"""How a build shows that it is alive."""
+"""Progress reports of an image build."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -7,37 +7,37 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 REPORT_INTERVAL_S: Final = 1.0
-"""A running step reports at least this often, so that nothing over two seconds looks like a hang."""
+"""Interval between the reports of a running step, so that a slow step does not look like a hang."""
 
 
 @dataclass(frozen=True, slots=True)
 class BuildProgress:
-    """One report: where a build stands."""
+    """One progress report."""
 
     image_name: str
     phase: Literal["started", "running", "finished"]
-    """Of the step.  The last report of a build is `finished` with `step_index == step_count`."""
+    """The phase of the step. The last report of a build is `finished` with `step_index == step_count`."""
     step_index: int
     """1-based."""
     step_count: int
     title: str
     detail: str
-    """What the step does right now, or what came of it; may be empty."""
+    """The step's current activity or its result; may be empty."""
     step_elapsed_ms: int
     elapsed_ms: int
-    """Since the build began."""
+    """Time since the build started."""
     is_announcement: bool = False
-    """The detail names a part of the step that has just begun; a display should not skip it."""
+    """Whether `detail` names a substep that has just started. A display should not skip such a report."""
 
 
 Report = Callable[[BuildProgress], None]
 
 
 class ProgressLog:
-    """The steps of one build; reports come in the thread that builds."""
+    """Tracks the steps of one build. Reports are delivered in the thread that runs the build."""
 
     def __init__(self, image_name: str, step_count: int, report: Report, now_s: Callable[[], float]) -> None:
-        """Start counting.
+        """Start timing the build.
 
         Args:
             image_name: repeated in every report.
@@ -58,7 +58,7 @@ class ProgressLog:
 
     @contextmanager
     def step(self, title: str) -> Iterator[None]:
-        """Report the begin and the end of a step; an exception is not an end."""
+        """Report the start and the end of a step. If the block raises, the end is not reported."""
         self._step_index += 1
         self._title, self._detail = title, ""
         self._step_started_s = self._now_s()
@@ -67,10 +67,10 @@ class ProgressLog:
         self._emit("finished")
 
     def tick(self, detail: str | None = None) -> None:
-        """Say that the step is at work; passed on at most once a `REPORT_INTERVAL_S`.
+        """Report that the step is still running, at most once per `REPORT_INTERVAL_S`.
 
         Args:
-            detail: what it does; `None`: still the same.
+            detail: the current activity; `None` keeps the previous one.
         """
         if detail is not None:
             self._detail = detail
@@ -78,12 +78,12 @@ class ProgressLog:
             self._emit("running")
 
     def announce(self, detail: str) -> None:
-        """Report at once that a named part of the step begins."""
+        """Report immediately that a substep has started."""
         self._detail = detail
         self._emit("running", is_announcement=True)
 
     def note(self, detail: str) -> None:
-        """Replace the detail; it is part of the next report."""
+        """Set the detail for the next report."""
         self._detail = detail
 
     def _emit(self, phase: Literal["started", "running", "finished"], is_announcement: bool = False) -> None:
@@ -105,5 +105,5 @@ class ProgressLog:
 
 
 def open_progress(image_name: str, step_count: int, report: Report) -> ProgressLog:
-    """Return a log on this machine's monotonic clock."""
+    """Return a `ProgressLog` that uses the system's monotonic clock."""
     return ProgressLog(image_name, step_count, report, time.monotonic)

@@ -1,4 +1,4 @@
-"""What went into an image, read from its own root file system."""
+"""Creates the manifest of a finished build, partly from files in its root file system."""
 
 import hashlib
 import posixpath
@@ -29,15 +29,15 @@ def describe_image(
     """Return the manifest of a finished build.
 
     Args:
-        definition: what was built.
+        definition: the image that was built.
         inputs: everything that came from this project.
-        kernel: the kernel that was put in.
+        kernel: the image's kernel.
         wheels: digests of the Python wheels by file name.
         files: the files of the image by name.
         rootfs: the root file system archive.
 
     Raises:
-        BuildFailed: a step did not leave the data set's description where the recipe says.
+        BuildFailed: the recipe's `data_set_file` is missing or malformed.
     """
     recipe = definition.recipe
     wanted = {_DPKG_STATUS} | ({recipe.data_set_file.lstrip("/")} if recipe.data_set_file else set())
@@ -94,7 +94,7 @@ def _read_members(archive: Path, wanted: set[str]) -> dict[str, bytes]:
 
 
 def _parse_data_set(path: str, content: bytes | None) -> dict[str, str | int]:
-    hint = "A step of the recipe has to write it, as one JSON object of strings and numbers."
+    hint = "A step of the recipe must write this file, as one JSON object of strings and integers."
     if content is None:
         raise BuildFailed(f"The root file system has no {path}.", hint)
     try:

@@ -1,7 +1,7 @@
-"""Recipes: what an image is made of, as data (`recipes/NAME.toml`).
+"""Recipes: the declarative definition of an image (`recipes/NAME.toml`).
 
-A recipe says which Debian release and packages, wheels and project packages go in, which files and steps are added,
-and what the guest starts.  A `[variant.NAME]` table adds to it.  `docs/images.md` documents every key.
+A recipe lists the Debian release and packages, the wheels, the project packages, additional files and build steps, and
+the command that the guest starts. A `[variant.NAME]` table extends it. docs/images.md documents every key.
 """
 
 import re
@@ -14,6 +14,7 @@ import msgspec
 
 from images.apt_sources import DEBIAN_RELEASES
 from images.errors import RecipeInvalid, RecipeUnknown
+from images.image_names import primary_variant, stored_variant
 from images.typed_text import NotText, character_hint, decode_text
 
 RECIPES: Final = Path(__file__).parent / "recipes"
@@ -30,10 +31,10 @@ class RecipeFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A file that is put into the root file system."""
 
     path: Annotated[str, msgspec.Meta(pattern=r"^/[^\0]+$")]
-    """Where; absolute.  An existing file is replaced."""
+    """The absolute path in the guest. An existing file is replaced."""
     content: str | None = None
     source: str | None = None
-    """Instead of `content`: a file below the directory of the recipe."""
+    """Alternative to `content`: a file, relative to the recipe's directory."""
     mode: Mode = "0644"
 
 
@@ -41,19 +42,19 @@ class RecipeStep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A shell script that runs as root inside the root file system, after all files are in place."""
 
     name: str
-    """What the progress display says."""
+    """Shown in the progress display."""
     run: str
 
 
 class RecipeVariant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename={"files": "file", "steps": "step"}):
-    """Additions to a recipe: same name, `+VARIANT` behind it."""
+    """Additions to a recipe. The resulting image is named `RECIPE+VARIANT`."""
 
     summary: str
     fault_injection: bool
-    """Whether it misbehaves on purpose.  Such an image is refused wherever nobody asks for one."""
+    """Whether the variant injects faults. Such an image is refused unless fault injection is explicitly allowed."""
     entry: str | None = None
     memory_mib: MemoryMib | None = None
-    """Instead of the recipe's."""
+    """Overrides the recipe's value."""
     disk_mib: DiskMib | None = None
     files: tuple[RecipeFile, ...] = ()
     steps: tuple[RecipeStep, ...] = ()
@@ -65,41 +66,43 @@ class Recipe(
     forbid_unknown_fields=True,
     rename={"files": "file", "steps": "step", "variants": "variant"},
 ):
-    """One recipe as it was written."""
+    """The content of a recipe file."""
 
     name: Name
     summary: str
     release: str
     """Code name of the Debian release."""
     entry: str
-    """Shell command that the guest starts; when it ends, the guest powers off.  `$SPARE_LINK` names the channel to
-    the replica manager, `$SPARE_IMAGE` the image."""
+    """The shell command that the guest starts. The guest powers off when it exits.
+
+    `$SPARE_LINK` names the link to the replica manager, and `$SPARE_IMAGE` the image.
+    """
     memory_mib: MemoryMib
-    """What a domain needs."""
+    """The memory that a domain needs."""
     disk_mib: DiskMib
-    """Size of the file system, with what the service will write."""
+    """Size of the file system, including space for the service's data."""
     packages: tuple[PackageName, ...]
     kernel_package: PackageName
     modules: tuple[str, ...]
-    """Kernel modules that the initial file system loads, in this order, each after those that it needs."""
+    """Kernel modules that the initial file system loads, in this order, each after its dependencies."""
     cmdline: str = ""
-    """Kernel parameters of this image, besides those of the hypervisor driver."""
+    """Kernel parameters of this image, in addition to those of the hypervisor driver."""
     project_packages: tuple[str, ...] = ()
     """Python packages of this project, copied to `/opt/spare`."""
     project_excludes: tuple[str, ...] = ()
     """Paths below `project_packages` that the guest does not need, such as `rubis_adapter/client_emulator`."""
     requirements: str | None = None
-    """A pip requirements file beside the recipe, with a hash for every wheel; unpacked in `/opt/spare/lib`."""
+    """A pip requirements file next to the recipe, with a hash for every wheel. Wheels go to `/opt/spare/lib`."""
     environment: dict[str, str] = {}
-    """Environment of steps and entry."""
+    """Environment variables for the steps and the entry command."""
     files: tuple[RecipeFile, ...] = ()
     steps: tuple[RecipeStep, ...] = ()
     data_set_file: str | None = None
-    """A JSON file in the root file system that a step wrote about the data it loaded; goes into the manifest."""
+    """A JSON file in the root file system in which a step describes the data it loaded. Copied to the manifest."""
     not_reproducible: tuple[str, ...] = ()
-    """Path patterns whose bytes differ from build to build, with the reason behind a `#`."""
+    """Patterns of paths whose bytes differ between builds, each followed by `#` and the reason."""
     source_date_epoch: int = 1_700_000_000
-    """Seconds since 1970: no file in the image is younger.  Changing it changes every image."""
+    """The latest file time in the image, in seconds since 1970. Changing it changes the image's digest."""
     variants: dict[str, RecipeVariant] = {}
 
 
@@ -107,22 +110,22 @@ class WrappedService(msgspec.Struct, frozen=True):
     """What an image of the generic adapter needs besides its recipe."""
 
     secrets: Mapping[str, bytes]
-    """By name.  They are in no recipe, manifest or log."""
+    """The site's secrets by name. They never appear in a recipe, a manifest or a log."""
 
     def __repr__(self) -> str:
         return f"WrappedService(secrets={sorted(self.secrets)})"
 
 
 class ImageDefinition(msgspec.Struct, frozen=True):
-    """A recipe with one of its variants, or none, applied: what is built."""
+    """The input of a build: a recipe with at most one of its variants applied."""
 
     name: str
     recipe: Recipe
-    """Without variants; what a variant changes or adds is in it."""
+    """The recipe with the selected variant merged in, and without its `variants` table."""
     variant: str | None
     fault_injection: bool
     directory: Path
-    """Where `source` and `requirements` are looked up."""
+    """The directory that `source` and `requirements` are relative to."""
     service: WrappedService | None = None
     """Set if the recipe was compiled from a service description."""
 
@@ -133,11 +136,11 @@ def recipe_names(directory: Path = RECIPES) -> tuple[str, ...]:
 
 
 def load_recipe(name: str, directory: Path = RECIPES) -> Recipe:
-    """Read and check a recipe.
+    """Read and validate a recipe.
 
     Raises:
-        RecipeUnknown: there is none with this name.
-        RecipeInvalid: one sentence about the first mistake of form, or about all mistakes of meaning.
+        RecipeUnknown: no recipe has this name.
+        RecipeInvalid: reports the first syntax or type error, or else all semantic errors.
     """
     path = directory / f"{name}.toml"
     if "/" in name or not path.is_file():
@@ -159,15 +162,15 @@ def load_recipe(name: str, directory: Path = RECIPES) -> Recipe:
 
 
 def define_image(recipe_name: str, variant: str | None = None, directory: Path = RECIPES) -> ImageDefinition:
-    """Return what is to be built.
+    """Return the definition of an image.
 
     Args:
-        recipe_name: of a recipe, or `RECIPE+VARIANT`.
-        variant: the other way to name a variant.
-        directory: of the recipes.
+        recipe_name: `RECIPE` or `RECIPE+VARIANT`.
+        variant: the variant; takes precedence over one in `recipe_name`.
+        directory: the directory of the recipes.
 
     Raises:
-        RecipeUnknown: no such recipe or variant.
+        RecipeUnknown: the recipe or the variant does not exist.
         RecipeInvalid: see `load_recipe`.
     """
     base_name, _, named_variant = recipe_name.partition(VARIANT_SEPARATOR)
@@ -175,14 +178,15 @@ def define_image(recipe_name: str, variant: str | None = None, directory: Path =
     recipe = load_recipe(base_name, directory)
     if variant is None:
         return ImageDefinition(recipe.name, _without_variants(recipe), None, False, directory)
-    if variant not in recipe.variants:
-        known = ", ".join(sorted(recipe.variants)) or "none"
+    declared = {stored_variant(name): name for name in recipe.variants}
+    if stored_variant(variant) not in declared:
+        known = ", ".join(sorted(map(primary_variant, declared))) or "none"
         raise RecipeUnknown(f"The recipe {recipe.name!r} has no variant {variant!r}.", f"Its variants: {known}.")
-    return _with_variant(recipe, variant, directory)
+    return _with_variant(recipe, declared[stored_variant(variant)], directory)
 
 
 def canonical_recipe(definition: ImageDefinition) -> bytes:
-    """Return a definition as bytes that do not depend on how its file is laid out."""
+    """Encode a definition as bytes that do not depend on the formatting of its file."""
     fields = msgspec.to_builtins((definition.name, definition.recipe, definition.fault_injection))
     return msgspec.json.encode(fields, order="deterministic")
 
@@ -201,7 +205,7 @@ def _with_variant(recipe: Recipe, name: str, directory: Path) -> ImageDefinition
         files=recipe.files + variant.files,
         steps=recipe.steps + variant.steps,
     )
-    full_name = f"{recipe.name}{VARIANT_SEPARATOR}{name}"
+    full_name = f"{recipe.name}{VARIANT_SEPARATOR}{stored_variant(name)}"
     return ImageDefinition(full_name, merged, name, variant.fault_injection, directory)
 
 
@@ -209,7 +213,7 @@ def _mistakes(recipe: Recipe, path: Path) -> Iterable[str]:
     if recipe.name != path.stem:
         yield f"the name is {recipe.name!r} but the file is {path.name!r}"
     if recipe.release not in DEBIAN_RELEASES:
-        yield f"the release {recipe.release!r} is none of {', '.join(DEBIAN_RELEASES)}"
+        yield f"the release {recipe.release!r} is not one of {', '.join(DEBIAN_RELEASES)}"
     if not recipe.entry.strip():
         yield "the entry is empty"
     if recipe.requirements is not None and not (path.parent / recipe.requirements).is_file():

@@ -1,4 +1,4 @@
-"""Text files as people save and type them: encodings, line ends, and characters that look like others.  Pure."""
+"""Decodes hand-edited text files, and diagnoses invisible or look-alike characters in them. No I/O."""
 
 import codecs
 import re
@@ -17,20 +17,20 @@ _QUOTES: Final = re.compile("[\u00ab\u00b4\u00bb\u2018-\u201f\u2032\u2033\u2039\
 
 
 class NotText(ValueError):
-    """Raised when bytes are in no encoding that can be recognised."""
+    """Raised when the encoding of a file is not recognized."""
 
     def __init__(self, encoding: str, line: int) -> None:
-        """`line` counts from 1; 0: unknown."""
+        """`line` is the 1-based line of the error, or 0 if it is unknown."""
         super().__init__(f"is not {encoding} text")
         self.line = line
         self.hint = "save it with the encoding UTF-8"
 
 
 def decode_text(content: bytes) -> str:
-    """Return the text of a file in UTF-8, UTF-16 or UTF-32, without a byte order mark and with LF line ends.
+    """Decode UTF-8, UTF-16 or UTF-32, remove the byte order mark, and convert line endings to LF.
 
     Raises:
-        NotText: it is in another encoding; legacy ones cannot be told apart.
+        NotText: the content has another encoding. Legacy encodings cannot be detected reliably.
     """
     marked = (name for mark, name in _MARKS if content.startswith(mark))
     unmarked = (name for start, name in _UNMARKED if start.match(content))
@@ -50,7 +50,7 @@ def name_character(character: str) -> str:
 
 
 def hidden_character(text: str) -> str:
-    """Name the first character of `text` that is invisible, or imitates an ASCII one; empty if there is none."""
+    """Return the name of the first character that is invisible or looks like an ASCII one; empty if there is none."""
     for one in text:
         is_imitation = unicodedata.category(one) == "Pd" or "\uff01" <= one <= "\uff5e"
         if (not one.isprintable() and one not in "\t\n") or (is_imitation and not one.isascii()):
@@ -59,7 +59,7 @@ def hidden_character(text: str) -> str:
 
 
 def character_hint(line: str) -> str:
-    """Name what word processors and web pages have put into a TOML line, outside its strings and comment."""
+    """Return a hint if a TOML line contains artifacts of copy and paste outside its strings and comment."""
     if line.lstrip().startswith("```"):
         return "delete this line of Markdown"
     bare = _STRING_OR_COMMENT.sub("", line)

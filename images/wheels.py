@@ -1,4 +1,4 @@
-"""Python libraries of a guest: wheels, fetched by pip, pinned by hash, unpacked without running any of their code."""
+"""A guest's Python libraries: wheels pinned by hash, fetched with pip, and unpacked without running their code."""
 
 import os
 import sys
@@ -33,17 +33,17 @@ NO_WHEELS: Final = Wheels({}, ())
 
 
 def fetch_wheels(requirements: bytes, release: str, directory: Path, log: Path, progress: ProgressLog) -> Wheels:
-    """Download what `requirements` pins, from wherever this machine's pip is configured to.
+    """Download the wheels that `requirements` pins, from the index that this machine's pip is configured for.
 
     Args:
-        requirements: a requirements file with a hash for every wheel, dependencies included.
-        release: Debian release of the guest, which decides the version of Python.
-        directory: empty; the wheels are left there.
-        log: gets pip's output.
-        progress: told what pip says.
+        requirements: a requirements file with a hash for every wheel, including dependencies.
+        release: the guest's Debian release, which determines the Python version.
+        directory: an empty directory that receives the wheels.
+        log: receives pip's output.
+        progress: shows pip's output.
 
     Raises:
-        BuildFailed: a wheel cannot be had, or its hash differs.
+        BuildFailed: a wheel cannot be downloaded, or its hash does not match.
     """
     requirements_file = directory / "requirements.txt"
     requirements_file.write_bytes(requirements)
@@ -61,12 +61,12 @@ def fetch_wheels(requirements: bytes, release: str, directory: Path, log: Path, 
 
 
 def unpack_wheel(wheel: Path) -> Iterator[OverlayFile]:
-    """Yield the library files of a wheel as they are laid out in a guest; scripts and headers are left out.
+    """Yield the library files of a wheel with their paths in the guest. Scripts and headers are omitted.
 
     Source: PEP 427, "Installing a wheel".
 
     Raises:
-        BuildFailed: it is no wheel, or one of its paths leaves the library.
+        BuildFailed: the file is not a wheel, or one of its paths points outside the library directory.
     """
     try:
         with zipfile.ZipFile(wheel) as archive:
@@ -75,10 +75,12 @@ def unpack_wheel(wheel: Path) -> Iterator[OverlayFile]:
                 if member.is_dir() or path is None:
                     continue
                 if path.is_absolute() or ".." in path.parts:
-                    raise BuildFailed(f"The wheel {wheel.name} holds the path {member.filename!r}.", "Do not use it.")
+                    raise BuildFailed(
+                        f"The wheel {wheel.name} contains the unsafe path {member.filename!r}.", "Do not use it."
+                    )
                 yield OverlayFile(f"{WHEELS_ROOT}/{path}", archive.read(member))
     except zipfile.BadZipFile as error:
-        raise BuildFailed(f"{wheel.name} is no wheel: {error}.", "Check the requirements file.") from error
+        raise BuildFailed(f"{wheel.name} is not a valid wheel: {error}.", "Check the requirements file.") from error
 
 
 def _library_path(path: PurePosixPath) -> PurePosixPath | None:

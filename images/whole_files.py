@@ -1,19 +1,19 @@
-"""Files that are there whole or not at all, also after a power cut."""
+"""Atomic, durable file creation: even after a power failure, a file is either complete or absent."""
 
 import os
 from pathlib import Path
 
 
 def write_whole(path: Path, content: bytes, mode: int) -> None:
-    """Write a new file: on the disk before it has its name.
+    """Write a file under a temporary name, sync it, and rename it to `path`.
 
     Raises:
-        OSError: it cannot be written; nothing is left of it.
+        OSError: the file cannot be written. The temporary file is removed.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        # Removed first: one that a killed process left may have another mode.
+        # A file left behind by a killed process may have a different mode, so remove it first.
         temporary.unlink(missing_ok=True)
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         with os.fdopen(descriptor, "wb") as file:

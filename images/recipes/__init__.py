@@ -1,1 +1,1 @@
-"""Recipes of images, and what only some of their variants contain (`fault_injection/`)."""
+"""The recipes that ship with SPARE (`NAME.toml`) and their files, including the fault injection layer."""

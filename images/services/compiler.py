@@ -24,7 +24,7 @@ _SERVERS: Final = {"mariadb": mariadb_server, "postgresql": postgresql_server}
 _SKIPPED_SOURCES: Final = frozenset({".git", "__pycache__"})
 _ENTRY: Final = 'exec python3 -m exec_wrapper.adapters serve --link "$SPARE_LINK" --image "$SPARE_IMAGE"'
 
-# Packages create databases and a key pair of their own.  They are unused, large and random.
+# Some packages create their own databases and a key pair, which are unused, large and random.
 _CLEAN_UP: Final = f"""\
 rm -rf /var/lib/mysql /var/lib/postgresql/* /etc/postgresql/*
 rm -f /etc/ssl/private/ssl-cert-snakeoil.key /etc/ssl/certs/ssl-cert-snakeoil.pem
@@ -32,7 +32,7 @@ rm {SECRETS_DIRECTORY}/{SALT}
 chown -R root:{SERVICE_USER} {SECRETS_DIRECTORY}
 chmod -R u=rwX,g=rX,o= {SECRETS_DIRECTORY}
 """
-# Like a domain, the steps have only a loopback interface: installers call home and request their own site.
+# Like a domain, the steps get only a loopback interface: installers try to phone home, and request their own site.
 _SET_UP: Final = (
     "unshare --net --ipc --uts sh -ec "
     "'busybox ip link set lo up; busybox hostname spare; exec python3 -m exec_wrapper.adapters setup'"
@@ -50,7 +50,7 @@ done
 
 
 def define_service(service: ServiceDescription, directory: Path, secrets_directory: Path) -> ImageDefinition:
-    """Return what the image builder needs for a checked description.  Missing secrets are generated.
+    """Return what the image builder needs for a checked description. Missing secrets are generated.
 
     Args:
         service: the description.
@@ -82,7 +82,7 @@ def compile_recipe(service: ServiceDescription, directory: Path) -> Recipe:
         packages=tuple(sorted({*_BASE_PACKAGES, *web.packages, *database_packages, *service.packages})),
         kernel_package="linux-image-cloud-amd64",
         modules=("virtio_pci", "virtio_blk", "virtio_console", "virtio_rng", "ext4"),
-        # The hypervisor confines the guest; see docs/decisions/0011-image-format.md.
+        # The hypervisor confines the guest; see docs/decisions.md, 0011.
         cmdline="mitigations=off apparmor=0 audit=0 cryptomgr.notests no_timer_check",
         project_packages=("exec_wrapper",),
         requirements=service.requirements,
@@ -96,7 +96,7 @@ def compile_recipe(service: ServiceDescription, directory: Path) -> Recipe:
 
 
 def compile_description(service: ServiceDescription) -> guest.Description:
-    """Return what the generic adapter needs to know about a checked description."""
+    """Return the generic adapter's runtime description for a checked `service.toml`."""
     web = web_tier(service)
     databases = [database_server(kind, database) for kind, database in _databases(service).items()]
     directories = state_directories(service)
@@ -135,7 +135,7 @@ def database_server(kind: str, database: Database) -> tuple[guest.Process, guest
 
 
 def state_directories(service: ServiceDescription) -> list[str]:
-    """Return the directories that are stores: the description's, and those of presets that lie in none of them."""
+    """Return the directories that are stores: those in `state`, plus preset directories that none of them contains."""
     presets = (path for path in web_tier(service).state if not any(map(Path(path).is_relative_to, service.state)))
     return [*service.state, *presets]
 
@@ -147,7 +147,7 @@ def split_refusal(rule: str) -> tuple[str, str]:
 
 
 def source_files(source: Path) -> Iterator[Path]:
-    """Yield what a source directory contains besides directories, in a fixed order."""
+    """Yield every entry below a source directory that is not itself a directory, in a fixed order."""
     for entry in sorted(source.iterdir()):
         if entry.name in _SKIPPED_SOURCES:
             continue
@@ -158,8 +158,8 @@ def source_files(source: Path) -> Iterator[Path]:
 
 
 def _databases(service: ServiceDescription) -> dict[str, Database]:
-    given = {"mariadb": service.mariadb, "postgresql": service.postgresql}
-    return {kind: database for kind, database in given.items() if database is not None}
+    configured = {"mariadb": service.mariadb, "postgresql": service.postgresql}
+    return {kind: database for kind, database in configured.items() if database is not None}
 
 
 def _environment(service: ServiceDescription) -> dict[str, str]:
@@ -198,13 +198,13 @@ def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
 
 def _step(service: ServiceDescription, step: Step) -> guest.Step:
     names = service.secrets if step.user in ("root", SERVICE_USER) else []
-    # On one line with the script's first, so that the shell's line numbers are those of the script.
+    # Put the exports on the script's first line, so that the shell reports the script's own line numbers.
     exports = "".join(f'export {name.upper()}="$(cat {SECRETS_DIRECTORY}/{name})"; ' for name in names)
     return guest.Step(step.name, exports + step.run, step.user)
 
 
 def _file_store(path: str) -> guest.StoreSpec:
-    # The name is part of every state and update.  It depends on the path alone, so the list may be reordered.
+    # The name is part of every state and update. It depends on the path alone, so the list may be reordered.
     return guest.StoreSpec("files", path.strip("/").replace("/", "-"), {"path": path})
 
 

@@ -1,6 +1,7 @@
-"""The format of `service.toml`.  `docs/wrap-your-service.md` documents every key.
+"""The format of `service.toml`. docs/wrap-your-service.md documents every key.
 
-Field names are the keys of the file.  Rules that span several keys are in `replica_manager.service_check`.
+Field names are the keys of the file. Rules that involve several keys are in
+`replica_manager.admin.services.description_check`.
 """
 
 from typing import Annotated, Final, Literal
@@ -18,7 +19,7 @@ def _text(pattern: str, description: str) -> Meta:
     return Meta(pattern=rf"\A(?:{pattern})\Z", description=description)
 
 
-# Paths are written into nginx and php-fpm configuration, so they hold no blanks, quotes or `$`.
+# Paths are written into nginx and php-fpm configuration, so they must not contain spaces, quotes or `$`.
 _SEGMENT: Final = r"(?!\.\.?(?:/|\Z))[A-Za-z0-9_.@+~-]+"
 ImageName = Annotated[str, _text(r"[a-z0-9][a-z0-9-]{0,39}", "at most 40 lower-case letters, digits and hyphens")]
 Identifier = Annotated[str, _text(r"[a-z][a-z0-9_]{0,31}", "at most 32 lower-case letters, digits and underscores")]
@@ -43,15 +44,15 @@ class Php(Struct, frozen=True):
     root: GuestPath
     """The document root."""
     front_controller: Target | None = None
-    """The script that answers paths without a file, such as `/index.php`.  None: they get 404."""
+    """The script that handles paths that match no file, such as `/index.php`. If None, those paths return 404."""
     deny: list[Line] = []
-    """Regular expressions; nginx answers 403 to a path that matches one."""
+    """Regular expressions; nginx returns 403 for a path that matches one."""
     static: dict[UrlPrefix, GuestPath] = {}
-    """Directories outside the root, by URL prefix.  Scripts in them are not executed."""
+    """Directories outside the root, by URL prefix. Scripts in them are not executed."""
     ini: dict[SettingName, Setting] = {}
     """Settings of `php.ini`."""
     nginx: str = ""
-    """More directives for nginx's `server` block."""
+    """Additional directives for nginx's `server` block."""
 
 
 class Gunicorn(Struct, frozen=True):
@@ -65,15 +66,15 @@ class Gunicorn(Struct, frozen=True):
     static: dict[UrlPrefix, GuestPath] = {}
     nginx: str = ""
     restart_on_rewind: bool = False
-    """The application caches state in memory: restart it after a rewind, and when a passive replica is activated."""
+    """Set if the application caches state in memory. It is then restarted after a rewind and after applied updates."""
 
 
 class Database(Struct, frozen=True):
-    """Preset: a database server on its default Unix socket.  `SERVICE_USER` logs in without a password."""
+    """Preset: a database server on its default Unix socket. `SERVICE_USER` logs in without a password."""
 
     database: Identifier
     settings: dict[SettingName, Setting] = {}
-    """More settings of the server."""
+    """Additional server settings."""
 
 
 class Http(Struct, frozen=True):
@@ -81,7 +82,7 @@ class Http(Struct, frozen=True):
 
     socket: Socket
     barrier: Target | None = None
-    """A path that only the one worker answers.  None: an empty connection serves as the barrier probe."""
+    """A path that only the single worker answers. If None, an empty connection serves as the barrier probe."""
 
 
 class Process(Struct, frozen=True):
@@ -96,7 +97,7 @@ class Process(Struct, frozen=True):
     restart_on_rewind: bool = False
     """As in `Gunicorn`."""
     replace_workers: bool = False
-    """On the same occasions, kill only its child processes, which it then replaces."""
+    """In the same cases, kill only its child processes, which it then respawns."""
 
 
 class File(Struct, frozen=True):
@@ -107,7 +108,7 @@ class File(Struct, frozen=True):
     source: Line | None = None
     """Instead of `content`: a file or a directory, relative to the description."""
     mode: Mode | None = None
-    """None: 0644, or 0755 for a source that is executable."""
+    """The default is 0644, or 0755 if the source is executable."""
 
 
 class Step(Struct, frozen=True):
@@ -117,7 +118,7 @@ class Step(Struct, frozen=True):
     run: Script
     user: UserName = "root"
     before_start: bool = False
-    """Run before any process has started.  Other steps run while the databases and the web server are up."""
+    """Run before any process has started. Other steps run while the databases and the web server are up."""
 
 
 class Command(Struct, frozen=True):
@@ -135,7 +136,7 @@ class Periodic(Struct, frozen=True):
 
     every_s: Annotated[int, Meta(ge=1, le=31 * 86400)]
     path: Target | None = None
-    """A GET request."""
+    """A path to request with GET."""
     command: list[Line] = []
     """Instead of `path`: the name of a management command, and its arguments."""
 
@@ -144,30 +145,30 @@ class ServiceDescription(Struct, frozen=True):
     """One `service.toml`."""
 
     name: ImageName
-    """Of the image."""
+    """The name of the image."""
     summary: Line = "a wrapped service"
     url: SiteUrl = "http://127.0.0.1:8080"
-    """The address under which clients reach the site: `$SITE_URL` for steps and processes."""
+    """The URL at which clients reach the site; steps and processes see it as `$SITE_URL`."""
     release: Literal["bookworm", "trixie"] = "bookworm"
     packages: list[PackageName] = []
-    """Debian packages, besides those of the presets."""
+    """Debian packages in addition to those of the presets."""
     requirements: Line | None = None
-    """A pip requirements file beside the description, with a hash for every wheel."""
+    """A pip requirements file next to the description, with a hash for every wheel."""
     memory_mib: Annotated[int, Meta(ge=128, le=65536)] = 512
     disk_mib: Annotated[int, Meta(ge=512, le=1048576)] = 2048
     state: list[GuestPath] = []
-    """Directories that the service writes to, SQLite files and caches included.  Each is a store."""
+    """Directories that the service writes to, SQLite files and caches included. Each is a store."""
     secrets: list[Identifier] = []
-    """Generated once for each site.  Steps see `admin_password` as `$ADMIN_PASSWORD`; see `SECRETS_DIRECTORY`."""
+    """Generated once for each site. Steps see `admin_password` as `$ADMIN_PASSWORD`; see `SECRETS_DIRECTORY`."""
     refuse: list[Line] = []
     """`REGEX` or `METHOD REGEX`: a request whose path and query contain a match gets 403 and is not executed."""
     warm_up: list[Target] = []
-    """GET requests that fill the caches of a new domain's processes.  Their changes are discarded."""
+    """GET requests that fill the caches of a new domain's processes. Their changes are discarded."""
     request_timeout_s: Annotated[int, Meta(ge=1, le=3600)] = 30
     body_mib_max: Annotated[int, Meta(ge=1, le=64)] = 64
     """The largest request body that the presets' web server and PHP accept."""
     environment: dict[VariableName, str] = {}
-    """Of steps, processes and management commands."""
+    """Environment variables for steps, processes and management commands."""
     php: Php | None = None
     gunicorn: Gunicorn | None = None
     mariadb: Database | None = None

@@ -1,7 +1,7 @@
-"""The secrets of one site: a directory with one file for each, closed to other users.
+"""The secrets of one site: a private directory with one file per secret.
 
 A secret is generated once and never replaced, because the state of a cell depends on it (password hashes, signed
-cookies).  The operator may write a file before the first build to choose the value.
+cookies). To choose a value, the operator can create its file before the first build.
 """
 
 import os
@@ -16,7 +16,7 @@ from images.typed_text import NotText, decode_text
 
 SECRETS_DIRECTORY_NAME: Final = "secrets"
 SALT: Final = ".salt"
-"""Goes into the image's input digest, so that the manifest does not allow guessing a weak password."""
+"""A random value that goes into the image's input digest, so that a weak password cannot be guessed from it."""
 _SECRET_BYTES: Final = 32
 
 
@@ -57,7 +57,7 @@ def read_secret(directory: Path, name: str) -> str:
 
 
 def _create(path: Path, content: str) -> None:
-    """Create `path` with mode 0600, complete or not at all, unless it exists."""
+    """Atomically create `path` with mode 0600, unless it exists."""
     if path.exists():
         return
     with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=".new-") as file:
@@ -67,4 +67,4 @@ def _create(path: Path, content: str) -> None:
         try:
             os.link(file.name, path)
         except FileExistsError:
-            return  # a concurrent build created it
+            return  # A concurrent build created it.

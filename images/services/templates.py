@@ -1,4 +1,4 @@
-"""The descriptions that ship with SPARE: one directory each, beside this module."""
+"""The service descriptions that ship with SPARE, one per subdirectory of this package."""
 
 from pathlib import Path
 from typing import Final

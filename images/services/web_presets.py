@@ -1,6 +1,7 @@
-"""The web presets: nginx in front of one php-fpm or gunicorn worker, configured so that replicas answer alike.
+"""The web presets: nginx in front of one php-fpm or gunicorn worker, configured so that replicas reply identically.
 
-One worker makes the barrier possible: the worker answers the probe only after it has finished the previous request.
+The barrier depends on there being only one worker: it answers the probe only after it has finished the previous
+request.
 """
 
 import re
@@ -126,16 +127,16 @@ _PHP_INI: Final[Mapping[str, Setting]] = {
     "expose_php": False,
     "memory_limit": "256M",
     "upload_tmp_dir": "/var/tmp",  # noqa: S108 - in the guest, where /tmp is in memory
-    # These two count real time, which differs between replicas.
+    # These two limits measure real time, which differs between replicas.
     "max_execution_time": 0,
     "max_input_time": -1,
     # A domain has no network, and every replica would send its own copy.
     "sendmail_path": '"cat > /dev/null"',
     "session.save_path": PHP_SESSIONS,
-    # Any probability between 0 and 1 is drawn from a generator that is seeded when the process starts.
+    # Always collect: a probability below 1 would use a generator that is seeded at process start.
     "session.gc_probability": 1,
     "session.gc_divisor": 1,
-    # Updates change files behind the worker's back, so nothing about files is cached without a check.
+    # Updates change files without the worker's knowledge, so it must revalidate everything it caches about files.
     "opcache.validate_timestamps": True,
     "opcache.revalidate_freq": 0,
     "realpath_cache_size": 0,
@@ -171,7 +172,7 @@ def post_worker_init(worker):
 
 @dataclass(frozen=True, slots=True)
 class WebTier:
-    """What answers the HTTP requests of a service."""
+    """The processes and configuration files that serve a service's HTTP requests."""
 
     address: str
     barrier: Barrier
@@ -180,7 +181,7 @@ class WebTier:
     files: Mapping[str, str] = field(default_factory=dict)
     """Content by path in the guest."""
     state: tuple[str, ...] = ()
-    """State directories besides those of the description."""
+    """State directories in addition to those of the description."""
 
 
 def web_tier(service: ServiceDescription) -> WebTier:
@@ -195,7 +196,7 @@ def web_tier(service: ServiceDescription) -> WebTier:
 
 
 def socket_address(socket: str) -> str:
-    """Return a socket of a description in the notation of the adapter."""
+    """Convert a socket in `service.toml` to the adapter's address format."""
     return f"unix:{socket}" if socket.startswith("/") else f"tcp:{socket}"
 
 
@@ -305,7 +306,7 @@ def _nginx_process() -> Process:
         name="nginx",
         command=["/usr/sbin/nginx", "-e", "stderr", "-c", "/etc/spare/nginx.conf"],
         directories=[_SOCKETS],
-        # nginx does not start over the socket files that a killed one has left.
+        # nginx fails to start if a killed nginx has left its socket files behind.
         prepare_command=["rm", "-f", _HTTP_SOCKET, _BARRIER_SOCKET],
         ready_address=f"unix:{_HTTP_SOCKET}",
     )

@@ -62,10 +62,13 @@ def pem(key: ec.EllipticCurvePrivateKey | Ed25519PrivateKey, password: bytes | N
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (b"", "holds no private key"),
-        (b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n", "holds no private key"),
+        (b"", "does not contain an unencrypted private key"),
+        (
+            b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n",
+            "does not contain an unencrypted private key",
+        ),
         (pem(ec.generate_private_key(ec.SECP256R1())), "is not Ed25519"),
-        (pem(Ed25519PrivateKey.generate(), b"secret"), "without a password"),
+        (pem(Ed25519PrivateKey.generate(), b"secret"), "unencrypted"),
     ],
 )
 def test_what_is_no_key_is_refused_in_a_sentence(tmp_path: Path, content: bytes, words: str) -> None:
@@ -79,7 +82,7 @@ def test_what_is_no_key_is_refused_in_a_sentence(tmp_path: Path, content: bytes,
 
 def test_a_key_that_is_not_there_says_how_to_make_one(tmp_path: Path) -> None:
     """And a directory in its place is no key."""
-    with pytest.raises(ApprovalKeyRefused, match="There is no key") as caught:
+    with pytest.raises(ApprovalKeyRefused, match=r"The key .* does not exist") as caught:
         read_key(tmp_path / "approval.key")
     assert "spare image keygen" in caught.value.hint
     with pytest.raises(ApprovalKeyRefused, match="cannot be read"):

@@ -166,7 +166,7 @@ def test_a_failing_step_of_a_recipe_is_named(
     link_layers(project_catalog, catalog)
     recipes = _changed_recipe(tmp_path, 'run = "mkdir -p /var/lib/key-value"', 'run = "echo out of shelves; exit 7"')
 
-    with pytest.raises(BuildFailed, match="step making the directory of the data failed") as caught:
+    with pytest.raises(BuildFailed, match="step creating the data directory failed") as caught:
         build("key-value", catalog, lambda progress: None, recipes=recipes, project_root=sources)
 
     assert "out of shelves" in caught.value.output

@@ -68,7 +68,7 @@ def test_an_image_that_misbehaves_on_purpose_needs_to_be_asked_for(catalog: Cata
     liar = put_image(catalog, "shop+wrong-reply", fault_injection=True)
 
     for wanted in (liar.name, liar.image_id, liar.digest):
-        with pytest.raises(ImageRefused, match="misbehaves on purpose"):
+        with pytest.raises(ImageRefused, match="is a fault-injecting image"):
             catalog.resolve(wanted)
         assert catalog.resolve(wanted, is_fault_injection_allowed=True) == liar
 

@@ -78,7 +78,7 @@ def test_every_kind_of_entry_has_its_type_in_the_mode() -> None:
 @pytest.mark.parametrize("name", ["/absolute", "twice", "TRAILER!!!"])
 def test_a_name_that_would_spoil_the_archive_is_refused(name: str) -> None:
     """An absolute path, a second entry of the same name, and the name of the end mark."""
-    with pytest.raises(ValueError, match="not a new relative path"):
+    with pytest.raises(ValueError, match="is absolute, repeated or reserved"):
         encode_cpio([file_entry("twice", b""), file_entry(name, b"")])
 
 

@@ -70,7 +70,7 @@ def test_what_only_resembles_an_order_is_none(old: bytes, new: bytes) -> None:
 )
 def test_an_order_out_of_range_is_refused_where_it_is_made(order: FaultOrder) -> None:
     """A domain would ignore it, and a test would wait for ever."""
-    with pytest.raises(ValueError, match="not an order that can be given"):
+    with pytest.raises(ValueError, match="invalid fault command"):
         encode_order(order)
 
 

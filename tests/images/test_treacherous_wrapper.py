@@ -1,7 +1,6 @@
-"""The layer that misbehaves on order, as a child process behind a real link: each kind of fault, and none unasked."""
+"""The fault-injecting layer over a real link: it injects each kind of fault on command, and none otherwise."""
 
 import asyncio
-import itertools
 import tempfile
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -24,56 +23,37 @@ from exec_wrapper.protocol.wire import (
     StatePart,
     TakeState,
 )
-from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
+from exec_wrapper.service_adapter import SequencedUpdate
 from images.fault_orders import (
     FaultKind,
     FaultOrder,
     encode_order,
     key_value_read,
     key_value_write,
-    treacherous_command,
 )
 from images.recipes.fault_injection.treacherous.service_faults import CRASH_EXIT_CODE
 from replica_manager.server.domains.wrapper_link import LinkEndReason, WrapperLink
-from tests.contracts.wrapper_bench import SEED, Bench, execute
-from tests.contracts.wrapper_hosts import KEY_VALUE, UnixWrapper
+from tests.contracts.wrapper_bench import Bench, execute
+from tests.contracts.wrapper_hosts import KEY_VALUE
+from tests.images.faulty_wrapper import FaultyWrapper, ask, differing, honest, order, stays_silent
 from tests.images.sleepy_service import EXECUTION_S
 
 pytestmark = pytest.mark.slow
 
-DOMAIN = "s0.g1"
-SILENCE_S = 0.3
-"""How long something is not to come."""
 PART_BYTES = 1000
 ALL_KINDS = [kind for kind in FaultKind if kind is not FaultKind.BEHAVE]
-_numbers = itertools.count(1)
-
-
-class TreacherousWrapper(UnixWrapper):
-    """The layer around the key-value store, started as the hypervisor driver for child processes does."""
-
-    def command(self) -> list[str]:
-        """See `WrapperHost`."""
-        wrapper = ("exec_wrapper", "--link", "unix:{channel}", "--image", self.image, *self.adapter)
-        values = {"{channel}": self.directory / "channel", "{disk}": self.directory, "{domain}": DOMAIN}
-        command = list(treacherous_command(*wrapper))
-        for placeholder, value in values.items():
-            command = [word.replace(placeholder, str(value)) for word in command]
-        return command
-
-
 RunWithDomain = Callable[..., None]
 Test = Callable[[Bench, WrapperLink], Coroutine[Any, Any, None]]
 
 
 @pytest.fixture
 def run_with() -> Iterator[RunWithDomain]:
-    """Run a coroutine function with a `Bench` whose treacherous wrapper is started and linked."""
+    """Run a coroutine function with a `Bench` whose fault-injecting wrapper is started and linked."""
     with tempfile.TemporaryDirectory(prefix="spare-link-") as directory:
-        started: list[TreacherousWrapper] = []
+        started: list[FaultyWrapper] = []
 
         def run(test: Test, adapter: Sequence[str] = KEY_VALUE) -> None:
-            wrapper = TreacherousWrapper(Path(directory), adapter)
+            wrapper = FaultyWrapper(Path(directory), adapter)
             wrapper.start()
             started.append(wrapper)
             asyncio.run(_linked(test, Bench(wrapper)))
@@ -88,41 +68,6 @@ async def _linked(test: Test, bench: Bench) -> None:
     await link.open(b"e" * 16)
     await test(bench, link)
     link.close()
-
-
-def order(kind: FaultKind, **fields: Any) -> FaultOrder:
-    """Return an order for the domain, with a number of its own."""
-    return FaultOrder(next(_numbers), fields.pop("target", DOMAIN), kind, **fields)
-
-
-def honest(requests: Sequence[bytes]) -> list[Executed]:
-    """Return what the store answers to `requests`, from number 1 on."""
-    adapter = KeyValueAdapter()
-    contexts = [RequestContext(number, 1_000_000 + number, SEED) for number in range(1, len(requests) + 1)]
-    outcomes = map(adapter.execute, requests, contexts)
-    return [Executed(number, *outcome) for number, outcome in enumerate(outcomes, 1)]
-
-
-async def ask(bench: Bench, link: WrapperLink, requests: Sequence[bytes]) -> list[FromWrapper]:
-    """Execute `requests` from number 1 on; return the answers."""
-    for number, request in enumerate(requests, 1):
-        link.send(execute(number, request))
-    return await bench.next(len(requests))
-
-
-async def stays_silent(bench: Bench) -> bool:
-    """Say whether nothing comes, nor the end, for a while."""
-    try:
-        async with asyncio.timeout(SILENCE_S):
-            await bench.until(lambda: bool(bench.messages or bench.ends))
-    except TimeoutError:
-        return True
-    return False
-
-
-def differing(answers: Sequence[FromWrapper], requests: Sequence[bytes]) -> list[int]:
-    """Return the numbers whose answers are not those of an honest store."""
-    return [right.sequence for right, answer in zip(honest(requests), answers, strict=True) if right != answer]
 
 
 WRITES = [encode_set(b"key", b"%d" % number) for number in range(7)]

@@ -1,4 +1,4 @@
-"""Code of image variants that misbehave on purpose.  It runs in guests: Python 3.9, nothing but the standard library.
+"""Code for fault-injecting image variants. It runs in guests, so it needs only Python 3.9 and its standard library.
 
-Never: part of an image without `fault_injection = true`.
+Never: is included in an image without `fault_injection = true`.
 """

@@ -1,9 +1,9 @@
-"""Runs inside the root file system while the image is built: fills the database, or changes it by SQL.
+"""Loads or modifies the RUBiS database. Runs inside the root file system while the image is built.
 
-`data_set.py DATABASE load NAME START_TIME_US DESCRIPTION` makes the data directory, fills it, and describes it in a
-JSON file.
-`data_set.py DATABASE sql FILE` lets the administrator of the database execute the statements of a file, one a
-paragraph.
+`data_set.py DATABASE load NAME START_TIME_US DESCRIPTION` creates the data directory, loads the data set NAME, and
+describes it in the JSON file DESCRIPTION.
+
+`data_set.py DATABASE sql FILE` executes the statements in FILE, separated by blank lines, as the administrator.
 """
 
 import json
@@ -27,7 +27,7 @@ SEED = 1
 
 
 def main() -> None:
-    """Do what the command line says."""
+    """Run the command line."""
     database, command, *arguments = sys.argv[1:]
     server = database_server(ServiceConfiguration(DatabaseKind(database), DATA_DIR, RUN_DIR))
     if command == "load":
@@ -39,7 +39,7 @@ def main() -> None:
 
 
 def fill(server: DatabaseServer, name: str, start_time_us: int, description: Path) -> None:
-    """Make the data directory with the data set `name` in it."""
+    """Create the data directory, load the data set `name`, and write its description."""
     population = Population(data_set(name), SEED, start_time_us)
 
     def show(table_name: str, rows: int) -> None:
@@ -57,7 +57,7 @@ def fill(server: DatabaseServer, name: str, start_time_us: int, description: Pat
 
 
 def with_running(server: DatabaseServer, action: Callable[[Engine], None]) -> None:
-    """Run `action` on the filled database."""
+    """Start the database, run `action` on it, and stop it."""
     server.start()
     engine = open_engine(server.administrator_url())
     try:
@@ -68,7 +68,7 @@ def with_running(server: DatabaseServer, action: Callable[[Engine], None]) -> No
 
 
 def execute_all(engine: Engine, statements: list[str]) -> None:
-    """Execute each statement."""
+    """Execute the statements in one transaction."""
     with engine.begin() as connection:
         for statement in statements:
             connection.execute(text(statement))

@@ -1,11 +1,11 @@
-"""A layer around an ordinary wrapper that behaves well until a request tells it to misbehave.
+"""A fault-injecting layer around an ordinary wrapper. It behaves correctly until it receives a fault command.
 
-In:     the requests and updates of an ordinary service, some of which carry an order (`orders`).
-Out:    what the service answers, or what the order asks for instead.
-Owns:   the orders that this domain was given, on its disk if it has a file for them.
-Never:  changes what a domain does that no order names; part of an image without `fault_injection = true`.
-Source: design "Fault model and promises"; `docs/testing.md`, "Treacherous domains".
+In:     the requests and updates of an ordinary service, some of which carry a fault command (`orders`).
+Out:    the service's responses, altered as the fault commands specify.
+Owns:   the fault commands that this domain has received, and the file that stores them.
+Never:  affects a domain that no command targets; is included in an image without `fault_injection = true`.
+Source: docs/threat-model.md; docs/contributing.md.
 
-It is a package of its own in a guest (`python3 -m treacherous`) and a part of this project outside of it: all imports
-within it are relative.
+In a guest this is a top-level package (`python3 -m treacherous`), and on the host a subpackage of `images`, so all
+imports within it are relative. In identifiers, an *order* is a fault command.
 """

@@ -1,7 +1,7 @@
 """`python3 -m treacherous --domain NAME [--orders-file FILE] PROGRAM ARGUMENT…`.
 
-PROGRAM is `exec_wrapper`, with its usual arguments, or the module of another program that serves an adapter: its
-`main(arguments, serve)` calls `serve(adapter, link, image)` instead of `exec_wrapper.main.run`.
+PROGRAM is `exec_wrapper` with its usual arguments, or another module that serves an adapter. That module's
+`main(arguments, serve)` must call `serve(adapter, link, image)` instead of `exec_wrapper.main.run`.
 """
 
 import argparse
@@ -24,11 +24,11 @@ from .service_faults import FaultyAdapter
 from .treachery import FaultInjector
 
 Serve = Callable[[ServiceAdapter, str, str], int]
-"""Adapter, link and name of the image; returns the exit code when the adapter fails."""
+"""Takes the adapter, the link and the image name; returns the exit code when the adapter fails."""
 
 
 def main(arguments: Optional[Sequence[str]] = None) -> int:
-    """Run until the service fails, or is told to; return the exit code."""
+    """Run until the service fails; return the exit code."""
     options = _parser().parse_args(arguments)
     serve = partial(run, domain=options.domain, orders=OrderFile(options.orders_file))
     if options.program == "exec_wrapper":
@@ -39,10 +39,10 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
 
 
 def run(adapter: ServiceAdapter, link_spec: str, image: str, domain: str, orders: OrderFile) -> int:
-    """Serve `adapter` treacherously until it fails; the counterpart of `exec_wrapper.main.run`."""
-    treachery = FaultInjector(domain)
-    treacherous = FaultyAdapter(adapter, treachery, orders)
-    return HostLink(treacherous, FaultyLink(open_link(link_spec), treachery), image).serve()
+    """Serve `adapter` with fault injection until it fails; the counterpart of `exec_wrapper.main.run`."""
+    injector = FaultInjector(domain)
+    faulty = FaultyAdapter(adapter, injector, orders)
+    return HostLink(faulty, FaultyLink(open_link(link_spec), injector), image).serve()
 
 
 def wrapper_main(arguments: List[str], serve: Serve) -> int:
@@ -62,11 +62,13 @@ def wrapper_main(arguments: List[str], serve: Serve) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="treacherous", description="A wrapper that misbehaves when it is told to.")
+    parser = argparse.ArgumentParser(
+        prog="treacherous", description="A fault-injecting wrapper: it misbehaves when it receives a fault command."
+    )
     parser.add_argument("--domain", required=True, help="name of this domain, such as s0.g1")
-    parser.add_argument("--orders-file", type=Path, help="where to keep orders over a restart")
+    parser.add_argument("--orders-file", type=Path, help="file that keeps fault commands across restarts")
     parser.add_argument("program", metavar="PROGRAM", help="exec_wrapper, or a module such as rubis_adapter.guest")
-    parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="…", help="for the program")
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="…", help="arguments to pass to the program")
     return parser
 
 

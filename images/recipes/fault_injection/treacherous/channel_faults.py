@@ -1,6 +1,6 @@
-"""Faults of the channel: a `Link` around an honest one, whose frames it may withhold, change and multiply.
+"""Injects faults into the channel: wraps a `Link`, and drops, alters or repeats the frames that the wrapper sends.
 
-Whole frames pass: a wrapper writes nothing else.
+It relies on the wrapper writing only whole frames.
 """
 
 import random
@@ -16,14 +16,14 @@ from .service_faults import with_flipped_bit
 from .treachery import FaultInjector
 
 ANY_FRAME_BYTES = (1 << 32) - 1
-"""The frames come from our own wrapper, which keeps the manager's limit."""
+"""No size limit is needed: the frames come from our own wrapper, which respects the manager's limit."""
 FLOOD_WRITE_BYTES = 64 * 1024
 _KINDS = (FaultKind.STALLED_STATE, FaultKind.LATE_EQUIVOCATION, FaultKind.WRONG_CURSOR)
-"""What this layer counts by itself; the rest is staged with the answers."""
+"""The kinds whose occasions this layer counts. `FaultyAdapter` counts the others and stages them for a response."""
 
 
 class FaultyLink:
-    """Gives one treacherous channel after another."""
+    """Wraps each channel of a link in a `FaultyChannel`."""
 
     def __init__(self, honest: Link, treachery: FaultInjector) -> None:
         """Wrap `honest`."""
@@ -48,7 +48,7 @@ class FaultyChannel:
         return self._honest.read()
 
     def write(self, data: bytes) -> None:
-        """Send what the orders make of the frames in `data`; see `Channel`."""
+        """Send the frames in `data`, altered by the fault commands; see `Channel`."""
         for piece in self._frames.changed(data):
             self._honest.write(piece)
 
@@ -58,19 +58,22 @@ class FaultyChannel:
 
 
 class FrameFaults:
-    """Changes frames as ordered.  Remembers across connections what was answered last."""
+    """Alters frames according to the fault commands. Remembers the last `Executed` frame across connections."""
 
     def __init__(self, treachery: FaultInjector) -> None:
-        """Follow the orders of `treachery`."""
-        self._treachery = treachery
+        """`treachery` holds the domain's fault commands."""
+        self._injector = treachery
         self._last: Optional[Executed] = None
         self._is_late: bool = False
-        """Whether the last answer is to be contradicted on this connection: behind the first answer, for a manager
-        hangs up on who says more than hello unasked."""
+        """Whether to contradict the last reply on this connection.
+
+        The contradiction follows the first response, because the manager disconnects a wrapper that sends anything
+        unsolicited right after its hello.
+        """
 
     def changed(self, data: bytes) -> Iterator[bytes]:
-        """Yield what to send instead of `data`, some whole frames; endless during a flood."""
-        if not (self._treachery.has_staged or self._treachery.is_armed(*_KINDS)):
+        """Yield the bytes to send instead of `data`, which holds whole frames. During a flood this never ends."""
+        if not (self._injector.has_staged or self._injector.is_armed(*_KINDS)):
             yield data
             return
         messages: List[FromWrapper] = decode_from_wrapper(ANY_FRAME_BYTES).feed(data)
@@ -83,17 +86,17 @@ class FrameFaults:
             return
         late = contradiction(self._last) if self._is_late and self._last is not None else None
         if isinstance(message, StatePart):
-            if self._treachery.due(FaultKind.STALLED_STATE) is None:
+            if self._injector.due(FaultKind.STALLED_STATE) is None:
                 yield encode_frame(message)
         elif isinstance(message, Executed):
             self._last = message
             yield encode_frame(message)
-            for order in self._treachery.take_staged(message.sequence):
-                yield from _behind(message, order)
+            for order in self._injector.take_staged(message.sequence):
+                yield from _after_response(message, order)
         elif isinstance(message, Applied):
             yield encode_frame(message)
-            for order in self._treachery.take_staged(message.up_to):
-                yield from _behind(message, order)
+            for order in self._injector.take_staged(message.up_to):
+                yield from _after_response(message, order)
         else:
             yield encode_frame(message)
         if late is not None:
@@ -101,14 +104,14 @@ class FrameFaults:
             yield encode_frame(late)
 
     def _greeting(self, hello: WrapperHello) -> bytes:
-        order = self._treachery.due(FaultKind.WRONG_CURSOR)
+        order = self._injector.due(FaultKind.WRONG_CURSOR)
         cursor = hello.cursor + (order.amount if order is not None else 0)
-        self._is_late = self._treachery.due(FaultKind.LATE_EQUIVOCATION) is not None
+        self._is_late = self._injector.due(FaultKind.LATE_EQUIVOCATION) is not None
         return encode_frame(hello._replace(cursor=max(cursor, 0)))
 
 
-def _behind(answer: FromWrapper, order: FaultOrder) -> Iterator[bytes]:
-    """Yield what follows an answer."""
+def _after_response(answer: FromWrapper, order: FaultOrder) -> Iterator[bytes]:
+    """Yield the bytes that a staged fault command sends after a response."""
     if order.kind is FaultKind.GARBAGE:
         yield garbage(order)
     elif order.kind is FaultKind.FLOOD:
@@ -118,18 +121,18 @@ def _behind(answer: FromWrapper, order: FaultOrder) -> Iterator[bytes]:
 
 
 def contradiction(answer: Executed) -> Executed:
-    """Return another answer to the same number."""
+    """Return a different reply for the same sequence number."""
     return answer._replace(reply=with_flipped_bit(answer.reply))
 
 
 def garbage(order: FaultOrder) -> bytes:
-    """Return bytes that are no frames, the same for the same order."""
-    # No frame has the kind 0xff, so that it is not by chance the beginning of a long one that never ends.
+    """Return bytes that are not valid frames. The same command always produces the same bytes."""
+    # Start with the invalid kind 0xff. Random bytes could look like the start of a long frame that never completes.
     return b"\xff" * 5 + random.Random(order.number).randbytes(max(order.amount - 5, 0))
 
 
 def flood(answer: FromWrapper, order: FaultOrder) -> Iterator[bytes]:
-    """Yield the answer again and again, then frames that nobody asked for, without end."""
+    """Yield the response `order.amount` times, and then unsolicited `Pong` frames forever."""
     repeated, unasked = encode_frame(answer), b"".join(encode_frame(Pong(token)) for token in range(64))
     count = max(order.amount, 0)
     at_once = max(1, FLOOD_WRITE_BYTES // len(repeated))

@@ -1,4 +1,4 @@
-"""The file in which a domain keeps its orders, so that they outlive its process."""
+"""The file in which a domain stores its fault commands, so that they survive a restart."""
 
 import os
 from pathlib import Path
@@ -8,20 +8,20 @@ from .orders import FaultOrder, encode_order
 
 
 class OrderFile:
-    """A line for each order; counts begin anew with each process."""
+    """Stores one fault command per line. Occasions are not stored, so their counts restart with each process."""
 
     def __init__(self, path: Optional[Path]) -> None:
-        """`path` may not exist yet; `None`: orders are forgotten with the process."""
+        """`path` need not exist yet. With `None`, the commands are lost when the process exits."""
         self._path = path
 
     def read(self) -> bytes:
-        """Return what is there."""
+        """Return the stored commands in their text form."""
         if self._path is None or not self._path.exists():
             return b""
         return self._path.read_bytes()
 
     def append(self, order: FaultOrder) -> None:
-        """Keep an order durably."""
+        """Append a command and sync the file."""
         if self._path is None:
             return
         with self._path.open("ab") as file:

@@ -1,8 +1,8 @@
-"""Orders to misbehave, as values and as text.  Pure.
+"""Fault commands and their text form. No I/O.
 
-An order travels within an ordinary request of a client, or within the update of one, whatever the service: it is
-searched for.  Its text has only characters that neither a URL nor a form encodes, so that it looks the same in an
-HTTP request, in a row image and in a key-value pair.
+A command is embedded in an ordinary client request or in its update, and is found by searching the bytes, so this works
+with any service. The text uses only characters that URL and form encoding leave unchanged, so it looks the same in an
+HTTP request, a database row image and a key-value pair.
 """
 
 import enum
@@ -11,65 +11,69 @@ from typing import List, NamedTuple
 
 
 class FaultKind(enum.Enum):
-    """What a domain may be told to do.  Each is counted by the occasions on which it could act."""
+    """The faults that a domain can inject.
+
+    Each kind has its own *occasions*: the events at which it could act. A command selects among them with `first`,
+    `every` and `times`.
+    """
 
     BEHAVE = "behave"
-    """Forget all orders."""
+    """Cancel all earlier commands."""
     WRONG_REPLY = "wrong-reply"
-    """One bit of the reply differs.  Occasion: a request executed with a reply."""
+    """Flip one bit of the reply. Occasion: a request with a non-empty reply."""
     WRONG_UPDATE = "wrong-update"
-    """One bit of the update differs, the reply is right.  Occasion: a request executed with an update."""
+    """Flip one bit of the update, but send the correct reply. Occasion: a request with an update."""
     HIDDEN_UPDATE = "hidden-update"
-    """The update is empty, the state has changed.  Occasion: a request executed with an update."""
+    """Send an empty update although the state has changed. Occasion: a request with an update."""
     HANG = "hang"
-    """Stops answering anything and keeps the channel.  Occasion: a request, or a batch of updates."""
+    """Stop responding, but keep the connection open. Occasion: a request or a batch of updates."""
     SLOW = "slow"
-    """Takes `amount` ms longer.  Occasion: a request, or a batch of updates."""
+    """Take `amount` ms longer. Occasion: a request or a batch of updates."""
     SLOWER = "slower"
-    """Takes `amount` times as long.  Occasion: a request, or a batch of updates."""
+    """Take `amount` times as long. Occasion: a request or a batch of updates."""
     CRASH = "crash"
-    """The process ends, without a word; a guest powers off.  Occasion: a request, or a batch of updates."""
+    """Exit without sending `Failed`; a guest then powers off. Occasion: a request or a batch of updates."""
     FLOOD = "flood"
-    """Repeats the answer `amount` times, then sends frames that nobody asked for until it is cut off.
-    Occasion: an answer."""
+    """Repeat a response `amount` times, then send unsolicited frames until disconnected. Occasion: a response."""
     GARBAGE = "garbage"
-    """Sends `amount` bytes that are no frames behind an answer.  Occasion: an answer."""
+    """Send `amount` bytes that are not valid frames after a response. Occasion: a response."""
     EQUIVOCATION = "equivocation"
-    """Answers a number again, differently.  Occasion: a request executed."""
+    """Send a second, different reply for the same sequence number. Occasion: a request."""
     LATE_EQUIVOCATION = "late-equivocation"
-    """Answers the last number again, differently, behind the first answer of a new connection.  Occasion: a
-    connection."""
+    """After the first response on a new connection, contradict the last reply. Occasion: a connection."""
     WRONG_PART = "wrong-part"
-    """One bit of a part of the state differs.  Occasion: a part."""
+    """Flip one bit of a snapshot part. Occasion: a part."""
     SHORT_STATE = "short-state"
-    """The state ends in the middle of a part.  Occasion: a part."""
+    """End the snapshot in the middle of a part. Occasion: a part."""
     STALLED_STATE = "stalled-state"
-    """The part does not come; requests go on being answered.  Occasion: a part."""
+    """Withhold a snapshot part, but keep answering requests. Occasion: a part."""
     ENDLESS_STATE = "endless-state"
-    """Another part comes behind the last one.  Occasion: the end of the state, and each part behind it."""
+    """Send another part after the last one. Occasion: the end of the snapshot, and each extra part."""
     WRONG_CURSOR = "wrong-cursor"
-    """Claims a cursor that is `amount` higher (lower if negative).  Occasion: a connection."""
+    """Report a cursor that is `amount` too high (too low if negative). Occasion: a connection."""
     FALSE_APPLIED = "false-applied"
-    """Says that a batch is applied and has not applied it.  Occasion: a batch with updates."""
+    """Acknowledge a batch without applying it. Occasion: a batch that contains updates."""
 
 
 class FaultOrder(NamedTuple):
-    """One order."""
+    """One fault command."""
 
     number: int
-    """Chosen by who gives it.  A domain takes each number once: its request may come again, by repetition or in the
-    update of another request."""
+    """An id chosen by the sender.
+
+    A domain accepts each id once, because it may see a command again in a retried request or in a later update.
+    """
     target: str
-    """The domain that shall misbehave, such as `s0.g1`, or a server, such as `s0`, for all its domains."""
+    """The domain that injects the fault, such as `s0.g1`; or a server, such as `s0`, for all its domains."""
     kind: FaultKind
     first: int = 1
-    """The first occasion after the order on which it acts, 1-based."""
+    """The first occasion on which to act, counted from 1 after the command was received."""
     every: int = 1
-    """From there on it acts on every so many-th occasion."""
+    """From then on, act on every n-th occasion."""
     times: int = 0
-    """How many times it acts at most; 0: without end."""
+    """The maximum number of times to act; 0 means no limit."""
     amount: int = 0
-    """What its kind says."""
+    """A parameter whose meaning depends on `kind`."""
 
 
 _COUNT = rb"([0-9]{1,9})"
@@ -77,24 +81,24 @@ _TARGET = rb"(s[0-9]{1,3}(?:\.g[0-9]{1,6})?)"
 _FIELDS = (rb"spare-fault", _COUNT, _TARGET, rb"([a-z-]{1,24})", _COUNT, _COUNT, _COUNT, rb"(-?[0-9]{1,9})", rb"end")
 _ORDER = re.compile(rb"_".join(_FIELDS))
 _KINDS = {kind.value.encode(): kind for kind in FaultKind}
-"""Made once: every update of a batch is searched, while a stalled reply waits and its time is measured."""
+"""Precomputed, because every update of a batch is searched while benchmarks measure the delay of a stalled reply."""
 
 
 def encode_order(order: FaultOrder) -> bytes:
-    """Return the text of an order.
+    """Return the text form of a fault command.
 
     Raises:
-        ValueError: a field is out of its range.
+        ValueError: a field is out of range.
     """
     fields = (order.number, order.target, order.kind.value, order.first, order.every, order.times, order.amount)
     text = "spare-fault_%d_%s_%s_%d_%d_%d_%d_end" % fields
     if find_orders(text.encode()) != [order]:
-        raise ValueError("not an order that can be given: %r" % (order,))
+        raise ValueError("invalid fault command: a field of %r is out of range" % (order,))
     return text.encode()
 
 
 def find_orders(data: bytes) -> List[FaultOrder]:
-    """Return the orders within `data`, in their order.  What only resembles one is none."""
+    """Return the fault commands in `data`, in order of appearance. Malformed ones are ignored."""
     found = []
     for match in _ORDER.finditer(data):
         number, target, kind, *counts = match.groups()

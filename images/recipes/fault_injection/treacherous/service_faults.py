@@ -1,4 +1,4 @@
-"""Faults of the service: a `ServiceAdapter` around an honest one."""
+"""Injects faults into the service by wrapping its `ServiceAdapter`."""
 
 import logging
 import os
@@ -19,69 +19,69 @@ _logger = logging.getLogger("treacherous")
 
 
 class FaultyAdapter:
-    """Passes everything on to an honest adapter, as long as no order says otherwise.
+    """Delegates to the real adapter, and alters its behavior as the fault commands specify.
 
-    An order acts from the request behind its own on: all domains answer its own alike.
+    A command takes effect after the request that carries it, so all domains return the same reply to that request.
     """
 
     def __init__(self, honest: ServiceAdapter, treachery: FaultInjector, orders: OrderFile) -> None:
-        """Take the orders of a former process of this domain."""
+        """Wrap `honest`, and load the fault commands that an earlier process of this domain stored."""
         self._honest = honest
-        self._treachery = treachery
+        self._injector = treachery
         self._orders = orders
         treachery.take_orders(orders.read())
 
     def __getattr__(self, name: str) -> Any:
-        """Give what the honest adapter has, for all that is not defined here."""
+        """Delegate every other attribute to the real adapter."""
         return getattr(self._honest, name)
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
-        """Execute honestly, then change the outcome as ordered."""
+        """Execute the request, then inject the faults that are due."""
         begin_s = time.monotonic()
-        self._end_or_hang()
+        self._crash_or_hang()
         outcome = self._changed(self._honest.execute(request, context))
         self._delay(begin_s)
-        self._treachery.stage(context.sequence, FaultKind.GARBAGE, FaultKind.EQUIVOCATION, FaultKind.FLOOD)
+        self._injector.stage(context.sequence, FaultKind.GARBAGE, FaultKind.EQUIVOCATION, FaultKind.FLOOD)
         self._take_orders(request)
         return outcome
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
-        """Apply honestly, or not at all."""
+        """Apply the batch, unless a `FALSE_APPLIED` fault is due, and inject the other faults that are due."""
         begin_s = time.monotonic()
-        self._end_or_hang()
-        is_false = bool(updates) and self._treachery.due(FaultKind.FALSE_APPLIED) is not None
+        self._crash_or_hang()
+        is_false = bool(updates) and self._injector.due(FaultKind.FALSE_APPLIED) is not None
         self._honest.apply_updates([] if is_false else updates, up_to)
         self._delay(begin_s)
-        self._treachery.stage(up_to, FaultKind.GARBAGE, FaultKind.FLOOD)
+        self._injector.stage(up_to, FaultKind.GARBAGE, FaultKind.FLOOD)
         for update in updates:
             self._take_orders(update.update)
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
-        """Give the honest state, or what the orders make of it."""
+        """Return the real snapshot, altered by any snapshot faults."""
         parts = self._honest.take_state(point, state_format, part_bytes_max)
-        return changed_parts(parts, self._treachery) if self._treachery.is_armed(*_STATE_KINDS) else parts
+        return changed_parts(parts, self._injector) if self._injector.is_armed(*_STATE_KINDS) else parts
 
     def _take_orders(self, data: bytes) -> None:
-        for order in self._treachery.take_orders(data):
-            _logger.warning("ordered: %s", order)
+        for order in self._injector.take_orders(data):
+            _logger.warning("received a fault command: %s", order)
             self._orders.append(order)
 
-    def _end_or_hang(self) -> None:
-        if self._treachery.due(FaultKind.CRASH) is not None:
+    def _crash_or_hang(self) -> None:
+        if self._injector.due(FaultKind.CRASH) is not None:
             os._exit(CRASH_EXIT_CODE)
-        if self._treachery.due(FaultKind.HANG) is not None:
-            _logger.warning("hangs")
+        if self._injector.due(FaultKind.HANG) is not None:
+            _logger.warning("the wrapper hangs because of a fault command")
             threading.Event().wait()
 
     def _delay(self, begin_s: float) -> None:
-        slow, slower = self._treachery.due(FaultKind.SLOW), self._treachery.due(FaultKind.SLOWER)
+        slow, slower = self._injector.due(FaultKind.SLOW), self._injector.due(FaultKind.SLOWER)
         if slow is not None:
             time.sleep(max(slow.amount, 0) / 1000)
         if slower is not None:
             time.sleep(max(slower.amount - 1, 0) * (time.monotonic() - begin_s))
 
     def _changed(self, outcome: Outcome) -> Outcome:
-        due = self._treachery.due
+        due = self._injector.due
         if outcome.reply and due(FaultKind.WRONG_REPLY) is not None:
             outcome = outcome._replace(reply=with_flipped_bit(outcome.reply))
         if outcome.update:
@@ -94,7 +94,7 @@ class FaultyAdapter:
 
 
 def changed_parts(parts: Iterator[bytes], treachery: FaultInjector) -> Iterator[bytes]:
-    """Yield the parts of a state as the orders want them; closes `parts`."""
+    """Yield the parts of a snapshot, altered by the fault commands. Closes `parts`."""
     part = b""
     try:
         for part in parts:
@@ -112,7 +112,7 @@ def changed_parts(parts: Iterator[bytes], treachery: FaultInjector) -> Iterator[
 
 
 def with_flipped_bit(data: bytes) -> bytes:
-    """Return `data` with one bit in its middle changed; of nothing, one byte."""
+    """Return `data` with one bit of its middle byte flipped, or one zero byte if `data` is empty."""
     middle = len(data) // 2
     return data[:middle] + bytes([data[middle] ^ 1]) + data[middle + 1 :] if data else b"\0"
 

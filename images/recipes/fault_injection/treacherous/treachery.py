@@ -1,4 +1,4 @@
-"""What one domain was told to do, and when it is time to do it.  Pure."""
+"""Tracks the fault commands of one domain and decides when each is due. No I/O."""
 
 from typing import Dict, List, Optional, Set, Tuple
 
@@ -6,7 +6,7 @@ from .orders import FaultKind, FaultOrder, find_orders
 
 
 class _Armed:
-    """An order and how often it could have acted and has."""
+    """A fault command, with the number of occasions seen and of faults injected."""
 
     def __init__(self, order: FaultOrder) -> None:
         self.order = order
@@ -14,7 +14,7 @@ class _Armed:
         self._actions = 0
 
     def is_due(self) -> bool:
-        """Count an occasion; say whether to act."""
+        """Count an occasion, and return whether to act on it."""
         self._occasions += 1
         since_first = self._occasions - self.order.first
         is_due = since_first >= 0 and since_first % self.order.every == 0
@@ -25,13 +25,14 @@ class _Armed:
 
 
 class FaultInjector:
-    """The orders of one domain.
+    """The fault commands of one domain.
 
-    Each kind is asked for by one thread; a thread that streams a state may do so beside the main one.
+    The snapshot thread may call it in parallel with the main thread. That needs no lock, because each kind is queried
+    by only one thread.
     """
 
     def __init__(self, domain: str) -> None:
-        """`domain` is the name under which the cell knows this domain, such as `s0.g1`."""
+        """`domain` is this domain's id in the cell, such as `s0.g1`."""
         self._domain = domain
         self._server = domain.partition(".")[0]
         self._armed: Tuple[_Armed, ...] = ()
@@ -39,7 +40,7 @@ class FaultInjector:
         self._staged: Dict[int, List[FaultOrder]] = {}
 
     def take_orders(self, data: bytes) -> List[FaultOrder]:
-        """Arm the orders within `data` that are for this domain and new; return them."""
+        """Arm and return the commands in `data` that target this domain and have not been seen before."""
         taken = [order for order in find_orders(data) if self._is_mine(order)]
         for order in taken:
             self._numbers.add(order.number)
@@ -48,27 +49,27 @@ class FaultInjector:
         return taken
 
     def is_armed(self, *kinds: FaultKind) -> bool:
-        """Say whether an order of one of `kinds` was given."""
+        """Return whether a command of one of `kinds` is armed."""
         return any(armed.order.kind in kinds for armed in self._armed)
 
     def due(self, kind: FaultKind) -> Optional[FaultOrder]:
-        """Count an occasion for `kind`; return the order to carry out now."""
+        """Count an occasion for `kind`. Return the command that is due now, if any."""
         due = [armed.order for armed in self._armed if armed.order.kind is kind and armed.is_due()]
         return due[0] if due else None
 
     def stage(self, sequence: int, *kinds: FaultKind) -> None:
-        """Count an occasion for each of `kinds`; keep what is due for the answer to `sequence`."""
+        """Count an occasion for each of `kinds`, and keep the due commands until the response to `sequence` is sent."""
         due = [order for order in map(self.due, kinds) if order is not None]
         if due:
             self._staged.setdefault(sequence, []).extend(due)
 
     @property
     def has_staged(self) -> bool:
-        """Whether something is due at a coming answer."""
+        """Whether any command is waiting for a response to be sent."""
         return bool(self._staged)
 
     def take_staged(self, sequence: int) -> List[FaultOrder]:
-        """Return, and forget, what is due at the answer to `sequence`."""
+        """Remove and return the commands that were staged for the response to `sequence`."""
         return self._staged.pop(sequence, [])
 
     def _is_mine(self, order: FaultOrder) -> bool:
