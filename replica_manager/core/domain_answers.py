@@ -1,6 +1,6 @@
-"""What local domains say, turned into votes, progress and state digests; and what they are told.
+"""Exchanges frames with the local domains, and turns their answers into votes, progress and snapshot digests.
 
-Source: design "Wrapper protocol".
+Source: docs/reference/wrapper-protocol.md.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -43,13 +43,13 @@ from replica_manager.protocol.roles import Role
 from replica_manager.protocol.state_digest import StateOrderError, StateReader
 
 REPEATED_PARTS = 512
-"""Digests of a state that one repetition covers; the next one covers more."""
+"""Part digests per repeated report. The next report continues where this one ended."""
 STATE_CREDIT = 4
-"""Parts that may be on their way: hides a round trip without filling anybody's memory."""
+"""Snapshot parts that a domain may have in flight: enough to hide a round trip, few enough to bound memory."""
 
 
 class DomainAnswers:
-    """The frames of the domains of this server."""
+    """Processes the frames of this server's domains. It treats every frame as untrusted."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class DomainAnswers:
         rest: StateRest,
         on_worked: Callable[[int], None] = lambda _worked_ms: None,
     ) -> None:
-        """Take answers into these; `on_worked` is called with how long a domain here worked for each one, in ms."""
+        """`on_worked` is called with the time, in milliseconds, that a local domain needed for an answer."""
         self._on_worked = on_worked
         self._cell = cell
         self._repair = repair
@@ -76,19 +76,21 @@ class DomainAnswers:
         self._votes: dict[DomainId, tuple[list[int], list[bytes]]] = {}
         self._readers: dict[DomainId, StateReader] = {}
         self._late_parts: dict[DomainId, tuple[int, int]] = {}
-        """The newest point of each domain whose stream was stopped, and how many parts of it may still come."""
-        self._given: dict[DomainId, StateReader] = {}
-        """What each local domain has given last: told again until the point is closed."""
-        self._told: dict[DomainId, int] = {}
-        """How many of its parts the others were told of."""
+        """Per domain: the position of its last cancelled snapshot, and how many parts of it may still arrive."""
+        self._snapshots: dict[DomainId, StateReader] = {}
+        """The most recent snapshot of each local domain. Its digests are repeated until the position is closed."""
+        self._reported: dict[DomainId, int] = {}
+        """Per domain: how many part digests were reported to the other servers."""
         self._repeated: dict[DomainId, int] = {}
-        """Up to which of its parts they were told again last."""
+        """Per domain: the part index at which the next repeated report starts."""
         self._state_vote: StateVote | None = None
-        """What domains of all servers gave at the newest point."""
+        """The digests that the domains of all servers have reported for the most recent snapshot position."""
         self._completed_points: list[int] = []
 
     def take(self, domain: DomainId, frames: Sequence[FromWrapper], output: CoreOutput) -> str | None:
-        """Take frames of `domain`; return why it misbehaved, or None."""
+        """Process frames from `domain`. Return the reason if it violated the protocol or reported a failure,
+        else None.
+        """
         feed = self._feeds[domain]
         try:
             for frame in frames:
@@ -100,7 +102,7 @@ class DomainAnswers:
     def _take_one(self, feed: Feed, frame: FromWrapper, output: CoreOutput) -> None:
         match frame:
             case Executed() if isinstance(feed, TentativeFeed):
-                feed.on_answer(frame)  # the voter takes it from there
+                feed.on_answer(frame)  # the settling voter reads the answer from the feed
                 self._note_work(feed)
             case Rewound(cursor=cursor):
                 feed.on_rewound(cursor)
@@ -110,7 +112,7 @@ class DomainAnswers:
             case Applied(up_to=up_to):
                 count = feed.on_applied(up_to)
                 if feed.role is Role.PASSIVE or count:
-                    # An activated domain takes what it lacks as one more batch.
+                    # A newly activated domain receives the updates that it lacks as one more batch.
                     kind = "refreshed" if feed.role is Role.PASSIVE else "caught_up"
                     output.events.append(NamedEvent(kind, {"domain": feed.domain, "updates": count, "up_to": up_to}))
             case Synced(cursor=cursor):
@@ -126,7 +128,7 @@ class DomainAnswers:
 
     def _note_work(self, feed: Feed) -> None:
         now_ms = self._voter.now_ms
-        if feed.working_since_ms != now_ms:  # answers that came together took no time but the first one's
+        if feed.working_since_ms != now_ms:  # of answers that arrive together, only the first is measured
             self._on_worked(now_ms - feed.working_since_ms)
             feed.working_since_ms = now_ms
 
@@ -135,11 +137,11 @@ class DomainAnswers:
         self._note_work(feed)
         record = self._requests.get(sequence)
         if record is None:
-            return  # stable everywhere and dropped: nobody needs this vote
+            return  # the request is stable on every server and was dropped, so the vote is not needed
         digest = vote_digest(reply, update)
         if record.stalled_ms is not None and record.stable_digest is None:
             output.events.append(NamedEvent("stalled_voted", {"domain": feed.domain, "sequence": sequence}))
-        # Of what is settled nobody needs the value; and no vote would ever end it, and let it be forgotten.
+        # The value of a request that a restart has settled is not needed, and no vote would ever release it.
         if digest not in record.values and not record.is_complete and not record.is_settled:
             self._voter.record_value(record, digest, reply, update)
             byte_count = len(reply) + len(update)
@@ -155,7 +157,7 @@ class DomainAnswers:
         batch[1].append(digest)
 
     def _on_state_part(self, feed: Feed, part: StatePart, output: CoreOutput) -> None:
-        if self._was_on_its_way(feed.domain, part.point):
+        if self._was_in_flight(feed.domain, part.point):
             return
         reader = self._readers.get(feed.domain)
         if reader is None:
@@ -172,10 +174,10 @@ class DomainAnswers:
         del self._readers[feed.domain]
         feed.on_snapshot_sent(part.point)
         output.events.append(NamedEvent("state_given", {"domain": feed.domain, "point": part.point}))
-        self._tell_state(feed.domain, reader, output)
+        self._report_state(feed.domain, reader, output)
 
-    def _was_on_its_way(self, domain: DomainId, point: int) -> bool:
-        """Whether a part was asked for before its stream was stopped: no more of them than there was credit for."""
+    def _was_in_flight(self, domain: DomainId, point: int) -> bool:
+        """Whether a part was already in flight when its snapshot was cancelled. The credit limits such parts."""
         cancelled, left = self._late_parts.get(domain, (0, 0))
         if not left or not 1 <= point <= cancelled:
             return False
@@ -183,16 +185,16 @@ class DomainAnswers:
         return True
 
     def tell_states(self, output: CoreOutput) -> None:
-        """Tell of parts that have come since the last call, so that they are voted on while the rest still streams."""
+        """Report the digests of new parts, so that voting on a snapshot starts while it is still streaming."""
         point = self._cell.state_point
         for domain, reader in list(self._readers.items()):
             is_wanted = point is not None and point.point == reader.point and point.is_read
-            if is_wanted and len(reader.part_digests) > self._told.get(domain, 0):
-                self._tell_state(domain, reader, output)
+            if is_wanted and len(reader.part_digests) > self._reported.get(domain, 0):
+                self._report_state(domain, reader, output)
 
-    def _tell_state(self, domain: DomainId, reader: StateReader, output: CoreOutput) -> None:
-        report = _report_of(domain, reader, self._told.get(domain, 0))
-        self._told[domain] = len(reader.part_digests)
+    def _report_state(self, domain: DomainId, reader: StateReader, output: CoreOutput) -> None:
+        report = _report_of(domain, reader, self._reported.get(domain, 0))
+        self._reported[domain] = len(reader.part_digests)
         output.broadcasts.append(report)
         self.note_state(report)
         if reader.is_complete and self._board.report(domain, report.point, report.content_digest):
@@ -201,7 +203,7 @@ class DomainAnswers:
         self._export.on_state_digests(report, output)
 
     def note_state(self, report: StateDigests) -> None:
-        """A domain, here or elsewhere, has given parts of its state."""
+        """Record the part digests that a local or remote domain has produced."""
         point = self._cell.state_point
         if point is None or point.point != report.point:
             return
@@ -213,10 +215,10 @@ class DomainAnswers:
             self._rest.on_snapshot_complete(domain, point.point, self._voter.now_ms)
 
     def _refuse_excess(self, part: StatePart) -> None:
-        """A state that is longer than the agreed one differs from it, and may never end.
+        """Reject a snapshot that is longer than the agreed one. It is certainly wrong, and it might never end.
 
         Raises:
-            StateOrderError: this part is beyond the agreed state.
+            StateOrderError: this part is beyond the end of the agreed snapshot.
         """
         vote = self._state_vote
         if vote is None or vote.point.point != part.point:
@@ -227,18 +229,18 @@ class DomainAnswers:
             raise StateOrderError(SNAPSHOT_TOO_LONG.format(number=part.index, point=part.point))
 
     def forget(self, domain: DomainId) -> None:
-        """A domain is gone: what it was giving is not wanted any more."""
+        """Drop the snapshot stream of a destroyed domain."""
         self._readers.pop(domain, None)
         self._late_parts.pop(domain, None)
 
     def cancel_state(self, point: int, output: CoreOutput) -> None:
-        """Nobody needs the state at `point` any more: let who streams it stop."""
+        """Cancel the snapshot at `point` on all local domains."""
         self._rest.end(point)
         for feed in self._feeds.values():
             self.cancel_state_of(feed, point, output)
 
     def cancel_state_of(self, feed: Feed, point: int, output: CoreOutput) -> None:
-        """One domain shall not give its state at `point`."""
+        """Cancel one domain's snapshot at `point`, whether it is pending or streaming."""
         if feed.cancel_state(point):
             self._readers.pop(feed.domain, None)
             left = self._late_parts.get(feed.domain, (0, 0))[1]
@@ -246,30 +248,32 @@ class DomainAnswers:
             output.frames.append((feed.domain, CancelState(point)))
 
     def take_completed_points(self) -> list[int]:
-        """Return the points for which every domain's digest is known since the last call."""
+        """Return the checkpoints whose last outstanding digest has arrived since the previous call."""
         points, self._completed_points = self._completed_points, []
         return points
 
     def state_reports(self, point: int) -> list[StateDigests]:
-        """Return what local domains said at the open point, for a peer that missed it.  Older ones are forgotten."""
-        self._given = {domain: reader for domain, reader in self._given.items() if reader.point == point}
-        return [_report_of(domain, reader, 0) for domain, reader in self._given.items() if self._told.get(domain)]
+        """Return the local digests for `point`, for a peer that missed them. Forget those of other positions."""
+        self._snapshots = {domain: reader for domain, reader in self._snapshots.items() if reader.point == point}
+        return [
+            _report_of(domain, reader, 0) for domain, reader in self._snapshots.items() if self._reported.get(domain)
+        ]
 
     def repeated_reports(self, point: int) -> list[StateDigests]:
-        """Return some of what local domains said at the open point, in turn: peers may have missed any of it.
+        """Return the next range of local digests for `point`, round robin, because peers may have missed any of them.
 
-        Not all of it every time: of a large state that would soon be more than everything else between servers.
+        Repeating all digests of a large state every time would soon dominate the traffic between servers.
         """
         repeated = []
         for report in self.state_reports(point):
             domain, count = DomainId(report.domain), len(report.part_digests)
             first = self._repeated.get(domain, 0) % count
             self._repeated[domain] = end = min(first + REPEATED_PARTS, count)
-            repeated.append(_report_of(domain, self._given[domain], first, end))
+            repeated.append(_report_of(domain, self._snapshots[domain], first, end))
         return repeated
 
     def pump(self, feed: Feed, buffer: UpdateBuffer, output: CoreOutput) -> None:
-        """Hand a domain what can be handed now."""
+        """Add to `output` the frames that can be sent to a domain now."""
         frames: list[ToWrapper] = []
         if not feed.executing:
             feed.working_since_ms = self._voter.now_ms
@@ -277,14 +281,14 @@ class DomainAnswers:
         for frame in frames:
             output.frames.append((feed.domain, frame))
             if isinstance(frame, TakeState):
-                self._readers[feed.domain] = self._given[feed.domain] = StateReader(frame.point)
-                self._told[feed.domain] = self._repeated[feed.domain] = 0
+                self._readers[feed.domain] = self._snapshots[feed.domain] = StateReader(frame.point)
+                self._reported[feed.domain] = self._repeated[feed.domain] = 0
                 output.frames.append((feed.domain, NextPart(STATE_CREDIT)))
 
     def flush_votes(self, output: CoreOutput) -> None:
-        """Put the votes since the last call into one message per domain."""
+        """Broadcast the votes since the last call, in one message per domain."""
         if not self._votes:
-            return  # most calls: several for every request
+            return  # the common case
         if not self._cell.mode.is_voting:
             self._votes.clear()
         for domain, (sequences, digests) in self._votes.items():

@@ -1,13 +1,14 @@
-"""Orders this server's oversized entries as fragments, one entry at a time and a few fragments at a time.  Pure.
+"""Proposes this server's oversized entries as fragments: one entry at a time, with a few fragments in flight.
 
-Agreement delivers the entries of one server once and in order, also across a change of the leader.  It may refuse one,
-though, and a restart of the cell drops what was collected.  The cell state ignores fragments behind such a gap; when
-none is in flight any more, sending continues from what the cell state holds.
+Agreement delivers the entries of one server exactly once and in order, even across a leader change. However, it may
+refuse a proposal, and a cell restart drops incomplete entries. The cell state ignores the fragments after such a gap.
+When no fragment is in flight any more, sending resumes at the offset that the cell state has reached.
 
-Entries of versions 1 and 2 overtake a fragmented entry, so that small requests and fault handling do not wait for an
-upload.  Later kinds keep their order among each other, except that large values come last within one output.
+The kinds of entry from protocol versions 1 and 2 overtake a fragmented entry, so that small requests and fault handling
+do not wait for an upload. Newer kinds keep their order among themselves, except that entries with large values come
+last within one output.
 
-Source: `docs/decisions/0031-front-door.md`.
+Source: docs/decisions.md, 0031.
 """
 
 from collections import deque
@@ -43,16 +44,16 @@ class FragmentSettings:
     """Sizes in bytes."""
 
     entry_bytes_max: int = ENTRY_BYTES_MAX
-    """A larger entry is ordered as fragments."""
+    """A larger entry is split into fragments."""
     request_bytes_max: int = UNFRAGMENTED_BYTES_MAX
     """A larger request may not fit into one entry."""
     fragment_bytes: int = 512 * 1024
     in_flight_max: int = 4
-    """Fragments that await their delivery: every other entry of this server waits behind them."""
+    """Fragments proposed but not yet delivered. Any other entry of this server has to wait behind that many."""
 
 
 def propose(entry: CellEntry, output: CoreOutput) -> None:
-    """Have an entry ordered that may hold a large value, which is then not copied."""
+    """Propose an entry that may contain a large value, without copying that value."""
     values = msgspec.structs.astuple(entry)
     if any(isinstance(value, bytes | memoryview) and len(value) > LARGE_BYTES for value in values):
         output.large_proposals.append(entry)
@@ -65,7 +66,7 @@ class _Queued(NamedTuple):
     """The encoded entry, in consecutive parts."""
     size: int
     timestamp_us: int
-    """Of a request; else 0."""
+    """The timestamp if the entry is a request; otherwise 0."""
     keeps_order: bool
 
     @classmethod
@@ -82,34 +83,34 @@ class _Queued(NamedTuple):
 
 
 class Fragmenter:
-    """The entries of one server that wait to be ordered as fragments."""
+    """The queue of this server's entries that are being proposed as fragments."""
 
     def __init__(self, server: int, life: int, settings: FragmentSettings, cell: CellState) -> None:
-        """Queue nothing yet; `life` is a number that no former process of `server` had."""
+        """`life` identifies this process run: a number that no earlier process of `server` has used."""
         self._server = server
         self._life = life
         self._settings = settings
         self._cell = cell
         self.is_paused = False
-        """Whether no further entry is begun: a copy of the cell state waits for a moment without incomplete ones."""
+        """While set, no new entry is started, so that the cell state can be copied without incomplete entries."""
         self.queue: deque[_Queued] = deque()
-        """Entries that wait for their last fragment to be delivered."""
+        """Entries whose last fragment has not been delivered yet."""
         self._number = 1
-        """Of the first entry in the queue."""
+        """The `Fragment.number` of the first entry in the queue."""
         self._offset = 0
-        """Of its next fragment."""
+        """The offset of that entry's next fragment."""
         self._in_flight = 0
         self._is_refused = False
 
     def route(self, proposals: list[bytes], large: Sequence[CellEntry] = ()) -> list[bytes]:
-        """Queue what cannot be proposed as it is; return what is to be proposed now."""
+        """Queue the entries that cannot be proposed directly, and return the entries and fragments to propose now."""
         if self._cell.version < FRAGMENTS_SINCE:
             return proposals + [encode_entry(entry) for entry in large]
         direct = []
         for payload in proposals:
             if len(payload) <= self._settings.entry_bytes_max and not (self.queue and self._has_to_wait(payload)):
                 direct.append(payload)
-            elif all(queued.parts != [payload] for queued in self.queue):  # else it is proposed again, too early
+            elif all(queued.parts != [payload] for queued in self.queue):  # else it is a retry of a queued entry
                 self.queue.append(_Queued.of(decode_entry(payload), [payload]))
         for entry in large:
             self.queue.append(_Queued.of(entry, encode_in_parts(entry)))
@@ -138,26 +139,26 @@ class Fragmenter:
         return entries
 
     def on_delivered(self, server: int, payload: bytes, *, is_complete: bool) -> None:
-        """A fragment that `server` ordered was applied to the cell state."""
+        """Account for a fragment of `server` that was applied to the cell state."""
         if server != self._server:
             return
         fragment = decode_entry(payload)
         assert isinstance(fragment, Fragment)
         if fragment.life != self._life:
-            return  # read again from the log of a former process
+            return  # a fragment of an earlier process, replayed from the log
         self._in_flight -= 1
         if is_complete:
-            assert not self._in_flight, "no fragment is sent behind the last one"
+            assert not self._in_flight, "fragments are in flight after the last one"
             self.queue.popleft()
             self._number += 1
 
     def on_refused(self) -> None:
-        """Agreement did not take a fragment; nothing more is sent before `retry`."""
+        """Agreement refused a fragment. Stop sending until `retry`."""
         self._in_flight -= 1
         self._is_refused = True
 
     def retry(self) -> None:
-        """Agreement may take entries again."""
+        """Resume sending after a refusal, once no fragment is in flight."""
         if not self._in_flight:
             self._is_refused = False
 

@@ -1,4 +1,4 @@
-"""What the manager's core wants done; the shell does it in the order of the fields."""
+"""The work that the core requests from its caller, which performs it in the order of the fields of `CoreOutput`."""
 
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -13,7 +13,7 @@ from replica_manager.protocol.requests import Outcome, ReplySink
 
 
 class ClientReply(NamedTuple):
-    """A decided request."""
+    """The outcome of a request, to be sent to the client through `sink`."""
 
     sink: ReplySink
     client: ClientId
@@ -23,7 +23,7 @@ class ClientReply(NamedTuple):
 
 
 class ClientOpening(NamedTuple):
-    """A client id that took effect, or None: not possible now."""
+    """The answer to a request for a client id. `client` is None if no id can be issued now."""
 
     sink: ReplySink
     token: int
@@ -31,33 +31,33 @@ class ClientOpening(NamedTuple):
 
 
 class PartWanted(NamedTuple):
-    """A part of a state that a local domain gave, to be read from this server's disk."""
+    """A request to read a part of a local domain's snapshot from this server's disk."""
 
     point: int
     domain: DomainId
     part_index: int
     receiver: int | None
-    """The server that asks; None: this one."""
+    """The server that requested the part; None for this server."""
 
 
 class FreshBoot(NamedTuple):
-    """A domain to be booted, a fresh one from a clean image."""
+    """A fresh domain to boot from a clean image."""
 
     domain: DomainId
     image: str
-    """Which; empty: the one that the configuration names, for none is settled yet."""
+    """Empty if no image is settled for this server yet; the configured image is then used."""
 
 
 class ExportFailed(NamedTuple):
-    """The state that is exported here does not come."""
+    """The export on this server has failed."""
 
     reason: str
     is_displaced: bool = False
-    """Whether another transfer of the state came first: a later attempt may succeed."""
+    """Whether another snapshot transfer took precedence. A later attempt may then succeed."""
 
 
 class NamedEvent(NamedTuple):
-    """Something that an operator may ask about later."""
+    """An entry for the event log."""
 
     kind: str
     data: dict[str, Any]
@@ -65,47 +65,47 @@ class NamedEvent(NamedTuple):
 
 @dataclass(slots=True)
 class CoreOutput:
-    """Everything since the last `take_output`."""
+    """The work that has accumulated since the last `take_output`."""
 
     proposals: list[bytes] = field(default_factory=list)
-    """Entries to be ordered."""
+    """Encoded entries to propose to agreement."""
     broadcasts: list[ManagerMessage] = field(default_factory=list)
-    """To every live server but this one."""
+    """Messages for every other live server."""
     sends: list[tuple[int, ManagerMessage]] = field(default_factory=list)
-    """To one server."""
+    """Messages for one server each."""
     frames: list[tuple[DomainId, ToWrapper]] = field(default_factory=list)
-    """To a local domain."""
+    """Frames for local domains."""
     power: list[tuple[DomainId, PowerAction]] = field(default_factory=list)
-    """To the hypervisor; each is answered by `on_power_done`."""
+    """Actions for the hypervisor. The caller reports each completion with `on_power_done`."""
     openings: list[ClientOpening] = field(default_factory=list)
     replies: list[ClientReply] = field(default_factory=list)
     events: list[NamedEvent] = field(default_factory=list)
     points: list[StateCompared | StateRefused] = field(default_factory=list)
-    """Checkpoints that ended, or were refused."""
+    """Checkpoints that have finished, and requests for a snapshot that were refused."""
     parts: list[tuple[DomainId, StatePart]] = field(default_factory=list)
-    """State parts of local domains, to be kept on this server's disk until their point ends."""
+    """Snapshot parts from local domains. They stay on this server's disk until their position is in `points_ended`."""
     parts_wanted: list[PartWanted] = field(default_factory=list)
-    """Parts to be read from there; each is answered by `on_part`, or by a `Part` to the server that asks."""
+    """Stored parts to read. Each is passed to `on_part`, or sent as a `Part` to the server that requested it."""
     export: list[ToWrapper | ExportFailed] = field(default_factory=list)
-    """Of the state that is exported here: the file is told what a fresh domain would be; `on_export_frame` answers."""
+    """Frames for the export file, the same that a fresh domain would receive. The file answers by `on_export_frame`."""
     points_ended: list[int] = field(default_factory=list)
-    """Points whose parts nobody needs any more."""
+    """Snapshot positions whose stored parts can be deleted."""
     boots: list[FreshBoot] = field(default_factory=list)
     boots_from_disk: list[DomainId] = field(default_factory=list)
-    """Domains to be booted from their own disks, after a restart of the cell."""
+    """Domains to boot from their own disks after a cell restart."""
     joins_with: tuple[DomainId, ...] | None = None
-    """The domains, the active one first, with which this server is ready to join the cell."""
+    """Set when this server is ready to join the cell: its domains, the active one first."""
     resolved: list[RequestResolved] = field(default_factory=list)
-    """Operators' decisions that took effect, or did not."""
+    """Results of commands to skip or retry a request, including refusals."""
     has_new_standing: bool = False
-    """This server has become something else to the cell: `ManagerCore.standing`."""
+    """Whether the member state (`ManagerCore.standing`) has changed."""
     must_rejoin: bool = False
-    """The cell went on without this server: it has to come back without its memory."""
+    """Whether the cell has continued without this server, which must rejoin without its persistent state."""
     departures: list[int] = field(default_factory=list)
-    """Live servers that are to leave, since they keep up no more."""
+    """Live servers to evict because they lag too far behind."""
     is_leaving: bool = False
-    """No domain of this server can vote any more: have it leave the cell."""
+    """Whether this server must leave the cell because none of its domains can vote any more."""
     must_restart: bool = False
-    """Too few domains are left: this server has to start again with its log, as all others do."""
+    """Whether this server must restart from its log, together with all others, because too few domains are left."""
     large_proposals: list[CellEntry] = field(default_factory=list)
-    """Entries with a large value, not encoded; `take_output` turns them into `proposals`."""
+    """Entries with a large value, not yet encoded. `take_output` turns them into `proposals`."""

@@ -1,4 +1,4 @@
-"""Bounds and times of the replica manager's core."""
+"""Limits and timeouts of the core."""
 
 from dataclasses import dataclass, field
 
@@ -16,7 +16,7 @@ from replica_manager.protocol.version import NEWEST_VERSION
 
 @dataclass(frozen=True, slots=True)
 class CoreSettings:
-    """Bounds and times of one manager; equal on all servers but for `server`."""
+    """Limits and timeouts of one replica manager. Apart from `server`, they are normally equal on all servers."""
 
     server: int
     mode: Mode
@@ -27,7 +27,7 @@ class CoreSettings:
     buffer_bytes_max: int
     progress_ms: int
     sync_ms: int
-    """How often domains make their state durable."""
+    """Interval at which domains sync their state to disk."""
     stall_start_ms: int
     feed: FeedSettings
     faults: FaultSettings
@@ -38,14 +38,16 @@ class CoreSettings:
     """See `CellState`."""
     lag: LagSettings = field(default_factory=LagSettings)
     witness_count: int = 0
-    """Witnesses of a whole cell."""
+    """Number of witnesses when no member is missing."""
     newest_version: int = NEWEST_VERSION
-    """The newest version that this server may speak."""
+    """The highest protocol version that this server may use."""
     waiting_bytes_max: int = 128 * 1024 * 1024
-    """Bytes of requests that clients of this server wait for: their number alone allows gigabytes of large ones."""
+    """Total size of the requests that this server's clients wait for. A limit on their count alone would allow
+    gigabytes.
+    """
     resolves_held: bool = False
-    """Whether held requests are skipped, or tried again, without an operator."""
+    """Whether the servers skip or retry held (quarantined) requests without an operator."""
     fragments: FragmentSettings = field(default_factory=FragmentSettings)
     spool_bytes_max: int = 1024 * 1024 * 1024
-    """Bytes of requests that do not fit into one entry, and wait on the disk."""
+    """Total size of the requests that are too large for one entry and wait on disk."""
     disputes: DisputeSettings = field(default_factory=DisputeSettings)

@@ -1,6 +1,6 @@
-"""Requests on their way through agreement, and the connections that wait for them.
+"""Tracks the requests that this server has proposed, and the connections that wait for their outcomes.
 
-Source: design "Client table"; SPARE §4.3.1.
+Source: SPARE §4.3.1; docs/protocol.md, L7: the client table.
 """
 
 from collections import OrderedDict, deque
@@ -17,18 +17,19 @@ from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 NUMBER_MAX = 2**63 - 1
 SKIPPED_KEPT = 1_000
-"""Skipped requests that a late repetition is still told of; each was an operator's decision."""
+"""How many skipped requests are remembered, so that a client that repeats one learns that it was skipped."""
 
 ENTRIES_BEHIND_MAX = 1 << 24
-"""No server that serves is so far behind the order: agreement keeps 64 MiB of it for who lags, which are fewer entries.
-"""
+"""An upper bound on how far a serving server lags. Agreement keeps 64 MiB of log for it, which is fewer entries."""
 
 
 class Admission:
-    """Who waits for what on this server."""
+    """The connections on this server that wait for a reply or a client id."""
 
     def __init__(self, cell: CellState, entries_max: int, request_bytes_max: int) -> None:
-        """Wait for nothing yet."""
+        """`entries_max` limits how many clients' outcomes are remembered. A larger request than `request_bytes_max` is
+        refused.
+        """
         self._cell = cell
         self.replies = ReplyCache(entries_max)
         self._request_bytes_max = request_bytes_max
@@ -36,35 +37,37 @@ class Admission:
         self._opening: dict[int, tuple[ReplySink, int]] = {}
         self._next_token = 1
         self.replies_from = 0
-        """Numbers below were decided before this server joined the cell: their replies are at others."""
+        """Requests below this sequence number were decided before this server joined. Other servers have their
+        replies.
+        """
         self._skipped: deque[int] = deque(maxlen=SKIPPED_KEPT)
         self._failures: OrderedDict[ClientId, tuple[int, Outcome]] = OrderedDict()
-        """Per client the newest request that ended without a reply: its sequence number and outcome."""
+        """Per client: the sequence number and outcome of its last request that ended without a reply."""
         self._failures_max = entries_max
         self.waiting_bytes = 0
-        """Bytes of the requests that are not decided yet, without the large ones."""
+        """Total size of the undecided requests, excluding large ones."""
         self.large_bytes = 0
-        """Bytes of the large ones, which wait on the disk."""
+        """Total size of the undecided large requests, which wait on disk."""
         self.small_bytes_max = request_bytes_max
-        """A request above this size is a large one; the gate sets it."""
+        """A request above this size counts as large. `Components` sets it."""
         self.answered = 0
 
     @property
     def waiting_count(self) -> int:
-        """Requests and openings not decided yet."""
+        """The number of undecided requests, including requests for a client id."""
         return len(self._waiting) + len(self._opening)
 
-    # -- in ----------------------------------------------------------------------------------------------------
+    # -- from clients ------------------------------------------------------------------------------------------
 
     def open(self, sink: ReplySink, token: int, random: bytes) -> bytes:
-        """Return the entry that issues a client id."""
+        """Register a request for a client id, and return the entry to propose."""
         own_token = self._next_token
         self._next_token += 1
         self._opening[own_token] = (sink, token)
         return encode_entry(OpenClient(random, own_token))
 
     def judge(self, submission: Submission) -> Outcome:
-        """Return `ANSWERED` if the submission may be ordered, else why not."""
+        """Return `ANSWERED` if the submission may be proposed; otherwise the outcome with which to refuse it."""
         if len(submission.payload) > self._request_bytes_max:
             return Outcome.TOO_LARGE
         if len(submission.client) != CLIENT_ID_BYTES:
@@ -73,21 +76,22 @@ class Admission:
             return Outcome.SUPERSEDED
         waiting = self._waiting.get(submission.client)
         if waiting is not None and submission.number <= waiting.number:
-            # A later number is under way, or another payload under this one: the order would refuse it too.
+            # A later request, or another payload with this number, is in progress. The cell would refuse it too.
             return Outcome.SUPERSEDED
         if submission.client not in self._cell.clients and not self._may_be_new(submission.client):
-            # The order would refuse it too, but with its whole payload in every server's log.
+            # The cell would refuse it too, but only after writing its whole payload to every server's log.
             return Outcome.UNKNOWN_CLIENT
         return Outcome.ANSWERED
 
     def _may_be_new(self, client: ClientId) -> bool:
-        """Whether another server may have issued the id by an entry that was not read here yet."""
+        """Whether another server may have issued this id with an entry that has not been delivered here yet."""
         return 0 < issued_at(client) - self._cell.sequence <= ENTRIES_BEHIND_MAX
 
     def maybe_join(self, sink: ReplySink, submission: Submission) -> bool:
-        """Have the reply of the very same request, if it is under way here, go to `sink` instead; nothing is ordered.
+        """If an identical request is in progress here, redirect its reply to `sink` and return True.
 
-        Even if the cell is full: the first one may be executed, so the second must not be told that it was not.
+        This applies even at the intake limits. The first attempt may still be executed, so the second one must not be
+        refused as "not executed".
         """
         waiting = self._waiting.get(submission.client)
         if waiting is None or waiting.number != submission.number or not is_equal(waiting.payload, submission.payload):
@@ -96,14 +100,14 @@ class Admission:
         return True
 
     def admit(self, output: CoreOutput, sink: ReplySink, submission: Submission, now_us: int, random: bytes) -> bytes:
-        """Return the entry that orders the submission; the reply will go to `sink`."""
+        """Register the submission, and return the entry to propose. The reply will go to `sink`."""
         self.wait(output, sink, submission)
         return encode_entry(Request(submission.client, submission.number, now_us, random, submission.payload))
 
     def wait(self, output: CoreOutput, sink: ReplySink, submission: Submission) -> None:
-        """Have the reply to a submission go to `sink`.
+        """Register `sink` for the reply to a submission.
 
-        One request is open per client: whoever waits for an earlier number of it hears that a later one came.
+        A client has at most one request in progress. A connection that waits for an earlier one receives `SUPERSEDED`.
         """
         former = self._waiting.get(submission.client)
         if former is not None:
@@ -118,20 +122,20 @@ class Admission:
             self.waiting_bytes += sign * size
 
     def awaited_payload(self, client: ClientId, number: int) -> bytes | None:
-        """Return the request if a connection here waits for its reply."""
+        """Return the payload of this request if a connection here still waits for its reply."""
         waiting = self._waiting.get(client)
         return waiting.payload if waiting is not None and waiting.number == number else None
 
     def refuse(self, output: CoreOutput, sink: ReplySink, submission: Submission, outcome: Outcome) -> None:
-        """Answer a submission that is not ordered."""
+        """Answer a submission without proposing it."""
         output.replies.append(ClientReply(sink, submission.client, submission.number, outcome, b""))
 
     def refuse_opening(self, output: CoreOutput, sink: ReplySink, token: int) -> None:
-        """Answer an opening that is not ordered."""
+        """Refuse a request for a client id."""
         output.openings.append(ClientOpening(sink, token, None))
 
     def withdraw(self, output: CoreOutput, payload: bytes) -> bool:
-        """Agreement did not take the entry: answer the client; return False if it is no client's entry."""
+        """Tell the client that agreement refused its entry. Return False if the entry is not a client's."""
         match decode_entry(payload):
             case Request(client=client, number=number):
                 self.on_decided(output, ClientId(client), number, Outcome.UNAVAILABLE)
@@ -142,21 +146,21 @@ class Admission:
                 return False
         return True
 
-    # -- out ---------------------------------------------------------------------------------------------------
+    # -- to clients --------------------------------------------------------------------------------------------
 
     def on_issued(self, output: CoreOutput, client: ClientId, token: int) -> None:
-        """An opening of this server was delivered."""
+        """Send a new client id to the connection that requested it from this server."""
         opening = self._opening.pop(token, None)
         if opening is not None:
             output.openings.append(ClientOpening(opening[0], opening[1], client))
 
     def on_stable(self, output: CoreOutput, record: RequestRecord, reply: bytes) -> None:
-        """A request is stable and its reply is here; whichever server it came in at, it may have come in here too."""
+        """Cache a stable reply and send it to a waiting client, even if another server proposed the request."""
         self.replies.keep(record.client, record.sequence, reply)
         self._answer(output, record, Outcome.ANSWERED, reply)
 
     def on_failed(self, output: CoreOutput, record: RequestRecord, outcome: Outcome) -> None:
-        """A request ended as `VOID` or `DISPUTED`, which a later repetition is told too."""
+        """Report that a request ended as `VOID` or `DISPUTED`, and remember this in case the client repeats it."""
         former = self._failures.get(record.client)
         if former is None or former[0] <= record.sequence:
             self._failures[record.client] = (record.sequence, outcome)
@@ -171,14 +175,14 @@ class Admission:
             self.on_decided(output, record.client, record.number, outcome, reply)
 
     def on_skipped(self, output: CoreOutput, record: RequestRecord) -> None:
-        """An operator skipped a request: it was surely not executed, which a later repetition is told too."""
+        """Report that a request was skipped and so has no effect, and remember this in case the client repeats it."""
         self._skipped.append(record.sequence)
         self.on_decided(output, record.client, record.number, Outcome.SKIPPED)
 
     def on_decided(
         self, output: CoreOutput, client: ClientId, number: int, outcome: Outcome, reply: bytes = b""
     ) -> None:
-        """Answer whoever waits for this request here."""
+        """Send the outcome to the connection that waits for this request here, if there is one."""
         waiting = self._waiting.get(client)
         if waiting is not None and waiting.number == number:
             del self._waiting[client]
@@ -189,9 +193,10 @@ class Admission:
     def on_repeated(
         self, output: CoreOutput, effect: RequestRepeated, first: RequestRecord | None, *, has_others: bool
     ) -> None:
-        """A repetition of this server was delivered: answer it now, or when the first one becomes stable.
+        """Answer a duplicate that this server proposed: now, or when the original request becomes stable.
 
-        A server that joined the cell after the first one has no reply to it, but others have (`has_others`).
+        A server that joined after the original request does not have its reply. If there are other servers
+        (`has_others`), it answers `UNAVAILABLE`, so that the client tries one of them.
         """
         if effect.first_sequence in self._skipped or effect.first_sequence in self._cell.revival.skipped:
             self.on_decided(output, effect.client, effect.number, Outcome.SKIPPED)
@@ -207,7 +212,7 @@ class Admission:
             self.on_decided(output, effect.client, effect.number, Outcome.ANSWERED, reply)
         elif first is None or first.is_complete or first.is_settled:
             is_elsewhere = has_others and effect.first_sequence < self.replies_from
-            # Under best-effort determinism an ordered request may have been void.
+            # Under best-effort determinism, a request in the log may have had no effect.
             forgotten = Outcome.UNDECIDED if self._cell.mode.is_best_effort else Outcome.REPLY_LOST
             outcome = Outcome.UNAVAILABLE if is_elsewhere else forgotten
             self.on_decided(output, effect.client, effect.number, outcome)

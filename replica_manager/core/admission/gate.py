@@ -1,6 +1,7 @@
-"""Whether this server takes requests now: everything that waits has a bound, and at the bound clients are told.
+"""Back pressure: decides whether this server accepts requests now.
 
-Source: design "Operator's view" ("the request was surely not executed"), "Fault model and promises", 3.
+Every queue has a limit. When one is reached, new requests are refused as `UNAVAILABLE`, which tells the client that the
+request was definitely not executed.
 """
 
 from dataclasses import dataclass
@@ -15,22 +16,22 @@ from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 @dataclass(frozen=True, slots=True)
 class GateSettings:
-    """Bounds of what may wait."""
+    """The limits at which new requests are refused."""
 
     open_requests_max: int
-    """Delivered and not stable."""
+    """Entries that are delivered but not yet stable."""
     waiting_bytes_max: int
-    """Bytes of requests that clients of this server wait for."""
+    """Total size of the requests that this server's clients wait for."""
     kept_requests_max: int
-    """Answered requests that are kept because a live server is behind, with those that will be: all under way."""
+    """Answered requests that are retained for a lagging server, plus those in progress, which will be retained too."""
     kept_bytes_max: int
     buffer_entries_max: int
-    """Updates that a local domain has not been handed."""
+    """Updates that some local domain has not received yet."""
     buffer_bytes_max: int
 
 
 class IntakeGate:
-    """Between the listeners and the agreement stage."""
+    """Sits between the listeners and agreement, and enforces `GateSettings`."""
 
     def __init__(
         self,
@@ -40,7 +41,7 @@ class IntakeGate:
         buffer: UpdateBuffer,
         large: LargeRequests | None = None,
     ) -> None:
-        """Let requests in while the bounds hold; `large` takes those that do not fit into one entry."""
+        """`large` queues the requests that do not fit into one entry."""
         self._large = large
         self._settings = settings
         self._admission = admission
@@ -49,14 +50,14 @@ class IntakeGate:
         self._deferred: list[bytes] = []
 
     def open_client(self, sink: ReplySink, token: int, random: bytes, output: CoreOutput) -> None:
-        """Order a new client id; `random` are 16 random bytes."""
+        """Propose a new client id, or refuse at a limit. `random` is 16 random bytes."""
         if self.is_full:
             self._admission.refuse_opening(output, sink, token)
         else:
             output.proposals.append(self._admission.open(sink, token, random))
 
     def submit(self, sink: ReplySink, submission: Submission, now_us: int, random: bytes, output: CoreOutput) -> None:
-        """Order a request; `now_us` is the wall clock, `random` 16 random bytes."""
+        """Propose or refuse a request. `now_us` is the wall-clock time, and `random` is 16 random bytes."""
         if self._admission.maybe_join(sink, submission):
             return
         if self._large is not None and len(submission.payload) > self._admission.small_bytes_max:
@@ -71,16 +72,16 @@ class IntakeGate:
         output.proposals.append(self._admission.admit(output, sink, submission, now_us, random))
 
     def on_refused(self, payload: bytes, output: CoreOutput) -> None:
-        """Agreement's queue was full: the entry was surely not ordered.
+        """Handle an entry that agreement refused because its queue was full. The entry was definitely not ordered.
 
-        The manager's own entries are tried again, and before them no request of a client is taken: otherwise an
-        overload would keep out the very entries that end it.
+        A client's entry fails. The manager's own entries are retried, and no client request is accepted until then.
+        Otherwise an overload could keep out the very entries that would end it.
         """
         if not self._admission.withdraw(output, payload):
             self._deferred.append(payload)
 
     def retry(self, output: CoreOutput) -> None:
-        """Try again what agreement refused, and order the next large request when its turn has come."""
+        """Propose the refused entries again, and the next large request if its turn has come."""
         if self._deferred:
             output.proposals.extend(self._deferred)
             self._deferred.clear()
@@ -89,7 +90,7 @@ class IntakeGate:
 
     @property
     def is_full(self) -> bool:
-        """Whether a bound is reached."""
+        """Whether any limit is reached."""
         settings, buffer = self._settings, self._buffer
         open_count = self._requests.last - buffer.prefix
         waiting_count = self._admission.waiting_count

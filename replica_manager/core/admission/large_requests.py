@@ -1,7 +1,7 @@
-"""Requests that do not fit into one entry: they wait on the disk, and are ordered one after another.  Pure.
+"""Queues the requests that do not fit into one entry. They wait on disk and are proposed one at a time.
 
-The next one is ordered when the former one is answered.  That bounds what large requests cost the order, the domains
-and the other servers, and small requests pass between them.
+The next one is proposed when the previous one has been answered. This limits the load that large requests put on
+agreement, the domains and the other servers, and lets small requests pass between them.
 """
 
 from collections import OrderedDict
@@ -25,20 +25,20 @@ class _Turn(NamedTuple):
 
 
 class LargeRequests:
-    """The queue of one server."""
+    """This server's queue of large requests."""
 
     def __init__(self, cell: CellState, admission: Admission, fragmenting: Fragmenter, bytes_max: int) -> None:
-        """Let requests of `bytes_max` bytes in all wait."""
+        """`bytes_max` limits the total size of the waiting requests."""
         self._cell = cell
         self._admission = admission
         self._fragmenting = fragmenting
         self._bytes_max = bytes_max
         self.turns: OrderedDict[ClientId, _Turn] = OrderedDict()
-        """Requests that wait for their turn."""
+        """The requests that have not been proposed yet, oldest first."""
         self._ordered: tuple[ClientId, int] | None = None
 
     def submit(self, sink: ReplySink, submission: Submission, now_us: int, random: bytes, output: CoreOutput) -> None:
-        """Queue a request, or refuse it; `now_us` is the wall clock, `random` 16 random bytes."""
+        """Queue or refuse a request. `now_us` is the wall-clock time, and `random` is 16 random bytes."""
         outcome = self._admission.judge(submission)
         if outcome is Outcome.ANSWERED:
             outcome = self._judge_size(len(submission.payload), output)
@@ -55,19 +55,19 @@ class LargeRequests:
             output.events.append(NamedEvent("limit_reached", {"limit": "request_bytes_max", "detail": detail}))
             return Outcome.TOO_LARGE
         if self._admission.large_bytes + size > self._bytes_max:
-            detail = f"{self._admission.large_bytes} bytes of large requests wait already"
+            detail = f"{self._admission.large_bytes} bytes of large requests are already waiting"
             output.events.append(NamedEvent("limit_reached", {"limit": "spool_bytes_max", "detail": detail}))
             return Outcome.UNAVAILABLE
         return Outcome.ANSWERED
 
     def maybe_order(self, output: CoreOutput) -> None:
-        """Order the oldest request, unless another one is in progress."""
+        """Propose the oldest request, unless another large request or fragmented entry is in progress."""
         is_open = self._ordered is not None and self._admission.awaited_payload(*self._ordered) is not None
         if is_open or self._fragmenting.queue:
             return
         while self.turns:
             client, turn = self.turns.popitem(last=False)
-            # None: its client has sent a later one, or another server has ordered a repetition of it.
+            # None if the client has sent a later request, or a duplicate through another server was answered.
             payload = self._admission.awaited_payload(client, turn.number)
             if payload is not None:
                 self._ordered = (client, turn.number)

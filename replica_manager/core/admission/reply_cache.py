@@ -1,6 +1,6 @@
-"""The local half of the client table: who waits for which reply, and the last stable reply of every client.
+"""The local half of the client table: the last stable reply of each client, kept to answer duplicates.
 
-Source: design "Client table".
+Source: docs/protocol.md, L7: the client table.
 """
 
 from collections import OrderedDict
@@ -11,11 +11,11 @@ from replica_manager.protocol.large_values import is_view
 from replica_manager.protocol.requests import ReplySink
 
 REPLY_BYTES_MAX = 64 * 1024 * 1024
-"""Bytes of all kept replies; a repetition of an older request is answered `REPLY_LOST`."""
+"""Total size of the cached replies. A client that repeats a request whose reply was evicted receives `REPLY_LOST`."""
 SPOOLED_BYTES_MAX = 1024 * 1024 * 1024
-"""The same for large replies, which are in files.  Apart, or one download would push out every other reply."""
+"""The same limit for large replies, which are in files. It is separate so that one download cannot evict all others."""
 SPOOLED_ENTRIES_MAX = 32
-"""Each holds a file descriptor."""
+"""Number of cached large replies. Each one holds a file descriptor."""
 
 
 class Waiting(NamedTuple):
@@ -24,14 +24,13 @@ class Waiting(NamedTuple):
     sink: ReplySink
     number: int
     payload: bytes
-    """A reply to another payload under this number is not for this connection."""
+    """Identifies the request: the reply to a different payload with the same number must not go to this connection."""
 
 
 class ReplyCache:
-    """Last stable reply per client, least recently answered first out."""
+    """The last stable reply of each client. The oldest reply is evicted first."""
 
     def __init__(self, entries_max: int, bytes_max: int = REPLY_BYTES_MAX) -> None:
-        """Make an empty cache with these bounds."""
         self._entries_max = entries_max
         self._bytes_max = bytes_max
         self._replies: OrderedDict[ClientId, tuple[int, bytes]] = OrderedDict()
@@ -39,11 +38,11 @@ class ReplyCache:
         self._spooled: ReplyCache | None = None
 
     def __len__(self) -> int:
-        """Return the number of kept replies."""
+        """Return the number of cached replies, excluding large ones."""
         return len(self._replies)
 
     def keep(self, client: ClientId, sequence: int, reply: bytes) -> None:
-        """Keep the stable reply of `sequence`, unless a newer one of this client is there."""
+        """Cache the stable reply of `sequence`, unless a newer reply for this client is cached."""
         if not is_view(reply):
             self._keep(client, sequence, reply)
             return
@@ -65,7 +64,7 @@ class ReplyCache:
             self.byte_count -= len(dropped)
 
     def find(self, client: ClientId, sequence: int) -> bytes | None:
-        """Return the reply that was stable for `sequence`, if it is kept."""
+        """Return the stable reply of `sequence`, if it is still cached."""
         kept = self._replies.get(client)
         if kept is not None and kept[0] == sequence:
             return kept[1]

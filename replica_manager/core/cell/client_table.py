@@ -1,9 +1,12 @@
-"""The agreed half of the client table: who sent what last.
+"""The replicated half of the client table: each client's last request, kept to execute a request at most once.
 
-The other half, the stable replies, is local to each server (`intake.reply_cache`).
+The other half, the stable replies, is local to each server (`admission.reply_cache`).
 
-Source: design "Client table"; `L7` of its list of traps: a table without the payload's digest lets one client read
-another one's reply, one without eviction rules executes a request twice.
+A row includes the digest of the payload. Without it, a different request with the same id and number would receive the
+first one's reply. Only the cell issues ids, and an evicted id is refused for ever. If it were accepted as a new client,
+a repeated request would be executed twice.
+
+Source: docs/protocol.md, L7: the client table.
 """
 
 import struct
@@ -18,16 +21,16 @@ from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 PAYLOAD_DIGEST_BYTES = 16
 
 _LAST_REQUEST = struct.Struct(f">QQ{PAYLOAD_DIGEST_BYTES}s")
-"""A client's last request: its number, 0 for none yet; its position, or that of the `OpenClient` entry; its digest.
+"""A client's last request: its number (0 if none), its position (or that of `OpenClient`), and its payload's digest.
 
-Packed: a table of 50,000 is never small, and objects would be twice as large, and as many for the garbage collector.
+Rows are packed because the table may hold 50,000 clients. Objects would double its size and slow garbage collection.
 """
 _NO_DIGEST = bytes(PAYLOAD_DIGEST_BYTES)
 ROW_BYTES = CLIENT_ID_BYTES + _LAST_REQUEST.size
 
 
 class Verdict(NamedTuple):
-    """What to do with a request: exactly one field is set."""
+    """How to treat a request. Exactly one field is set."""
 
     is_new: bool = False
     repeats_sequence: int = 0
@@ -41,10 +44,10 @@ _SUPERSEDED = Verdict(is_superseded=True)
 
 
 class ClientTable:
-    """Client ids in the order of their last use, at most `entries_max` of them."""
+    """Up to `entries_max` client ids, in the order of their last use."""
 
     def __init__(self, entries_max: int) -> None:
-        """Make an empty table; the bound must be equal on all servers."""
+        """`entries_max` must be equal on all servers, because eviction is part of the replicated state."""
         self.entries_max = entries_max
         self._clients: OrderedDict[ClientId, bytes] = OrderedDict()
 
@@ -57,13 +60,13 @@ class ClientTable:
         return client in self._clients
 
     def open(self, client: ClientId, sequence: int) -> None:
-        """Remember a new client; evicts the least recently used one above the bound."""
+        """Add a new client. If the table is then over its limit, evict the least recently used one."""
         self._clients[client] = _LAST_REQUEST.pack(0, sequence, _NO_DIGEST)
         if len(self._clients) > self.entries_max:
             self._clients.popitem(last=False)
 
     def judge(self, client: ClientId, number: int, payload: bytes, sequence: int) -> Verdict:
-        """Decide about a request at `sequence`, and record it if it is new."""
+        """Classify the request at `sequence`, and record it if it is new."""
         last = self._clients.get(client)
         if last is None:
             return _UNKNOWN
@@ -83,12 +86,12 @@ class ClientTable:
         return [client + last for client, last in islice(reversed(self._clients.items()), count)]
 
     def rows(self) -> Iterator[bytes]:
-        """Yield all rows, least recently used first: the client's id, then its last request."""
+        """Yield all rows, least recently used first. A row is the client id followed by its last request."""
         for client, last in self._clients.items():
             yield client + last
 
     def encode(self) -> bytes:
-        """Return all rows in one piece, without an object per row beside it."""
+        """Return all rows concatenated, without allocating an object per row."""
         data = bytearray()
         for client, last in self._clients.items():
             data += client
@@ -96,6 +99,6 @@ class ClientTable:
         return bytes(data)
 
     def load(self, data: bytes) -> None:
-        """Replace the content by what `encode` gave."""
+        """Replace the content with the result of `encode`."""
         rows = (data[start : start + ROW_BYTES] for start in range(0, len(data), ROW_BYTES))
         self._clients = OrderedDict((ClientId(row[:CLIENT_ID_BYTES]), row[CLIENT_ID_BYTES:]) for row in rows)

@@ -1,12 +1,14 @@
-"""How many copies of the service's state must exist before another copy may be deleted.  Pure.
+"""How many copies of the service's state must exist before another copy may be deleted.
 
-An active or passive domain of a live server counts as a copy.  It got its role only after its first sync, and its
-server never cuts the agreement log above what it has synced since, so its disk and that log give the current state.
+An active or passive domain of a live server counts as a copy. It received its role only after its first sync, and its
+server never truncates the agreed log above what the domain has synced since. Its disk and that log therefore yield the
+current state.
 
-`T` correct copies are needed to answer and to fill a fresh domain, and `f'` of all copies may be faulty without anyone
-knowing.  Hence `T + f'`.  A domain that is proven faulty and not yet replaced has used up one of the `f'` faults.
+The cell needs `T` correct copies to answer clients and to provide the state for a fresh domain. Up to `f'` copies may
+be faulty without having been detected, so `T + f'` are required. A domain that is proven faulty and not yet replaced
+has used up one of the `f'` faults, and lowers that number by one.
 
-Source: `docs/decisions/0030-keeping-state.md`.
+Source: docs/decisions.md, 0030.
 """
 
 from replica_manager.core.cell.state import CellState
@@ -26,7 +28,7 @@ def copies_needed(cell: CellState) -> int:
 
 
 def has_enough_copies(cell: CellState) -> bool:
-    """Whether the cell needs no other copy.  During a restart it is not known yet which disks boot."""
+    """Whether the cell can do without any further copy. False during a restart, when disks may still fail to boot."""
     return cell.restarting is None and len(copies(cell)) >= copies_needed(cell)
 
 
@@ -36,12 +38,12 @@ def has_enough_without(cell: CellState, server: int) -> bool:
 
 
 def threshold_after_departure(cell: CellState) -> int:
-    """Return what `T` becomes when one more server leaves without being fenced."""
+    """Return the value of `T` after one more server has left without being fenced."""
     return cell.mode.threshold(max(0, cell.f_prime - 1), has_unfenced_departure=True)
 
 
 def _proven_faulty(cell: CellState, server: int) -> int:
-    """Count the vacant places of a server that a conviction has left: those of its most recently retired domains."""
+    """Count a server's vacant places whose last occupants, its most recently retired domains, were proven faulty."""
     vacant = len(cell.mode.first_roles) - sum(record.server == server for record in copies(cell))
     retired = [record for record in cell.domains_of(server) if record.role is Role.RETIRED]
     newest = sorted(retired, key=lambda record: -record.since)[: max(0, vacant)]

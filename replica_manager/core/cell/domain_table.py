@@ -1,8 +1,6 @@
-"""All domains of the cell and what their roles become.
+"""The table of all domains in the cell, with their roles.
 
-Whether an entry may change a role is decided in `cell_state`, which knows thresholds and rounds.
-
-Source: design "The replicated cell state", "Back to normal", "Repair".
+The table only records role changes. `transitions` decides whether an entry may cause one.
 """
 
 from collections.abc import Container, Iterable, Iterator, Sequence
@@ -20,17 +18,16 @@ from replica_manager.protocol.reasons import (
 from replica_manager.protocol.roles import DomainRecord, Role
 
 RETIRED_KEPT = 6
-"""Retired domains per server that an operator can still ask for; their names are never used again in any case."""
+"""Retired domains per server that remain visible to operators. The names of forgotten ones are never reused either."""
 
 
 class DomainRecords(dict[DomainId, DomainRecord]):
-    """Domains by name, and selections of them, which every tick asks for many times and few entries change.
+    """Domains by name, with cached selections. Each tick reads the selections many times, and few entries change them.
 
-    Records are put in and taken out by item alone: other ways of changing a dictionary would leave old selections.
+    Change it only by item assignment and `del`. Other dictionary methods would leave the cache stale.
     """
 
     def __init__(self, records: Iterable[DomainRecord] = ()) -> None:
-        """Hold these."""
         super().__init__((record.domain, record) for record in records)
         self._by_role: dict[str, tuple[DomainRecord, ...]] = {}
         self._by_server: dict[int, tuple[DomainRecord, ...]] = {}
@@ -48,8 +45,8 @@ class DomainRecords(dict[DomainId, DomainRecord]):
         self._by_server.clear()
 
     def in_role(self, role: Role) -> tuple[DomainRecord, ...]:
-        """Return the domains in `role`, by name."""
-        # By its name: hashing a member of an enumeration is a call of Python.
+        """Return the domains in `role`, sorted by name."""
+        # Keyed by name, because hashing an enum member calls Python code.
         found = self._by_role.get(role._name_)
         if found is None:
             found = tuple(record for _, record in sorted(self.items()) if record.role is role)
@@ -57,7 +54,7 @@ class DomainRecords(dict[DomainId, DomainRecord]):
         return found
 
     def of_server(self, server: int) -> tuple[DomainRecord, ...]:
-        """Return the domains of a server, by generation."""
+        """Return the domains of a server, sorted by generation."""
         found = self._by_server.get(server)
         if found is None:
             own = [record for record in self.values() if record.server == server]
@@ -67,10 +64,10 @@ class DomainRecords(dict[DomainId, DomainRecord]):
 
 
 class DomainTable:
-    """Domains by name."""
+    """The domain records, and the next generation of each server."""
 
     def __init__(self, servers: Iterable[int], roles: Sequence[Role] = (Role.ACTIVE, Role.PASSIVE)) -> None:
-        """A new cell: on each server a domain in each of these roles."""
+        """Create the table of a new cell: each server has one domain in each of `roles`."""
         self.records = DomainRecords()
         self.next_generation: dict[int, int] = {}
         for server in servers:
@@ -80,29 +77,29 @@ class DomainTable:
                 is_active = role is Role.ACTIVE
                 self.records[name] = DomainRecord(name, role, True, BOOTSTRAPPED, was_active=is_active)
 
-    # -- looking -----------------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------------
 
     def in_role(self, role: Role) -> tuple[DomainRecord, ...]:
-        """Return the domains in `role`, by name."""
+        """Return the domains in `role`, sorted by name."""
         return self.records.in_role(role)
 
     def of_server(self, server: int) -> tuple[DomainRecord, ...]:
-        """Return the domains of a server, by generation."""
+        """Return the domains of a server, sorted by generation."""
         return self.records.of_server(server)
 
     def present(self, domain: str) -> DomainRecord | None:
-        """Return the record of a domain that is not retired."""
+        """Return a domain's record; None if it is unknown or retired."""
         record = self.records.get(DomainId(domain))
         return None if record is None or record.role is Role.RETIRED else record
 
     def may_begin(self, domains: Iterable[str]) -> bool:
-        """Whether these can be the fresh domains of a repair: all of one server, each starting or of a new name."""
+        """Whether these can be the fresh domains of a repair: distinct, on one server, and each starting or unused."""
         names = [DomainId(name) for name in domains]
         servers = {int(server_of(name)) for name in names}
         return bool(names) and len(set(names)) == len(names) and len(servers) == 1 and all(map(self._is_fresh, names))
 
     def is_overtaken(self, domains: Iterable[str], seen: int) -> bool:
-        """Whether a point for one of these was ordered after what the proposer had seen: the entry came twice."""
+        """Whether one of these domains has changed since position `seen`, which makes the proposal a duplicate."""
         records = (self.records.get(DomainId(name)) for name in domains)
         return any(record is not None and record.since > seen for record in records)
 
@@ -112,10 +109,10 @@ class DomainTable:
             return record.role is Role.STARTING
         return generation_of(name) >= self.next_generation.get(int(server_of(name)), 1)
 
-    # -- changing ----------------------------------------------------------------------------------------------
+    # -- changes -----------------------------------------------------------------------------------------------
 
     def change(self, record: DomainRecord, role: Role, reason: str, position: int) -> RoleChanged:
-        """Give a domain another role."""
+        """Assign a new role to a domain."""
         is_active = role is Role.ACTIVE
         self.records[record.domain] = record._replace(
             role=role, reason=reason, since=position, was_active=record.was_active or is_active
@@ -123,35 +120,35 @@ class DomainTable:
         return RoleChanged(record.domain, role, reason)
 
     def note_executing(self, record: DomainRecord) -> None:
-        """A domain executes requests of clients, whatever its role: these may have done something to it."""
+        """Record that a domain executes client requests, whatever its role. A request may have compromised it."""
         self.records[record.domain] = record._replace(was_active=True)
 
     def suspect(self, record: DomainRecord, reason: str) -> DomainSuspected:
-        """Note that a domain is not what it should be."""
+        """Record why a domain is suspected."""
         self.records[record.domain] = record._replace(suspicion=reason)
         return DomainSuspected(record.domain, reason)
 
     def mark_proven_faulty(self, record: DomainRecord, reason: str, position: int) -> RoleChanged:
-        """Retire a domain whose votes do not count any more."""
+        """Retire a domain and stop counting its votes. Also used where votes are invalid without proof of a fault."""
         changed = self.change(record, Role.RETIRED, reason, position)
         self.records[record.domain] = self.records[record.domain]._replace(is_counted=False)
         return changed
 
     def set_aside(self, record: DomainRecord, reason: str, position: int) -> Iterator[RoleChanged]:
-        """Retire a domain whose word does not count any more; of one that has ended, what it ended of stays known."""
+        """Stop counting a domain's votes, and retire it. A domain that is already retired keeps its original reason."""
         if record.role is Role.RETIRED:
             self.records[record.domain] = record._replace(is_counted=False)
         else:
             yield self.mark_proven_faulty(record, reason, position)
 
     def note_image(self, record: DomainRecord, image: str, state_format: int) -> None:
-        """Note what a domain was booted from."""
+        """Record the image that a domain booted, and its highest state format."""
         self.records[record.domain] = record._replace(image=image, state_format=state_format)
 
     def begin(
         self, domains: Iterable[str], reason: str, position: int, image: str = "", state_format: int = 0
     ) -> Iterator[RoleChanged]:
-        """Take in fresh domains; those that are there already are filled from this position now."""
+        """Add fresh domains as starting. Those that already exist will load the snapshot at `position` instead."""
         for name in map(DomainId, domains):
             if name in self.records:
                 self.records[name] = self.records[name]._replace(since=position)
@@ -162,18 +159,21 @@ class DomainTable:
                 yield self._add(fresh)
 
     def _add(self, record: DomainRecord) -> RoleChanged:
-        # A name is never used again: votes of a domain of that name may still be on their way.
+        # A name is never reused, because votes of the earlier domain might still be in flight.
         following = generation_of(record.domain) + 1
         self.next_generation[record.server] = max(self.next_generation.get(record.server, 1), following)
         self.records[record.domain] = record
         return RoleChanged(record.domain, record.role, record.reason)
 
     def retire_surplus(self, position: int) -> Iterator[RoleChanged]:
-        """Give up sleepers that another one of their server has replaced.
+        """Retire the passive replicas that another passive replica on the same server has replaced.
 
-        A suspected one is kept until then, never destroyed on suspicion alone.  A second clean one comes from a domain
-        that was active for a while; the one whose state was voted on all along stays.  Where none is active the clean
-        one is about to become it, and a sleeper less would be one too few if the other servers crashed just then.
+        A suspected replica is kept until then, and is never destroyed on suspicion alone. Two unsuspected ones arise
+        when a domain was active for a while. One that was never active is preferred, because its state consists only of
+        updates that were voted on.
+
+        Nothing is retired on a server without an active domain. Its unsuspected replica is about to become active, and
+        the cell would be one replica short if the other servers crashed at that moment.
         """
         for server in sorted(self.next_generation):
             own = self.of_server(server)
@@ -188,21 +188,21 @@ class DomainTable:
                     yield self.change(record, Role.RETIRED, reason, position)
 
     def leave(self, server: int, position: int) -> Iterator[RoleChanged]:
-        """A server is gone: its domains are retired for ever and their votes stop counting."""
+        """Retire all domains of a server that has left, and stop counting their votes."""
         for record in self.of_server(server):
             was_retired = record.role is Role.RETIRED
-            # What one was retired for before is still what an operator wants to know: a conviction, above all.
+            # Keep an earlier reason for retirement: operators need it, above all if it is proof of a fault.
             reason = record.reason if was_retired else SERVER_LEFT.format(server=server)
             changed = self.mark_proven_faulty(record, reason, position)
             if not was_retired:
                 yield changed
 
     def join(self, server: int, names: Sequence[str], roles: Sequence[Role], position: int) -> Iterator[RoleChanged]:
-        """A server is back with filled domains for these roles; what it began to fill and gave up is retired."""
+        """Assign `roles` to the domains with which a server joins, and retire its other starting domains."""
         for record in self.of_server(server):
             if record.role is Role.STARTING and record.domain not in names:
                 yield self.change(record, Role.RETIRED, ABANDONED, position)
-        # One that died since it was named stays retired, for ever; the other one takes its place.
+        # A domain that has crashed since it was named stays retired, and the next one takes its role.
         alive = [DomainId(name) for name in names if not self._is_retired(DomainId(name))]
         for name, role in zip(alive, roles, strict=False):
             known = self.records.get(name)
@@ -215,9 +215,9 @@ class DomainTable:
         return record is not None and record.role is Role.RETIRED
 
     def forget_retired(self, stable_all: int, kept: Container[DomainId] = ()) -> None:
-        """Forget domains retired before `stable_all`, but for the newest of each server and those in `kept`.
+        """Forget the domains retired before `stable_all`, except each server's newest ones and those in `kept`.
 
-        A cell whose domains are replaced every hour for years would else carry them all in its state.
+        Otherwise the state of a cell that replaces its domains every hour would grow without limit.
         """
         for server in self.next_generation:
             gone = [r for r in self.of_server(server) if r.role is Role.RETIRED]
@@ -225,16 +225,16 @@ class DomainTable:
                 if record.since < stable_all and record.domain not in kept:
                     del self.records[record.domain]
 
-    # -- transferring ------------------------------------------------------------------------------------------
+    # -- encoding ----------------------------------------------------------------------------------------------
 
     def rows(self) -> list[object]:
-        """Return everything in a canonical order."""
+        """Return the content in a canonical order."""
         records = [[r.domain, r.role.value, *r[2:]] for _, r in sorted(self.records.items())]
         return [records, sorted(self.next_generation.items())]
 
     @classmethod
     def of_rows(cls, rows: list[object]) -> "DomainTable":
-        """Return what `rows` wrote."""
+        """Decode the result of `rows`."""
         records, generations = rows
         assert isinstance(records, list)
         assert isinstance(generations, list)

@@ -1,4 +1,4 @@
-"""What applying an entry means for the rest of the replica manager."""
+"""The effects of applying an entry: what the rest of the replica manager has to react to."""
 
 from typing import NamedTuple
 
@@ -10,14 +10,14 @@ from replica_manager.protocol.roles import Role
 
 
 class ClientIssued(NamedTuple):
-    """`OpenClient` took effect."""
+    """An `OpenClient` entry has issued a client id."""
 
     client: ClientId
     token: int
 
 
 class RequestAccepted(NamedTuple):
-    """A new request: every active domain executes it."""
+    """A new request, which every active domain executes."""
 
     client: ClientId
     number: int
@@ -27,7 +27,7 @@ class RequestAccepted(NamedTuple):
 
 
 class RequestRepeated(NamedTuple):
-    """The client's last request again: answer it with the reply of `first_sequence`, do not execute."""
+    """A duplicate of the client's last request. It is not executed, and receives the reply of `first_sequence`."""
 
     client: ClientId
     number: int
@@ -35,7 +35,7 @@ class RequestRepeated(NamedTuple):
 
 
 class RequestRefused(NamedTuple):
-    """Not executed, by agreement of all servers."""
+    """A request that is refused on all servers alike, and is not executed."""
 
     client: ClientId
     number: int
@@ -51,13 +51,13 @@ class RoleChanged(NamedTuple):
 
 
 class VersionRaisedTo(NamedTuple):
-    """From this position on the cell speaks a newer version."""
+    """The cell uses a higher protocol version from this position on."""
 
     version: int
 
 
 class MembershipChanged(NamedTuple):
-    """`f'` and `T` are new; votes of every open number are counted again."""
+    """A server has left or joined. `f'` and `T` may have changed, so the votes on all open requests are recounted."""
 
     live_servers: tuple[int, ...]
     f_prime: int
@@ -73,61 +73,63 @@ class DomainSuspected(NamedTuple):
 
 
 class RoundOpened(NamedTuple):
-    """More active domains are needed: servers with a passive domain offer it."""
+    """More active domains are needed. Servers that have a passive domain offer it."""
 
     round_number: int
     activations: int
-    """Domains to be activated."""
+    """How many domains to activate."""
     sequence: int = 0
-    """The number that stalls; 0: any, since fewer than `T` domains are active."""
+    """The stalled sequence number; 0 if the round was opened because fewer than `T` domains are active."""
     contributed: tuple[str, ...] = ()
-    """Domains whose vote on it is known where it stalls."""
+    """The domains whose votes the server that reported the stall already has."""
 
 
 class RequestKilled(NamedTuple):
-    """A domain stopped while it executed this number: one that is activated from now on waits for somebody's vote."""
+    """A domain crashed while executing this request. Domains activated from now on wait for another one's vote
+    on it.
+    """
 
     sequence: int
     through: int
-    """What it had been handed beyond it, at most: answers that had not left the domain are lost with it."""
+    """The last request that may have caused the crash instead, since a crashing domain loses its unsent answers."""
     server: int
-    """The domain's."""
+    """The server of the crashed domain."""
 
 
 class RequestHeld(NamedTuple):
-    """More than `f'` domains stopped at this number: no domain is fed it until an operator decides."""
+    """More than `f'` domains crashed on this request. It is quarantined: no domain receives it until it is resolved."""
 
     sequence: int
     through: int
     server: int
-    """Both as of `RequestKilled`."""
+    """`through` and `server` are as in `RequestKilled`."""
 
 
 class ConsentWanted(NamedTuple):
-    """Every server says whether it can do without this number."""
+    """Every server must answer whether this request may be skipped."""
 
     sequence: int
     token: int = 0
-    """Of the order; 0 at version 1."""
+    """The token of the `Resolve`; 0 at protocol version 1."""
     is_automatic: bool = False
-    """Whether no operator has ordered it."""
+    """Whether a server, and not an operator, proposed the skip."""
 
 
 class RequestResolved(NamedTuple):
-    """An operator decided about a number that was open."""
+    """The result of a command to skip or retry a request."""
 
     sequence: int
     action: str
     """`skip` or `retry`."""
     token: int
     objection: str
-    """Why it had no effect; empty: it had."""
+    """Why the command was refused; empty if it took effect."""
     set_aside: tuple[DomainId, ...] = ()
-    """Domains that executed what is skipped: from here on nothing counts that they say."""
+    """The domains that may have executed the skipped request. Their votes and snapshots no longer count."""
 
 
 class ProgressMade(NamedTuple):
-    """`stable_all` and `durable_all` may have grown; a peer's digest can be compared."""
+    """A server has reported progress. `stable_all` and `durable_all` may have grown, and its digest can be compared."""
 
     server: int
     stable_all: int
@@ -137,86 +139,87 @@ class ProgressMade(NamedTuple):
 
 
 class RestartWanted(NamedTuple):
-    """Every server boots its domains from their own disks."""
+    """A cell restart has begun: every server boots its domains from their own disks."""
 
     token: int
 
 
 class CellRestarted(NamedTuple):
-    """Every domain is back or given up: those that are back are active, each from its cursor."""
+    """A cell restart is complete: every domain is back or retired. Each one that is back continues from its cursor."""
 
     cursors: tuple[tuple[DomainId, int], ...]
     lives: tuple[tuple[DomainId, int], ...]
-    """Which process booted each of them."""
+    """The process run that booted each of these domains."""
     settled_through: int
-    """Fewer than `T` domains can execute a number up to this one, since the others hold its effects already: no vote
-    decides about it; the comparison of states does."""
+    """No vote is taken up to this sequence number, because domains that already have its effects cannot vote on it
+    again. A later comparison of snapshots detects a domain that went wrong.
+    """
     agreed_through: int
-    """Up to here everything was stable, or durable, on every server before."""
+    """Before the restart, everything up to here was stable, or durable, on every server."""
 
 
 class StateWanted(NamedTuple):
-    """Some domains give their state as of this position."""
+    """The donors must send a snapshot at this position."""
 
     point: StatePoint
 
 
 class StateEnded(NamedTuple):
-    """Nobody needs the state at this point any more."""
+    """The snapshots at this position are no longer needed."""
 
     point: int
 
 
 class StateRefused(NamedTuple):
-    """A checkpoint or an export was asked for while another point is open, or gave way to a repair or recovery."""
+    """A checkpoint or export was refused because a snapshot position is open, or a repair or recovery preempted it."""
 
     token: int
     open_point: int
-    """Position of the point that is open instead."""
+    """The snapshot position that is open instead."""
 
 
 class DomainFilled(NamedTuple):
-    """A fresh domain of a server that is about to join holds the agreed state; it has its role with `ServerJoined`."""
+    """A fresh domain has loaded the agreed state. It receives its role later, from `ServerJoined` or `Switch`."""
 
     domain: DomainId
 
 
 class RepairRefused(NamedTuple):
-    """A repair was asked for while another point is open, or with domains that cannot be the fresh ones."""
+    """A repair was refused: another snapshot position is open, or the domains are not valid fresh domains."""
 
     domains: tuple[str, ...]
 
 
 class RecoveryBegan(NamedTuple):
-    """Servers boot their next generations."""
+    """A recovery has begun, and the servers boot their next generations."""
 
     number: int
     kind: str
     token: int
     image: str = ""
-    """Of a step of a roll-out: what the fresh domain boots."""
+    """For a roll-out step: the image that the fresh domain boots."""
 
 
 class RecoveryRefused(NamedTuple):
-    """A recovery was asked for while one is under way, or the cell restarts."""
+    """A recovery was refused, for example because another one, a roll-out or a cell restart is in progress."""
 
     token: int
 
 
 class RecoveryEnded(NamedTuple):
-    """Every server is through, or was given up."""
+    """A recovery is over: every server has finished or was left out."""
 
     number: int
     kind: str
     token: int
     renewed: tuple[int, ...]
-    """Servers whose oldest domain was replaced."""
+    """The servers whose oldest domain was replaced."""
     given_up: tuple[tuple[int, str], ...]
-    """The others that are still there, and why."""
+    """The live servers that were left out, each with the reason."""
     image: str = ""
-    """Of a step of a roll-out: what the fresh domain booted."""
+    """For a roll-out step: the image that the fresh domain booted."""
     place: str = ""
-    """Of a step of a roll-out: the role of the domain that was to be replaced."""
+    """For a roll-out step: the role of the domain that was to be replaced."""
 
 
 class ImageSettled(NamedTuple):
@@ -227,7 +230,7 @@ class ImageSettled(NamedTuple):
 
 
 class RollOutBegan(NamedTuple):
-    """Servers change to other images."""
+    """A roll-out has begun: these servers change to new images."""
 
     number: int
     token: int
@@ -235,14 +238,14 @@ class RollOutBegan(NamedTuple):
 
 
 class RollOutRefused(NamedTuple):
-    """A roll-out was ordered in vain."""
+    """A roll-out was refused."""
 
     token: int
     reason: str
 
 
 class ImageProved(NamedTuple):
-    """A new image has given its votes on a server, whose fresh domains boot it from now on."""
+    """A new image has cast enough stable votes on a server, whose fresh domains boot it from now on."""
 
     number: int
     server: int
@@ -252,32 +255,32 @@ class ImageProved(NamedTuple):
 
 
 class RollOutHalted(NamedTuple):
-    """The former images come back."""
+    """A roll-out was halted, and returns to the previous images."""
 
     number: int
     reason: str
 
 
 class RollOutEnded(NamedTuple):
-    """Every domain is on the image that it should be on, or its server was left out."""
+    """A roll-out is over: every domain runs its intended image, except on servers that were left out."""
 
     number: int
     token: int
     outcome: str
     halted: str
-    """Why it went back; empty: it did not."""
+    """Why it was rolled back; empty if it was not."""
     left_out: tuple[tuple[int, str], ...]
 
 
 class StateFormatRaised(NamedTuple):
-    """States are given in a newer format from now on."""
+    """Snapshots use a higher state format from now on."""
 
     state_format: int
     former: int
 
 
 class StateCompared(NamedTuple):
-    """The open point is closed: what every domain's state was."""
+    """A checkpoint is closed. `digests` has the content digest of each domain's snapshot."""
 
     point: int
     token: int
@@ -285,7 +288,7 @@ class StateCompared(NamedTuple):
 
 
 class RequestDecided(NamedTuple):
-    """The order has settled or voided a request; earlier requests without a decision have no update."""
+    """The log has settled or voided a request. Earlier requests without a decision have no update."""
 
     decision: Settle | Void
 

@@ -10,45 +10,47 @@ SKIPS_KEPT = 1024
 
 
 class End(NamedTuple):
-    """What the cell remembers of a domain that merely ended."""
+    """The record of a domain that crashed without being proven faulty."""
 
     position: int
-    """At which it was retired.  A later change of its record means that it was retired for another reason."""
+    """Position at which it was retired. If its domain record changes later, it was retired for another reason."""
     skipped: int = 0
-    """The lowest number that was skipped since; a disk with a higher cursor has executed it.  0: none."""
+    """The lowest sequence number skipped since then; 0 if none. A disk with a higher cursor has executed that
+    request.
+    """
 
 
 @dataclass(slots=True)
 class Revival:
-    """Revivable domains, and the restart that the servers have begun for them."""
+    """The revivable domains, and the restart that the servers have agreed on to boot them."""
 
     ended: dict[DomainId, End] = field(default_factory=dict)
-    """A domain stays here during the restart that boots it, until that restart is complete."""
+    """The crashed domains. One that a restart boots again stays here until that restart is complete."""
     wanted_at: int = 0
-    """Position of the `RebootWanted` that no `RestartBegun` has followed yet; 0: none."""
+    """Position of a `RebootWanted` that no `RestartBegun` has followed yet; 0 if there is none."""
     paused: dict[int, int] = field(default_factory=dict)
-    """Server → the highest number that it may have answered."""
+    """Server → the highest sequence number that it may have answered."""
     attempt: int = 0
-    """Restarts in a row before the newest one after which no request was decided."""
+    """How many consecutive restarts before the latest one were not followed by a decided request."""
     doubtful_through: int = 0
-    """A number up to here may have been answered by a process that can no longer say so."""
+    """Requests up to here may have been answered by a process that is gone, so they are never skipped automatically."""
     skipped: list[int] = field(default_factory=list)
-    """The newest numbers that were skipped.  A restarted server would otherwise report them as executed."""
+    """The most recently skipped sequence numbers. Without them, a restarted server would report these as executed."""
 
     def note_skip(self, sequence: int) -> None:
-        """A number is skipped; domains that are not running cannot be asked whether they have executed it."""
+        """Record a skipped request. Crashed domains cannot be asked about it, so their cursors are checked later."""
         self.skipped = [*self.skipped, sequence][-SKIPS_KEPT:]
         for domain, end in self.ended.items():
             self.ended[domain] = end._replace(skipped=min(end.skipped or sequence, sequence))
 
     def row(self) -> list[object]:
-        """Return everything in a canonical order."""
+        """Return the content in a canonical order."""
         ended = [[domain, *end] for domain, end in sorted(self.ended.items())]
         return [ended, self.wanted_at, sorted(self.paused.items()), self.attempt, self.doubtful_through, self.skipped]
 
     @classmethod
     def of_row(cls, row: list[Any]) -> "Revival":
-        """Return what `row` wrote."""
+        """Decode the result of `row`."""
         ended, wanted_at, paused, attempt, doubtful_through, skipped = row
         ends = {DomainId(domain): End(*end) for domain, *end in ended}
         return cls(ends, wanted_at, dict(paused), attempt, doubtful_through, list(skipped))

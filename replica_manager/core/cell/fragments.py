@@ -1,9 +1,9 @@
-"""Entries that are ordered as fragments, while they are incomplete: at most one per server.
+"""Reassembles entries from their fragments. Each server has at most one incomplete entry.
 
-An entry takes effect at the position of its last fragment.  A fragment counts only if it is the next one of the entry
-that its server began last, so a duplicate or a fragment behind a gap changes nothing.
+An entry takes effect at the position of its last fragment. A fragment counts only if it is the next one of the entry
+that its server started last, so a duplicate, or a fragment after a gap, changes nothing.
 
-Source: `docs/decisions/0031-front-door.md`.
+Source: docs/decisions.md, 0031.
 """
 
 from collections.abc import Sequence
@@ -22,15 +22,15 @@ class _Partial:
 
 
 class PartialEntries:
-    """The part of the cell state that holds fragments."""
+    """The part of the cell state that holds incomplete entries."""
 
     def __init__(self) -> None:
-        """Hold nothing; collect in memory."""
+        """Fragments are collected in memory until `use_buffers` is called."""
         self.new_buffer: NewBuffer = MemoryBuffer
         self._partials: dict[int, _Partial] = {}
 
     def use_buffers(self, new_buffer: NewBuffer) -> None:
-        """Collect in such buffers from now on, also what is here already."""
+        """Collect fragments in buffers created by `new_buffer`, and move those already collected there."""
         self.new_buffer = new_buffer
         for partial in self._partials.values():
             held, partial.buffer = partial.buffer.value(), new_buffer()
@@ -38,21 +38,23 @@ class PartialEntries:
 
     @property
     def byte_count(self) -> int:
-        """Bytes of all incomplete entries."""
+        """The total size of all incomplete entries."""
         return sum(len(partial.buffer) for partial in self._partials.values())
 
     @property
     def is_large(self) -> bool:
-        """Whether a copy of the cell state should wait until they are complete."""
+        """Whether the incomplete entries are so large that copying the cell state should wait until they are
+        complete.
+        """
         return self.byte_count > 4 * LARGE_BYTES
 
     def received(self, server: int, life: int, number: int) -> int:
-        """Return how many bytes of an incomplete entry are here."""
+        """Return how many bytes of this incomplete entry have been collected."""
         partial = self._partials.get(server)
         return len(partial.buffer) if partial is not None and (partial.life, partial.number) == (life, number) else 0
 
     def add(self, server: int, fragment: Fragment) -> bytes | None:
-        """Take a fragment that `server` has ordered; return the entry if it is complete now."""
+        """Add a fragment that `server` proposed. Return the whole entry if it is now complete."""
         if fragment.offset != self.received(server, fragment.life, fragment.number):
             return None
         if fragment.offset == 0:
@@ -65,19 +67,19 @@ class PartialEntries:
         return partial.buffer.value()
 
     def drop(self, server: int) -> None:
-        """The process that ordered fragments for `server` is gone."""
+        """Drop the incomplete entry of a server that has left."""
         self._partials.pop(server, None)
 
     def drop_all(self) -> None:
-        """The processes of all servers are gone."""
+        """Drop all incomplete entries, because the processes that proposed them are gone."""
         self._partials.clear()
 
     def rows(self) -> list[list[int]]:
-        """Return everything but the bytes, in a canonical order."""
+        """Return everything except the collected bytes, in a canonical order."""
         return [[server, one.life, one.number, one.size, len(one.buffer)] for server, one in self._sorted()]
 
     def contents(self) -> list[bytes]:
-        """Return the bytes, in the order of `rows`."""
+        """Return the collected bytes, in the order of `rows`."""
         return [partial.buffer.value() for _, partial in self._sorted()]
 
     def _sorted(self) -> list[tuple[int, _Partial]]:
@@ -85,7 +87,7 @@ class PartialEntries:
 
     @classmethod
     def of_rows(cls, rows: Sequence[Sequence[int]], contents: Sequence[bytes]) -> "PartialEntries":
-        """The reverse of `rows` and `contents`."""
+        """Decode the results of `rows` and `contents`."""
         entries = cls()
         for (server, life, number, size, _), content in zip(rows, contents, strict=True):
             entries._partials[server] = partial = _Partial(life, number, size, MemoryBuffer())

@@ -1,12 +1,17 @@
-"""Requests that kill the domains which execute them.
+"""Quarantines requests that crash the domains that execute them, and decides whether such a request may be skipped.
 
-If more than `f'` domains stopped at the same number, the bound is exceeded: no further domain is fed it, so that the
-rest keep their state, until an operator decides.  Two that were active on one server together may have had one cause:
-its hypervisor crashed, which is one fault.  Whether a number is stable somewhere is no agreed knowledge, so it is
-skipped only when every live server has said that it is not stable there; and only if enough domains have nothing of it
-in their states, for the cell has to go on from these: with fewer than `T` it could neither answer nor fill a fresh one.
+If more than `f'` domains crash on the same request, the fault bound is exceeded. The request is *held*: no further
+domain receives it until it is resolved, so the remaining domains keep their state. Two domains that were active on one
+server at the same time count as one crash, because a single fault, such as a hypervisor crash, may have stopped both.
 
-Source: design "More rounds, and more than f faults" (`L13` of its list of traps).
+A request is skipped only if both of these conditions hold:
+
+1. Every live server has reported that it is not stable there. Stability is local knowledge, and a server on which it is
+   stable may already have answered the client.
+2. At least `T` domains have not received it. The cell continues from these domains alone, and with fewer it could
+   neither answer clients nor provide the state for a fresh domain.
+
+Source: docs/protocol.md, L13: requests that crash domains.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping
@@ -17,51 +22,50 @@ from replica_manager.protocol.reasons import IS_STABLE, MEMBERS_CHANGED, NO_FRES
 
 
 class Death(NamedTuple):
-    """The end of a domain."""
+    """The crash of a domain."""
 
     server: int
     active_since: int
-    """Position at which it became active."""
+    """Position at which the domain became active."""
     position: int
-    """At which the cell learned of its end."""
+    """Position at which the cell learned of the crash."""
 
 
 @dataclass(slots=True)
 class Skipping:
-    """An operator's wish to skip a number, until every server has answered."""
+    """A proposed skip that is waiting for the answers of the servers."""
 
     token: int
     consents: dict[int, bool] = field(default_factory=dict)
-    """Server → whether a domain there was not handed the number."""
+    """Server → whether it has a domain that has not received the request."""
     executed: set[str] = field(default_factory=set)
-    """Domains that were."""
+    """The domains that have received the request."""
 
 
 class Poison:
-    """How many domains stopped at which number, and what was decided about it."""
+    """How many domains crashed on each request, and which requests are held or skipped."""
 
     def __init__(self) -> None:
-        """Nobody died."""
         self._deaths: dict[int, int] = {}
         self._first_deaths: dict[int, dict[int, int]] = {}
-        """Position of the first of these on each server, by number; nothing at version 1, where each death counts."""
+        """Per request and server: the position of the first crash. Empty at version 1, where every crash counts."""
         self._held: set[int] = set()
         self.skipped: set[int] = set()
-        """Numbers that have a fixed error reply and no update."""
+        """Sequence numbers that have a fixed error reply and no update."""
         self._skipping: dict[int, Skipping] = {}
 
     def note_death(self, sequence: int, f_prime: int, death: Death | None = None) -> bool:
-        """A domain stopped while it executed `sequence`; return whether the number is held from now on.
+        """Count a crash during request `sequence`, and return whether this crash causes it to be held.
 
         Args:
-            sequence: what it executed.
-            f_prime: how many faults the cell tolerates now.
-            death: where and when; None: each counts.
+            sequence: the request that the domain was executing.
+            f_prime: how many faults the cell currently tolerates.
+            death: where and when it crashed; None to count the crash unconditionally.
         """
         if death is not None:
             first = self._first_deaths.setdefault(sequence, {}).setdefault(death.server, death.position)
             if death.active_since < first < death.position:
-                return False  # both were there when whatever ended the first one happened
+                return False  # it was already active at the server's first crash, which may have the same cause
         deaths = self._deaths[sequence] = self._deaths.get(sequence, 0) + 1
         if deaths <= f_prime or sequence in self._held or sequence in self.skipped:
             return False
@@ -69,23 +73,23 @@ class Poison:
         return True
 
     def is_held(self, sequence: int) -> bool:
-        """Whether no domain may be fed this number."""
+        """Whether the request is quarantined, so that no domain may receive it."""
         return sequence in self._held
 
     def count_deaths(self, first: int, last: int) -> int:
-        """Return how many domains have ended at the numbers from `first` to `last` that are not skipped."""
+        """Return how many domains crashed on the requests from `first` to `last`, excluding skipped requests."""
         return sum(count for at, count in self._deaths.items() if first <= at <= last and at not in self.skipped)
 
     def is_being_skipped(self, sequence: int) -> bool:
-        """Whether servers are being asked about this number."""
+        """Whether a skip of this request is waiting for the servers' consent."""
         return sequence in self._skipping
 
     def begin_skipping(self, sequence: int, token: int) -> None:
-        """Every live server is asked for its consent."""
+        """Start collecting the consent of every live server."""
         self._skipping[sequence] = Skipping(token)
 
     def end_skipping(self, sequence: int) -> tuple[int, str] | None:
-        """Ask nobody any more, for another order came; return the former one's token and why it had no effect."""
+        """Cancel a pending skip because a newer command supersedes it. Return its token and the reason, if any."""
         skipping = self._skipping.pop(sequence, None)
         return None if skipping is None else (skipping.token, OVERTAKEN)
 
@@ -99,9 +103,9 @@ class Poison:
         token: int | None = None,
         executed: Iterable[str] = (),
     ) -> tuple[int, str] | None:
-        """Note a server's answer; return `(token, objection)` if it ends the asking with a refusal.
+        """Record a server's answer. Return `(token, objection)` if the answer refuses the skip.
 
-        One with another `token` belongs to an earlier order and says nothing.
+        An answer with a different `token` belongs to an earlier command and is ignored.
         """
         skipping = self._skipping.get(sequence)
         if skipping is None or token not in (None, skipping.token):
@@ -115,17 +119,17 @@ class Poison:
 
     @property
     def executed(self) -> Mapping[int, tuple[str, ...]]:
-        """By number that servers are asked about: the domains that were handed it, as far as they have answered."""
+        """For each pending skip: the domains that have received the request, according to the answers so far."""
         return {sequence: tuple(sorted(skipping.executed)) for sequence, skipping in self._skipping.items()}
 
     def conclude(
         self, live_servers: Iterable[int], can_go_on: Callable[[Container[str]], bool] = lambda _: True
     ) -> list[tuple[int, int, str]]:
-        """Return `(sequence, token, objection)` of each number about which every live server has answered.
+        """Decide each skip that every live server has answered, and return `(sequence, token, objection)` for it.
 
         Args:
-            live_servers: who has to answer.
-            can_go_on: whether enough domains are left to vote when those are given up that were handed a number.
+            live_servers: the servers that must answer.
+            can_go_on: returns whether enough domains remain to vote if the given domains are retired.
         """
         live = set(live_servers)
         done = []
@@ -143,19 +147,19 @@ class Poison:
         return done
 
     def retry(self, sequence: int) -> None:
-        """Domains may be fed the number again; deaths are counted anew."""
+        """Lift the quarantine of a request, and count its crashes from zero."""
         self._held.discard(sequence)
         self._deaths.pop(sequence, None)
         self._first_deaths.pop(sequence, None)
 
     def abort_skipping(self) -> list[tuple[int, int, str]]:
-        """Membership changed, or the cell restarts: who was asked is not who has to consent; return what ended."""
+        """Cancel and return all pending skips. After a membership change or restart, other processes must consent."""
         ended = [(sequence, skipping.token, MEMBERS_CHANGED) for sequence, skipping in sorted(self._skipping.items())]
         self._skipping.clear()
         return ended
 
     def drop_through(self, stable_all: int) -> None:
-        """Forget what every live server has stable."""
+        """Forget the requests that are stable on every live server."""
         for sequence in [sequence for sequence in self._deaths if sequence <= stable_all]:
             del self._deaths[sequence]
             self._first_deaths.pop(sequence, None)
@@ -163,7 +167,7 @@ class Poison:
         self.skipped = {sequence for sequence in self.skipped if sequence > stable_all}
 
     def rows(self) -> list[object]:
-        """Return everything in a canonical order; what version 1 does not know is left out where there is nothing."""
+        """Return the content in a canonical order. Empty fields that protocol version 1 lacks are omitted."""
         skipping = [
             [sequence, s.token, sorted(s.consents.items()), *([sorted(s.executed)] if s.executed else [])]
             for sequence, s in sorted(self._skipping.items())
@@ -175,7 +179,7 @@ class Poison:
 
     @classmethod
     def of_rows(cls, rows: list[object]) -> "Poison":
-        """Return what `rows` wrote."""
+        """Decode the result of `rows`."""
         deaths, held, skipped, skipping, *first_deaths = rows
         assert isinstance(deaths, list)
         assert isinstance(held, list)

@@ -1,10 +1,15 @@
-"""Proactive recoveries: where each server is on the way to a fresh domain in the place of one that has served long.
+"""The state of a proactive recovery, which replaces the oldest domain of each server with a fresh one.
 
-A recovery goes through the same steps on every server: its next generation is booted, all are filled with the state at
-one point, and then, one server after the other, the sleeper becomes active, the next generation sleeps, and the domain
-that was active is given up.  Whatever ends a step early, on any server, leaves the others where they are.
+A recovery has three stages:
 
-Source: SPARE §4.5; design "Proactive recovery".
+1. Each server in turn boots a fresh domain, its *next generation*.
+2. All next generations load the snapshot from one position.
+3. On one server after another, the passive replica becomes active, the next generation becomes passive, and the
+   previously active domain is retired.
+
+If a stage fails on one server, the recovery continues on the others.
+
+Source: SPARE §4.5.
 """
 
 from dataclasses import astuple, dataclass, field
@@ -14,100 +19,100 @@ from replica_manager.protocol.reasons import DOMAIN_ENDED, SUCCESSOR_ENDED
 from replica_manager.protocol.roles import Role
 
 LIGHTWEIGHT = "lightweight"
-"""Only sleepers give their state: no client waits for it."""
+"""Only passive replicas send snapshots, so no client has to wait."""
 RESILIENT = "resilient"
-"""Active domains give theirs too: what was executed is compared with what was voted on."""
+"""Active replicas send snapshots too, which compares the executed state with the state built from voted updates."""
 BOOTS_MAX = 3
-"""Next generations that are booted for one server before the recovery goes on without it."""
+"""How many next generations a server may boot before the recovery continues without it."""
 
 
 @dataclass(slots=True)
 class Renewal:
-    """One server's part in a recovery."""
+    """One server's progress in a recovery."""
 
     server: int
     fresh: str = ""
-    """Its next generation; empty: none is booted."""
+    """Its next generation; empty if none has booted."""
     boots: int = 0
-    """Next generations that were there so far."""
+    """How many next generations it has booted so far."""
     is_filled: bool = False
     old: str = ""
-    """The active domain that is given up; empty: not decided yet."""
+    """The active domain to retire; empty if not yet chosen."""
     successor: str = ""
-    """The sleeper that has become active in its place."""
+    """The domain that has become active in place of `old`."""
     switched_at: int = 0
-    """Position of the `Switch`; 0: none yet."""
+    """Position of the `Switch`; 0 if there is none yet."""
 
     @property
     def is_leaving(self) -> bool:
-        """Whether only the end of the old domain is missing."""
+        """Whether the only remaining step is to retire the old domain."""
         return bool(self.old)
 
 
 @dataclass(slots=True)
 class Recovery:
-    """A recovery that is under way."""
+    """A recovery in progress."""
 
     number: int
     kind: str
     token: int
-    """Chosen by who asked for it; 0: nobody did."""
+    """Chosen by the requester; 0 if the recovery started automatically."""
     began_at: int
     point: int = 0
-    """Position of the states that the next generations get; 0: not reached."""
+    """Position of the snapshot that the next generations load; 0 if it has not been ordered yet."""
     renewals: list[Renewal] = field(default_factory=list)
-    """Servers that are not through, ascending."""
+    """The servers that have not finished, ascending."""
     renewed: list[int] = field(default_factory=list)
-    """Servers that are."""
+    """The servers that have finished."""
     given_up: list[tuple[int, str]] = field(default_factory=list)
-    """Servers without which it went on, and why."""
+    """The servers that were left out, each with the reason."""
     place: Role | None = None
-    """Of a step of a roll-out: the role of the domain that the fresh one replaces; None: it is no such step."""
+    """For a roll-out step: the role of the domain to replace. None for an ordinary recovery."""
     image: str = ""
-    """Of a step of a roll-out: what the fresh domain boots."""
+    """For a roll-out step: the image that the fresh domain boots."""
 
     def of_server(self, server: int) -> Renewal | None:
-        """Return a server's part, while it is not through."""
+        """Return a server's renewal, unless it has finished or was left out."""
         return next((one for one in self.renewals if one.server == server), None)
 
     @property
     def leaving(self) -> tuple[DomainId, ...]:
-        """Active domains that only wait for their successors."""
+        """The active domains that will be retired as soon as their successors have caught up."""
         return tuple(DomainId(one.old) for one in self.renewals if one.old)
 
     def of_fresh(self, domain: str) -> Renewal | None:
-        """Return the part whose next generation this is."""
+        """Return the renewal whose next generation is `domain`."""
         return next((one for one in self.renewals if one.fresh == domain), None)
 
     @property
     def turn(self) -> int | None:
-        """The server that boots its next generation now: one at a time, for they slow each other down."""
+        """The server that boots its next generation now. Servers take turns, because boots slow each other down."""
         return next((one.server for one in self.renewals if not one.fresh), None) if not self.point else None
 
     @property
     def is_booted(self) -> bool:
-        """Whether every next generation is there."""
+        """Whether every next generation has booted."""
         return all(one.fresh for one in self.renewals)
 
     @property
     def fresh(self) -> tuple[DomainId, ...]:
-        """All next generations that are not filled."""
+        """The next generations that have not loaded the snapshot yet."""
         return tuple(DomainId(one.fresh) for one in self.renewals if one.fresh and not one.is_filled)
 
     @property
     def stage(self) -> str:
-        """What it does now, for people."""
+        """The current stage, for status output."""
         if not self.point:
             return "booting"
         return "filling" if any(not one.is_filled for one in self.renewals) else "switching"
 
     def skip_server(self, renewal: Renewal, reason: str) -> None:
-        """Go on without a server."""
+        """Continue the recovery without a server."""
         self.renewals.remove(renewal)
         self.given_up.append((renewal.server, reason))
 
     def finish(self, renewal: Renewal) -> None:
-        """A server is through."""
+        """Record that a server has finished."""
         self.renewals.remove(renewal)
         self.renewed.append(renewal.server)
 
@@ -116,34 +121,33 @@ class Recovery:
 
 
 class Recoveries:
-    """The current recovery, and what decides about the next one."""
+    """The current recovery, and the history that determines the next one."""
 
     def __init__(self) -> None:
-        """None was ordered yet."""
         self.current: Recovery | None = None
         self.begun_count = 0
         self.debt = 0
-        """How many in a row did not renew every server."""
+        """How many consecutive recoveries did not renew every server."""
         self.since_resilient = 0
-        """How many were complete since the last one that compared what was executed."""
+        """How many complete recoveries there have been since the last complete resilient one."""
         self.owes_comparison = False
-        """Whether images have changed since then: the next one compares."""
+        """Whether a roll-out has ended since then. If so, the next recovery is resilient."""
 
     def begin(self, kind: str, token: int, servers: tuple[int, ...], position: int) -> Recovery:
-        """Begin the next one."""
+        """Start the next recovery on `servers`."""
         self.begun_count += 1
         renewals = [Renewal(server) for server in servers]
         self.current = Recovery(self.begun_count, kind, token, position, renewals=renewals)
         return self.current
 
     def begin_step(self, server: int, place: Role, image: str, position: int) -> Recovery:
-        """Begin a step of a roll-out: one domain of one server, and everybody's state is compared before."""
+        """Start a roll-out step: a resilient recovery that replaces one domain on one server."""
         step = self.begin(RESILIENT, 0, (server,), position)
         step.place, step.image = place, image
         return step
 
     def note_gone(self, domain: DomainId) -> None:
-        """A domain is retired, for whatever reason."""
+        """Update the current recovery after a domain was retired, for whatever reason."""
         current = self.current
         if current is None:
             return
@@ -158,20 +162,22 @@ class Recoveries:
     @staticmethod
     def _note_fresh_gone(current: Recovery, renewal: Renewal) -> None:
         if renewal.is_leaving:
-            return  # it sleeps already; redundancy is repaired as ever
+            return  # it was already passive, so an ordinary repair replaces it
         if current.point or current.place or renewal.boots >= BOOTS_MAX:
             current.skip_server(renewal, DOMAIN_ENDED.format(domain=renewal.fresh))
         else:
             renewal.fresh = ""
 
     def note_left(self, server: int) -> None:
-        """A server left, with all its domains: it comes back with fresh ones in any case."""
+        """Remove a server that has left from the recovery. It will rejoin with fresh domains in any case."""
         renewal = None if self.current is None else self.current.of_server(server)
         if self.current is not None and renewal is not None:
             self.current.renewals.remove(renewal)
 
     def abort(self, reason: str) -> None:
-        """Go on without the servers that hold the recovery up: whose next generation is not there, or not filled."""
+        """Continue without the servers that delay the recovery: their next generation has not booted or has no
+        state.
+        """
         current = self.current
         if current is None:
             return
@@ -180,14 +186,14 @@ class Recoveries:
             current.skip_server(renewal, reason)
 
     def interrupt(self, reason: str) -> None:
-        """The cell stopped, and every fresh domain with it: a recovery is made up for, a roll-out step repeated."""
+        """Handle a cell restart, which discards all fresh domains. The recovery or roll-out step is repeated later."""
         if self.current is not None and self.current.place:
             self.current.renewals.clear()
         else:
             self.abort(reason)
 
     def maybe_end(self) -> Recovery | None:
-        """Return the recovery if it has just ended."""
+        """End the current recovery and return it, if no server is left in it."""
         current = self.current
         if current is None or current.renewals:
             return None
@@ -200,10 +206,10 @@ class Recoveries:
             self.owes_comparison = self.owes_comparison and current.kind != RESILIENT
         return current
 
-    # -- transferring ------------------------------------------------------------------------------------------
+    # -- encoding ----------------------------------------------------------------------------------------------
 
     def rows(self) -> list[object]:
-        """Return everything in a canonical order."""
+        """Return the content in a canonical order."""
         return [self._current_row(), self.begun_count, self.debt, self.since_resilient, self.owes_comparison]
 
     def _current_row(self) -> list[object] | None:
@@ -216,7 +222,7 @@ class Recoveries:
 
     @classmethod
     def of_rows(cls, rows: list[object]) -> "Recoveries":
-        """Return what `rows` wrote."""
+        """Decode the result of `rows`."""
         current, begun_count, debt, since_resilient, owes_comparison = rows
         assert isinstance(begun_count, int)
         assert isinstance(debt, int)

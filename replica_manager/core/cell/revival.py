@@ -1,14 +1,15 @@
-"""Domains that merely ended, and how the cell gets them back.  Part of the cell state from protocol version 3 on.
+"""How the cell boots crashed domains again from their disks, from protocol version 3 on.
 
-A domain that ends is retired, but remains *revivable* until the cell has enough copies without it (`copies`).  As long
-as any domain is revivable, `durable_all` stands still, so no server cuts its log above that domain's disk.  Every
-restart of the cell boots revivable domains too.  When too few domains are left, the servers restart by themselves:
+A domain that crashes is retired, but stays *revivable* until the cell has enough copies without it (`copies`). While
+any domain is revivable, `durable_all` does not advance, so no server truncates log entries that its disk lacks. Every
+cell restart also boots the revivable domains. When too few domains are left, the servers restart by themselves:
 
 1. `RebootWanted` makes every live server stop answering clients.
-2. Each orders `Paused` with the highest number that it may have answered.  The restart erases that knowledge.
-3. Each starts again from its log, and the restart goes on as after a power cut (`restart_entries`).
+2. Each server proposes `Paused` with the highest sequence number that it may have answered, because it will no longer
+   know this after the restart.
+3. Each server restarts from its log, and the cell continues as after a power failure (`transitions.restart`).
 
-Source: `docs/decisions/0030-keeping-state.md`.
+Source: docs/decisions.md, 0030.
 """
 
 from replica_manager.core.cell.copies import copies, copies_needed, has_enough_copies, threshold_after_departure
@@ -22,31 +23,33 @@ from replica_manager.protocol.roles import DomainRecord, Role
 
 
 def end_entry(cell: CellState, domain: DomainId, reason: str, at: int = 0, through: int = 0) -> Stopped:
-    """Return the entry for a domain that has merely ended, while it executed the requests from `at` to `through`."""
+    """Return the entry that reports a domain's crash while it was executing the requests from `at` to `through`."""
     if is_reviving(cell):
         return Ended(domain, reason, cell.sequence, at, through)
     return Stopped(domain, reason, cell.sequence, at)
 
 
 def note_ended(cell: CellState, record: DomainRecord, position: int) -> None:
-    """An active or passive domain has ended without being proven faulty."""
+    """Record a crashed domain as revivable, unless it was still starting."""
     if record.role is not Role.STARTING:
         cell.revival.ended[record.domain] = cell.revival.ended.get(record.domain, End(0))._replace(position=position)
 
 
 def revivable(cell: CellState) -> list[DomainRecord]:
-    """Return the domains that a restart would boot again: on each server the newest ones, for its vacant places."""
+    """Return the domains that a restart would boot again: the most recently retired ones, for each vacant place."""
     ended = [cell.domains[domain] for domain in cell.revival.ended if _is_revivable(cell, domain)]
     trusted = _newest(cell, [record for record in ended if _has_trusted_image(cell, record)])
-    # Where one vote suffices, an image that was rolled back or has proven nothing would decide alone.
+    # An image that was rolled back or is not yet validated is used only if the others are too few, and never when one
+    # vote suffices, because it would then decide alone.
     is_enough = len(copies(cell)) + len(trusted) >= copies_needed(cell) or cell.threshold == 1
     return trusted if is_enough else _newest(cell, ended)
 
 
 def stays_without_domains(cell: CellState, server: int) -> bool:
-    """Whether a live server has no domain, and replaces its domains in the cell instead of leaving it.
+    """Whether a live server that has no domain should boot replacements instead of leaving the cell.
 
-    A departure gives up the server's revivable domains and its acceptor.  It helps only if the others cannot reach `T`.
+    Leaving would discard the server's revivable domains and its acceptor. It helps only if the other servers cannot
+    reach `T` without it.
     """
     if not is_reviving(cell) or not cell.is_live(server) or any(record.server == server for record in copies(cell)):
         return False
@@ -57,7 +60,7 @@ def stays_without_domains(cell: CellState, server: int) -> bool:
 
 
 def departure_helps(cell: CellState) -> bool:
-    """Whether the domains that are left can answer again once a server without domains has left, and only then."""
+    """Whether the remaining domains are too few to answer now, but enough once a server without domains has left."""
     present = copies(cell)
     has_empty = not set(cell.live_servers) <= {record.server for record in present}
     return has_empty and threshold_after_departure(cell) <= len(present) < cell.threshold
@@ -84,7 +87,7 @@ def _has_trusted_image(cell: CellState, record: DomainRecord) -> bool:
 
 
 def release_ended(cell: CellState) -> None:
-    """Forget domains that are not needed any more, or can never come back."""
+    """Forget the crashed domains that are no longer needed, or can never come back."""
     revival = cell.revival
     if revival.ended and cell.restarting is None and not revival.wanted_at:
         needed = () if has_enough_copies(cell) else revival.ended.items()
@@ -92,7 +95,9 @@ def release_ended(cell: CellState) -> None:
 
 
 def apply_reboot(cell: CellState, sequence: int, server: int, entry: RebootWanted | Paused) -> tuple[Effect, ...]:
-    """The servers agree to restart.  Each acts on the resulting state, so there are no effects."""
+    """Record the servers' agreement to restart. There are no effects, because each server acts on the resulting
+    state.
+    """
     revival = cell.revival
     if isinstance(entry, Paused):
         if entry.wanted_at == revival.wanted_at:
@@ -103,9 +108,9 @@ def apply_reboot(cell: CellState, sequence: int, server: int, entry: RebootWante
 
 
 def revive(cell: CellState, sequence: int) -> list[Effect]:
-    """A restart begins: revivable domains are passive again, and are waited for like all others."""
+    """At the start of a restart, make the revivable domains passive again, so that the restart waits for them too."""
     revival = cell.revival
-    if cell.restarting is None:  # else the interrupted restart has done this, and nothing was answered since
+    if cell.restarting is None:  # else the interrupted restart did this, and no client was answered since
         answered = [revival.paused.get(server, sequence) for server in cell.live_servers]
         revival.doubtful_through = max(revival.doubtful_through, *answered)
         revival.attempt = revival.attempt if revival.wanted_at else 0

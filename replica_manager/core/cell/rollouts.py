@@ -1,13 +1,17 @@
-"""Images: which one the domains of each server boot, and how far a change of it is.
+"""The image that each server's domains boot, and the state of a roll-out that changes it.
 
-A server's image is *settled* from its first domains on; fresh domains boot it whatever else has been built or approved
-meanwhile.  A roll-out changes it, one domain at a time.  Of the server whose turn it is a fresh domain on the new
-image takes the place of the active one, and has to give so many stable votes as agree; only then the new image is
-settled there, the sleeper is replaced too, and the next server follows.  So at most one domain runs an image that has
-proven nothing, and what was there before sleeps beside it.  What goes wrong halts the roll-out: the former images are
-settled again, and the same steps lead back to them.
+A server's image is *settled* by its first domains. Fresh domains boot that image, regardless of what has been built or
+approved since. A roll-out changes it one server at a time:
 
-Source: SPARE §4.5.4; design "Choice and evolution" (`M5` of its list of traps: `f+1` equal bugs are a majority).
+1. A fresh domain on the new image replaces the server's active domain.
+2. That domain *proves* the image by casting enough votes that become stable.
+3. The new image is settled for the server, and its passive replica is replaced too.
+
+So at most one domain runs an unproven image, and a passive replica on the previous image stands by on the same server.
+This matters because `f+1` domains with the same bug would outvote the correct ones. Any failure halts the roll-out: the
+previous images are settled again, and the same steps lead back to them.
+
+Source: SPARE §4.5.4; docs/protocol.md, M5: image roll-outs.
 """
 
 from collections.abc import Sequence
@@ -24,16 +28,16 @@ from replica_manager.protocol.reasons import (
 from replica_manager.protocol.roles import DomainRecord, Role
 
 FIRST_STATE_FORMAT = 1
-"""In which domains give their state until all of a new cell's servers have told what their images read."""
+"""The state format of a new cell, until all its servers have reported which formats their images support."""
 HISTORY_KEPT = 8
-"""Roll-outs that have ended and that an operator can still ask for."""
+"""How many finished roll-outs an operator can still query."""
 ATTEMPTS_BACK_MAX = 3
-"""Steps back to a server's former image that may fail before the roll-out ends without it."""
+"""How many steps back to a server's previous image may fail before the roll-out ends without that server."""
 COMPLETE, ROLLED_BACK, INCOMPLETE = "complete", "rolled back", "incomplete"
 
 
 class RollStep(NamedTuple):
-    """A fresh domain on `image` takes the place of the server's domain in a role."""
+    """Plan: replace the server's domain in the role `place` with a fresh domain on `image`."""
 
     server: int
     place: Role
@@ -41,20 +45,20 @@ class RollStep(NamedTuple):
 
 
 class Proving(NamedTuple):
-    """A domain on the new image has to give votes; its own server counts them."""
+    """Plan: wait while a domain on the new image casts votes, which its own server counts."""
 
     server: int
     domain: str
 
 
 class Waiting(NamedTuple):
-    """Something else has to come first."""
+    """Plan: wait, for the given reason."""
 
     reason: str
 
 
 class Done(NamedTuple):
-    """Every domain is on the image that it should be on."""
+    """Plan: end the roll-out, because every domain runs its intended image."""
 
 
 RollPlan = RollStep | Proving | Waiting | Done
@@ -66,64 +70,64 @@ class RollOut:
 
     number: int
     token: int
-    """Chosen by who ordered it."""
+    """Chosen by the requester."""
     began_at: int
-    """Position in the order."""
+    """Position in the agreed log."""
     targets: dict[int, str]
     """Server → its new image."""
     former: dict[int, str]
-    """Server → the image that it ran before."""
+    """Server → its previous image."""
     proved: list[int] = field(default_factory=list)
-    """Servers on which the new image has given its votes."""
+    """The servers on which the new image is proven."""
     proving: str = ""
-    """The active domain that gives them now; empty: none does."""
+    """The active domain that is proving the new image; empty if none is."""
     halted: str = ""
-    """Why it was halted, and goes back; empty: it was not."""
+    """Why the roll-out was halted and is rolling back; empty if it was not."""
     left_out: dict[int, str] = field(default_factory=dict)
-    """Servers of these without which it goes on, and why."""
+    """Server → why the roll-out continues without it."""
     failures: dict[int, int] = field(default_factory=dict)
-    """Server → steps back that have failed there."""
+    """Server → how many rollback steps have failed on it."""
     ended_at: int = 0
-    """Position at which it ended; 0: it is under way."""
+    """Position at which the roll-out ended; 0 while it is in progress."""
 
     def wanted(self, server: int) -> str:
-        """Return the image that the domains of a server should be on at the end."""
+        """Return the image that a server's domains should run at the end."""
         return self.former[server] if self.halted else self.targets[server]
 
     def needs_proof(self, server: int) -> bool:
-        """Whether the image that is wanted there has yet to show what it does."""
+        """Whether the new image has yet to be proven on this server. A rollback needs no proof."""
         return not self.halted and server not in self.proved
 
     @property
     def servers(self) -> tuple[int, ...]:
-        """Servers of which it takes care, ascending."""
+        """The servers that take part and were not left out, ascending."""
         return tuple(server for server in sorted(self.targets) if server not in self.left_out)
 
     def leave_out(self, server: int, reason: str) -> None:
-        """Go on without a server."""
+        """Continue the roll-out without a server."""
         if server in self.targets:
             self.left_out[server] = reason
 
     def turn_back(self, reason: str) -> None:
-        """Go back, also where a server has been away: it may have come again with its new image."""
+        """Start the rollback. It includes servers that were left out, which may have rejoined with the new image."""
         self.halted, self.proving = reason, ""
         self.left_out.clear()
 
     @property
     def outcome(self) -> str:
-        """What came of it, when it has ended."""
+        """The result of a roll-out that has ended."""
         if self.left_out:
             return INCOMPLETE
         return ROLLED_BACK if self.halted else COMPLETE
 
     def row(self) -> list[object]:
-        """Return everything in a canonical order."""
+        """Return the content in a canonical order."""
         maps = [sorted(one.items()) for one in (self.targets, self.former, self.left_out, self.failures)]
         return [self.number, self.token, self.began_at, maps, self.proved, self.proving, self.halted, self.ended_at]
 
     @classmethod
     def of_row(cls, row: Sequence[object]) -> "RollOut":
-        """Return what `row` wrote."""
+        """Decode the result of `row`."""
         number, token, began_at, maps, proved, proving, halted, ended_at = row
         assert isinstance(number, int)
         assert isinstance(token, int)
@@ -140,51 +144,50 @@ class RollOut:
 
 
 class RollOuts:
-    """Images of the servers, and the roll-out that changes them."""
+    """The settled image of each server, and the current and recent roll-outs."""
 
     def __init__(self) -> None:
-        """Nobody has told yet what its domains have booted."""
         self.settled: dict[int, str] = {}
-        """Server → the image of its fresh domains."""
+        """Server → the image that its fresh domains boot."""
         self.state_format = FIRST_STATE_FORMAT
-        """In which domains give and take their state: one that all of them write and read."""
+        """The format of snapshots, which all domains can write and read."""
         self.current: RollOut | None = None
         self.begun_count = 0
         self.ended: list[RollOut] = []
-        """The newest that have ended, oldest first."""
+        """The most recently finished roll-outs, oldest first."""
 
     def begin(self, token: int, targets: dict[int, str], position: int) -> RollOut:
-        """Begin the next one."""
+        """Start the next roll-out."""
         self.begun_count += 1
         former = {server: self.settled[server] for server in targets}
         self.current = RollOut(self.begun_count, token, position, targets, former)
         return self.current
 
     def end(self, position: int) -> RollOut:
-        """End the one that is under way."""
+        """End the current roll-out and add it to the history."""
         ended = self.current
-        assert ended is not None, "no roll-out is under way"
+        assert ended is not None, "no roll-out is in progress"
         ended.ended_at = position
         self.ended = [*self.ended, ended][-HISTORY_KEPT:]
         self.current = None
         return ended
 
     def settle_back(self) -> None:
-        """Fresh domains boot the former images again."""
-        assert self.current is not None, "no roll-out is under way"
+        """Make fresh domains boot the previous images again."""
+        assert self.current is not None, "no roll-out is in progress"
         self.settled |= {server: self.current.former[server] for server in self.current.targets}
 
-    # -- transferring ------------------------------------------------------------------------------------------
+    # -- encoding ----------------------------------------------------------------------------------------------
 
     def rows(self) -> list[object]:
-        """Return everything in a canonical order."""
+        """Return the content in a canonical order."""
         current = None if self.current is None else self.current.row()
         ended = [one.row() for one in self.ended]
         return [sorted(self.settled.items()), self.state_format, current, self.begun_count, ended]
 
     @classmethod
     def of_rows(cls, rows: Sequence[object]) -> "RollOuts":
-        """Return what `rows` wrote."""
+        """Decode the result of `rows`."""
         settled, state_format, current, begun_count, ended = rows
         assert isinstance(settled, list)
         assert isinstance(state_format, int)
@@ -205,31 +208,31 @@ def plan_roll_out(
     *,
     awaits_coming: bool = True,
 ) -> RollPlan:
-    """Return what a roll-out needs next, from the domains that are there; no step of a recovery is under way.
+    """Return what a roll-out needs next, given the current domains. No recovery may be in progress.
 
     Args:
-        roll_out: what is wanted.
+        roll_out: the roll-out to plan.
         records: all domains.
-        live_servers: servers that have not left.
-        f_prime: `f'`.
-        awaits_coming: whether it goes on while a fresh domain on what its server must not stay on is filled, or joins.
-            Cells of version 1 end it, and keep that image there.
+        live_servers: the servers that have not left.
+        f_prime: how many faults the cell currently tolerates.
+        awaits_coming: whether to wait for a starting domain that booted the wrong image, in order to replace it later.
+            At protocol version 1 the roll-out ends instead, and that domain keeps its image.
     """
     joining = ""
     present = [one for one in records if one.role in (Role.ACTIVE, Role.PASSIVE)]
     for server in roll_out.servers:
         if server not in live_servers:
-            # It rejoins with the image that was settled for it when it began, which may have been rolled back since.
+            # The server rejoins with the image that was settled when it began to, which may since be rolled back.
             joining = joining or _coming_on_another(roll_out, server, records)
             continue
         own = [one for one in present if one.server == server]
         if any(one.domain == roll_out.proving for one in own):
-            return Proving(server, roll_out.proving)  # alone: a server may have more than one active domain
+            return Proving(server, roll_out.proving)  # one at a time, even if the server has several active domains
         place = _misplaced(roll_out, server, own)
         if place is not None:
             if roll_out.needs_proof(server) and f_prime < 1:
                 return Waiting(WAITS_FOR_SERVER)
-            objection = _lacking_sleeper(present, live_servers)
+            objection = _missing_passive(present, live_servers)
             return Waiting(objection) if objection else RollStep(server, place, roll_out.wanted(server))
         if roll_out.needs_proof(server):
             return Waiting(WAITS_FOR_ACTIVE.format(server=server))
@@ -242,20 +245,22 @@ def plan_roll_out(
 
 
 def _coming_on_another(roll_out: RollOut, server: int, records: Sequence[DomainRecord]) -> str:
-    """Return a fresh domain that booted before its server's image was settled; it is replaced when it sleeps."""
+    """Return a starting domain that booted another image than the intended one. It is replaced once it is passive."""
     own = [one for one in records if one.server == server and one.role is Role.STARTING]
     return next((one.domain for one in own if one.image != roll_out.wanted(server)), "")
 
 
 def _misplaced(roll_out: RollOut, server: int, own: Sequence[DomainRecord]) -> Role | None:
-    """Return the role of a domain that is to be replaced; the sleeper's only when the image has proven itself."""
+    """Return the role of the next domain to replace. The passive replica is replaced only after the image is proven."""
     wanted = roll_out.wanted(server)
     places = (Role.ACTIVE,) if roll_out.needs_proof(server) else (Role.ACTIVE, Role.PASSIVE)
     return next((role for role in places if any(one.role is role and one.image != wanted for one in own)), None)
 
 
-def _lacking_sleeper(present: Sequence[DomainRecord], live_servers: Sequence[int]) -> str:
-    """Repair goes first: what misbehaves is replaced by what sleeps."""
-    sleeping = {one.server for one in present if one.is_clean_passive}
-    lacking = sorted(set(live_servers) - sleeping)
+def _missing_passive(present: Sequence[DomainRecord], live_servers: Sequence[int]) -> str:
+    """Return why a step must wait for a repair: every server needs a passive replica that can replace a faulty
+    domain.
+    """
+    covered = {one.server for one in present if one.is_clean_passive}
+    lacking = sorted(set(live_servers) - covered)
     return WAITS_FOR_PASSIVE.format(server=lacking[0]) if lacking else ""

@@ -1,10 +1,12 @@
-"""Rounds: the search for more active domains when a vote cannot end.
+"""Rounds, in which the cell activates more domains because a vote cannot be decided.
 
-A round is opened by a `Stalled` entry for one number, or by an entry that leaves fewer than `T` domains active; then
-it is for every number (`sequence` 0).  The next one closes it.
+A `Stalled` entry opens a round for one sequence number. An entry that leaves fewer than `T` domains active opens a
+round for all of them (`sequence` 0). Opening a round closes the previous one.
 
-Source: SPARE §4.4.2, §4.4.3; design "Stalled verification" (`L2` of its list of traps: whether a domain "will answer"
-is no function of the agreed order, so only positions decide here).
+The rules here compare only log positions. Whether an activated domain is going to answer cannot be derived from the
+agreed log, so it must not decide whether another round may open.
+
+Source: SPARE §4.4.2, §4.4.3; docs/protocol.md, L2: rounds.
 """
 
 from dataclasses import astuple, dataclass
@@ -14,40 +16,39 @@ from replica_manager.core.cell.entries import Stalled
 
 @dataclass(slots=True)
 class Round:
-    """One round."""
+    """One call for offers of passive domains."""
 
     number: int
     count: int
-    """Domains to be activated."""
+    """How many domains to activate."""
     opened_at: int
     """Position of the entry that opened it."""
     sequence: int = 0
-    """The number that stalls; 0: any."""
+    """The stalled sequence number; 0 if the round is for all of them."""
     accepted: int = 0
 
     @property
     def is_complete(self) -> bool:
-        """Whether as many domains were activated as it asked for."""
+        """Whether the requested number of domains has been activated."""
         return self.accepted >= self.count
 
 
 class Rounds:
-    """The current round, and what decides whether another one may be opened."""
+    """The current round, and the history that decides whether another one may open."""
 
     def __init__(self) -> None:
-        """No round was opened yet."""
         self.current: Round | None = None
         self.opened_count = 0
         self._opened_at: dict[int, int] = {}
-        """Number that stalled → position at which its newest round was opened."""
+        """Stalled sequence number → position at which its latest round was opened."""
         self._accepted_at: dict[int, int] = {}
-        """Number of the round → position of the newest offer accepted in it."""
+        """Stalled sequence number → position of the latest offer accepted for it."""
 
     def is_obsolete(self, stalled: Stalled) -> bool:
-        """Whether something that may end the stall happened after what the proposer had seen.
+        """Whether something that may end the stall has happened since the proposer reported it.
 
-        That is a round for the same number, or an accepted offer for it or a lower one: the domain activated then
-        will vote on this number too.
+        That is either a round for the same sequence number, or an accepted offer for it or a lower one. A domain
+        activated for a lower sequence number will vote on this one too.
         """
         if self._opened_at.get(stalled.sequence, 0) > stalled.seen:
             return True
@@ -56,14 +57,14 @@ class Rounds:
         )
 
     def open(self, sequence: int, count: int, position: int) -> Round:
-        """Open a round; the one before is closed by that."""
+        """Open a round, which closes the previous one."""
         self.opened_count += 1
         self.current = Round(self.opened_count, count, position, sequence)
         self._opened_at[sequence] = position
         return self.current
 
     def maybe_accept(self, round_number: int, position: int) -> bool:
-        """Accept an offer if it is for the current round and that one still lacks domains."""
+        """Accept an offer if it is for the current round and that round still needs domains."""
         current = self.current
         if current is None or current.number != round_number or current.is_complete:
             return False
@@ -72,7 +73,7 @@ class Rounds:
         return True
 
     def drop_through(self, stable_all: int) -> None:
-        """Forget rounds for numbers that every live server has stable."""
+        """Forget the rounds for sequence numbers that are stable on every live server."""
         current = self.current
         if current is not None and 0 < current.sequence <= stable_all:
             self.current = None
@@ -81,13 +82,13 @@ class Rounds:
                 del positions[sequence]
 
     def rows(self) -> list[object]:
-        """Return everything in a canonical order."""
+        """Return the content in a canonical order."""
         current = None if self.current is None else list(astuple(self.current))
         return [current, self.opened_count, sorted(self._opened_at.items()), sorted(self._accepted_at.items())]
 
     @classmethod
     def of_rows(cls, rows: list[object]) -> "Rounds":
-        """Return what `rows` wrote."""
+        """Decode the result of `rows`."""
         current, opened_count, opened_at, accepted_at = rows
         rounds = cls()
         assert isinstance(opened_count, int)

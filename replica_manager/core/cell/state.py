@@ -1,9 +1,8 @@
-"""The replicated cell state: `apply` is the only thing that changes it, and it is a function of the agreed order.
+"""The replicated cell state: its data, the queries on it, and its encoding.
 
-Deviates: `apply` changes the state in place and returns the effects instead of a new state; copying a table of
-tens of thousands of clients for every request would cost more than everything else together.
+Only `transitions.apply.apply` changes it, so it is a function of the agreed log.
 
-Source: SPARE §4.2.4; design "The replicated cell state".
+Source: SPARE §4.2.4.
 """
 
 from dataclasses import astuple, dataclass
@@ -38,20 +37,20 @@ from replica_manager.protocol.version import FIRST_VERSION_OF_SETTLEMENT, NEWEST
 
 @dataclass(slots=True)
 class MemberRecord:
-    """What the cell knows of a server."""
+    """A server's membership, and the progress that it has reported."""
 
     is_live: bool
     incarnation: int
     is_fenced: bool = False
-    """Meaningful when not live: it surely does not run."""
+    """For a server that has left: whether it is known to have stopped."""
     stable: int = 0
     durable: int = 0
 
 
 class CellState:
-    """All that decides what an entry does.
+    """Everything that determines the effects of an entry.
 
-    Invariant: two servers that applied the same entries have equal `digest()`.
+    Invariant: two servers that have applied the same entries have the same `digest()`.
     """
 
     def __init__(
@@ -62,23 +61,23 @@ class CellState:
         mode: ModeName = "spare",
         determinism: Determinism = "strict",
     ) -> None:
-        """Make the state of a new cell: on each server the domains that its mode wants.
+        """Create the state of a new cell, in which each server has the domains that the mode requires.
 
         Args:
-            f: faults tolerated.
-            client_table_entries_max: bound of the client table.
-            clock_start_us: what the service's clock shows at the first request; 0: the time of the intake servers.
-                For data sets that were made at some time and age.
+            f: the number of faults to tolerate.
+            client_table_entries_max: size limit of the client table.
+            clock_start_us: the service's time at the first request; 0 to use the servers' wall clocks. This is for data
+                sets that were generated for a fixed date and would otherwise age.
             mode: how the cell replicates.
-            determinism: whether correct domains may differ; such a cell needs version 3 from its first entry on.
+            determinism: whether correct domains may differ. A best-effort cell starts at protocol version 3.
         """
         self.mode = mode_of(mode, f, determinism)
         self.settlement = Settlement()
         self.version = FIRST_VERSION_OF_SETTLEMENT if self.mode.is_best_effort else OLDEST_VERSION
-        """What the cell speaks: decides what entries mean, which there may be, and how this state is encoded."""
+        """The protocol version. It determines which entries exist, what they mean, and how this state is encoded."""
         self.clock_start_us = clock_start_us
         self.clock_offset_us = 0
-        """Added to the intake servers' time; fixed by the first request."""
+        """Added to the timestamp of every request. The first request fixes it."""
         self.sequence = 0
         self.last_timestamp_us = 0
         self.members = {server: MemberRecord(is_live=True, incarnation=1) for server in range(self.mode.server_count)}
@@ -86,79 +85,79 @@ class CellState:
         self.clients = ClientTable(client_table_entries_max)
         self.partials = PartialEntries()
         self.assembled: Entry | None = None
-        """The whole entry, if the newest one was its last fragment; a result of `apply`, and no part of the state."""
+        """The whole entry, if the last entry was its final fragment. A result of `apply`, and not part of the state."""
         self.rounds = Rounds()
         self.poison = Poison()
         self.revival = Revival()
         self.recoveries = Recoveries()
         self.roll_outs = RollOuts()
         self.state_point: StatePoint | None = None
-        """The position at which domains are giving their state."""
+        """The open snapshot position, if any."""
         self.restarted_at = 0
-        """Position at which the newest restart of the cell was complete."""
+        """Position at which the last cell restart was completed."""
         self.restart_token = 0
-        """Of the newest restart of the cell."""
+        """The token of the last cell restart."""
         self.restarting: Restarting | None = None
-        """Set from a `RestartBegun` until every domain is back or given up."""
+        """Set from a `RestartBegun` until every domain is back or retired."""
         self.roles_changed_at = 0
-        """Position of the newest entry that changed membership or a role, or opened a round."""
+        """Position of the last entry that changed the membership or a role, or opened a round."""
         self.stable_all = 0
         self.durable_all = 0
         self.chain = sha256(b"spare cell state").digest()
-        """`digest()` at the newest multiple of `DIGEST_INTERVAL`."""
+        """`digest()` at the last multiple of `DIGEST_INTERVAL`."""
         self.recompute_thresholds()
 
-    # -- what follows from the state ---------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------------
 
     @property
     def f(self) -> int:
-        """Faults tolerated."""
+        """The number of faults that the cell tolerates with all its servers."""
         return self.mode.f
 
     @property
     def live_servers(self) -> tuple[int, ...]:
-        """Servers that have not left, ascending."""
-        # A list first: it is asked for with every message, and a generator is called once for each.
+        """The servers that have not left, ascending."""
+        # This runs for every message, and a list comprehension costs fewer calls than a generator.
         return tuple([server for server, member in sorted(self.members.items()) if member.is_live])
 
     @property
     def domains(self) -> dict[DomainId, DomainRecord]:
-        """Every domain that is known, by name."""
+        """All known domains, by name."""
         return self.table.records
 
     @property
     def next_generation(self) -> dict[int, int]:
-        """The number of the next fresh domain of each server."""
+        """The generation of each server's next fresh domain."""
         return self.table.next_generation
 
     @property
     def round(self) -> Round | None:
-        """The newest round, while it may still accept offers."""
+        """The latest round, as long as it may still accept offers."""
         return self.rounds.current
 
     @property
     def open_point(self) -> int:
-        """Position at which domains are giving their state; 0: none."""
+        """The open snapshot position; 0 if there is none."""
         return 0 if self.state_point is None else self.state_point.point
 
     def domains_in(self, role: Role) -> tuple[DomainRecord, ...]:
-        """Return the domains in `role`, by name."""
+        """Return the domains in `role`, sorted by name."""
         return self.table.in_role(role)
 
     @property
     def lasting(self) -> tuple[DomainRecord, ...]:
-        """Active domains but for those that a recovery is about to give up."""
+        """The active domains, except those that a recovery is about to retire."""
         current = self.recoveries.current
         leaving = () if current is None else current.leaving
         return tuple(record for record in self.domains_in(Role.ACTIVE) if record.domain not in leaving)
 
     def domains_of(self, server: int) -> tuple[DomainRecord, ...]:
-        """Return the domains of a server, by generation."""
+        """Return the domains of a server, sorted by generation."""
         return self.table.of_server(server)
 
     @property
     def has_all_roles(self) -> bool:
-        """Whether every live server has a domain to rely on for what its mode needs most: to step in, else to vote."""
+        """Whether every live server has an unsuspected passive replica, or an active one in a mode without them."""
         needed = Role.PASSIVE if self.mode.has_passive_replicas else Role.ACTIVE
         clean = {record.server for record in self.domains_in(needed) if not record.suspicion}
         return clean == set(self.live_servers)
@@ -178,7 +177,11 @@ class CellState:
         return self.table.present(domain) is not None
 
     def is_overtaken(self, seen: int) -> bool:
-        """Whether roles changed after what a proposer had seen (`L5`: two planners would else demote twice)."""
+        """Whether roles have changed since position `seen`, so that a proposal made there is stale.
+
+        Without this check, two planners could each demote a domain where only one is surplus (docs/protocol.md, L5:
+        stale role changes).
+        """
         return self.roles_changed_at > seen
 
     def can_demote(self, seen: int) -> bool:
@@ -190,7 +193,7 @@ class CellState:
     def recompute_thresholds(self) -> None:
         """Derive `f'` and `T` from the servers that have left."""
         gone = [member for member in self.members.values() if not member.is_live]
-        # Of `2f + 1` servers more than `f` may leave, one after the other; then nobody may be wrong any more.
+        # In a cell of `2f + 1` servers, more than `f` can leave one by one. It then tolerates no fault.
         self.f_prime = max(0, self.f - len(gone))
         self.threshold = self.mode.threshold(
             self.f_prime, has_unfenced_departure=any(not member.is_fenced for member in gone)
@@ -200,17 +203,17 @@ class CellState:
         """Advance `stable_all` and `durable_all` to what every live server has reported."""
         live = [member for member in self.members.values() if member.is_live]
         self.stable_all = max(self.stable_all, min(member.stable for member in live))
-        if not self.revival.ended:  # else the logs are kept for their disks, of which servers report nothing
+        if not self.revival.ended:  # else the log is retained for crashed domains, which the reports do not cover
             self.durable_all = max(self.durable_all, min(member.durable for member in live))
 
     def load(self, other: "CellState") -> None:
-        """Become what `other` is: everybody who holds this state goes on with a snapshot of a peer."""
+        """Replace this state in place with `other`, so that every component that refers to it sees the new state."""
         self.__dict__.update(other.__dict__)
 
-    # -- comparing and transferring ----------------------------------------------------------------------------
+    # -- digests and encoding ----------------------------------------------------------------------------------
 
     def _control_rows(self) -> list[object]:
-        """Everything but the client table, in a canonical order."""
+        """Return everything except the client table, in a canonical order."""
         members = [
             [server, m.is_live, m.incarnation, m.is_fenced, m.stable, m.durable]
             for server, m in sorted(self.members.items())
@@ -230,13 +233,13 @@ class CellState:
         renewing = [self.recoveries.rows(), self.roll_outs.rows()]
         faults = [self.table.rows(), self.rounds.rows(), self.poison.rows(), point, restarting, *renewing]
         rows = [settings, self.sequence, members, faults, progress]
-        # Cells of version 1 compare their states with programs that know no other one.
+        # At version 1 the encoding must equal that of releases that know no version field.
         if self.version == 1:
             return rows
         return [*rows, self.version] if self.version == 2 else [*rows, self.version, self._sections()]
 
     def _sections(self) -> dict[str, object]:
-        """What version 3 adds to the state, by name."""
+        """Return the named sections that protocol version 3 adds to the state."""
         sections: dict[str, object] = {}
         if self.mode.is_best_effort:
             sections["settlement"] = astuple(self.settlement)
@@ -247,11 +250,11 @@ class CellState:
         return sections
 
     def digest(self) -> bytes:
-        """Return 32 bytes that differ if what two servers' entries have done differs.
+        """Return a 32-byte digest with which servers detect that their states have diverged.
 
-        Of the client table only its size and the rows that entries since the last multiple of `DIGEST_INTERVAL` can
-        have touched are hashed, which are the newest ones; the chain stands for what was before.  Hashing tens of
-        thousands of rows each time would cost more than it finds; `full_digest` covers every row as it is now.
+        Of the client table, it covers only the size and the `DIGEST_INTERVAL` most recently used rows. These include
+        every row that has changed since the previous digest, and `chain` covers everything before that. Hashing tens of
+        thousands of rows each time would be too expensive; `full_digest` does hash them all.
         """
         touched = self.clients.newest_rows(DIGEST_INTERVAL)
         rows = [self._control_rows(), len(self.clients), touched]
@@ -262,16 +265,16 @@ class CellState:
         return sha256(self.encode()).digest()
 
     def encode(self) -> bytes:
-        """Return the whole state as bytes, equal on all servers at the same position."""
+        """Return the whole state as bytes, which are equal on all servers at the same position."""
         contents = self.partials.contents()  # none before version 3
         return msgspec.msgpack.encode([self._control_rows(), self.chain, self.clients.encode(), *contents])
 
     @classmethod
     def decode(cls, data: bytes) -> "CellState":
-        """Return the state that `encode` wrote, also that of an older program.
+        """Decode the result of `encode`, including that of an older release.
 
         Raises:
-            ProgramTooOld: a newer one wrote it.
+            ProgramTooOld: the state has a protocol version that this release does not know.
         """
         control, chain, clients, *contents = msgspec.msgpack.decode(data)
         version = control[5] if len(control) > 5 else 1
@@ -303,12 +306,12 @@ class CellState:
 
 
 def is_reviving(cell: CellState) -> bool:
-    """Whether this cell boots ended domains again.  The baselines do not: they exist to be measured against."""
+    """Whether this cell boots crashed domains again. The baseline modes do not: they exist only for comparison."""
     return cell.version >= FIRST_VERSION_OF_REVIVAL and cell.mode.has_passive_replicas
 
 
 def release_point(cell: CellState, domain: DomainId) -> tuple[Effect, ...]:
-    """A fresh domain is filled or gone; when none is left the point has ended."""
+    """Remove a fresh domain that has its state, or is gone, from the open snapshot position. The last one closes it."""
     current = cell.state_point
     if current is None or domain not in current.domains:
         return ()
@@ -317,5 +320,5 @@ def release_point(cell: CellState, domain: DomainId) -> tuple[Effect, ...]:
 
 
 def encode_joiners(*domains: DomainId) -> bytes:
-    """Return the payload of `ServerJoined`: the domains with which the server comes, the active one first."""
+    """Return the payload of `ServerJoined`: the domains with which the server joins, the active one first."""
     return msgspec.msgpack.encode(domains)

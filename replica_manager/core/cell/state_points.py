@@ -1,8 +1,9 @@
-"""Positions at which domains give their state: for a checkpoint, to fill fresh domains, or for a file of one server.
+"""Snapshot positions: log positions at which *donors* send their state, for a checkpoint, repair, recovery or export.
 
-One is open at a time: a domain that still streams its state for an earlier one could not give a later one's in time.
+Only one position is open at a time, because a domain that is still sending one snapshot could not send the next in
+time.
 
-Source: design "Repair", "Proactive recovery" (`M12` of its list of traps: not every domain dumps its state).
+Source: docs/protocol.md, M12: choice of donors.
 """
 
 from collections.abc import Sequence
@@ -20,48 +21,48 @@ EXPORT = "export"
 
 @dataclass(frozen=True, slots=True)
 class StatePoint:
-    """An open point."""
+    """The open snapshot position. `point` is its position in the agreed log."""
 
     point: int
     kind: str
     """`checkpoint`, `repair`, `recovery` or `export`."""
     donors: tuple[DomainId, ...]
-    """Who gives its state."""
+    """The domains that send a snapshot."""
     token: int = 0
-    """Of a checkpoint or an export: chosen by who asked for it; of a recovery: its number."""
+    """For a checkpoint or export: chosen by the requester. For a recovery: its number."""
     domains: tuple[DomainId, ...] = ()
-    """Of a repair or a recovery: the fresh domains to be filled."""
+    """For a repair or recovery: the fresh domains that still need the snapshot."""
     host: int = -1
-    """Of a repair: their server; of an export: the one that writes the file."""
+    """For a repair: the server of the fresh domains. For an export: the server that writes the file."""
     attempt: int = 0
     state_format: int = FIRST_STATE_FORMAT
-    """In which all of them give it: digests of different formats would never be equal."""
+    """The format that all donors use. Digests of different formats would never match."""
 
     @property
     def is_preemptible(self) -> bool:
-        """Whether a repair or a recovery may take its place: it serves an operator, they serve the cell."""
+        """Whether a repair or recovery may cancel it. The cell's redundancy has priority over an operator's request."""
         return self.kind in (CHECKPOINT, EXPORT)
 
     @property
     def is_read(self) -> bool:
-        """Whether the parts themselves are wanted, and not their digests alone."""
+        """Whether the snapshot's parts are needed, and not only their digests."""
         return self.kind != CHECKPOINT
 
     def without(self, domain: DomainId) -> "StatePoint | None":
-        """Return the point when a fresh domain needs nothing more; None: nobody needs it any more."""
+        """Return this position without one of its fresh domains; None if that was the last one."""
         left = tuple(other for other in self.domains if other != domain)
         if not left:
             return None
         return replace(self, domains=left)
 
     def row(self) -> list[object]:
-        """Return everything as a list."""
+        """Return the fields as a list."""
         row = [self.point, self.kind, self.donors, self.token, self.domains, self.host, self.attempt]
         return [*row, self.state_format]
 
     @classmethod
     def of_row(cls, row: Sequence[object]) -> "StatePoint":
-        """Return what `row` wrote."""
+        """Decode the result of `row`."""
         point, kind, donors, token, domains, host, attempt, state_format = row
         assert isinstance(point, int)
         assert isinstance(kind, str)
@@ -81,11 +82,11 @@ class StatePoint:
 def choose_donors(
     active: Sequence[DomainRecord], passive: Sequence[DomainRecord], threshold: int, host: int, attempt: int
 ) -> tuple[DomainId, ...]:
-    """Return who gives its state for a repair, or an export, on server `host`.
+    """Choose the donors for a repair or an export on server `host`.
 
-    All clean sleepers, for it costs no client anything; of the active ones as few as reach the threshold, the host's
-    own first (its parts need not travel).  Suspected ones, which may never answer, only if the others are too few.  If
-    that was not enough, everybody.
+    All unsuspected passive replicas are donors, because that delays no client. Active replicas are added only to reach
+    the threshold, starting with the host's own, whose parts need not cross the network. Suspected domains may never
+    answer, so they come last. If the first attempt fails, all domains are donors.
     """
 
     def rank(record: DomainRecord) -> tuple[bool, bool, bool, DomainId]:

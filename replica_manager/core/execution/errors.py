@@ -1,17 +1,17 @@
-"""Errors of the execution room."""
+"""Errors in the exchange with a domain."""
 
 
 class ExecutionError(Exception):
-    """Root of this room's errors."""
+    """Base class of this package's errors."""
 
 
 class LinkError(ExecutionError):
-    """Raised when a domain's channel cannot be opened in time, or what answers there is no wrapper.
+    """Raised when a domain's channel cannot be opened in time, or the other end is not a wrapper.
 
-    The domain's fault, or the hypervisor's; the caller treats the domain as stopped.  After a link was opened its
-    end is no exception but a `LinkEnd`.
+    The domain or the hypervisor is at fault, and the caller treats the domain as stopped. When an established link
+    closes, that is reported as a `LinkEnd` instead.
     """
 
 
 class FeedMisuse(ExecutionError):
-    """Raised when a domain answers what it was not asked, or with more than may be held: the domain's fault."""
+    """Raised when a domain sends an unrequested answer, or more data than may be buffered. The domain is at fault."""

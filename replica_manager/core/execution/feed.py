@@ -1,14 +1,20 @@
-"""One feed per domain: everything a domain is told about the agreed order goes through its feed.
+"""The feed of a domain: the only path by which requests and updates from the agreed log reach that domain.
 
-A feed's cursor is the first sequence number not yet handed to the domain.  It moves only forward and by one: past
-`s` by `Execute(s)`, or by `s`'s update once `s` is in this server's stable prefix.  A passive domain is fed updates
-only; an active one updates up to the stable prefix and `Execute` from there.  What was settled at a restart of the
-cell has no updates any more: whatever its role has become, a domain executes that itself; where nobody makes updates
-(`FeedSettings.has_updates`) it executes everything.  A role change never moves a cursor, so nothing is skipped or done
-twice.  A fresh domain is fed nothing until it holds the state of a point; then it is fed like a passive one from there.
+The cursor is the first sequence number not yet sent to the domain. It only moves forward, and passes a sequence number
+`s` in one of two ways: by sending `Execute(s)`, or by sending the update of `s` once `s` is in this server's stable
+prefix. A passive domain receives only updates. An active domain receives updates up to the stable prefix, and requests
+from there on.
 
-Source: design "Execution and voting", "One feed per domain" (`L1`: with "active from number s" instead of a cursor,
-an older open number deadlocks the cell).
+A role change never moves the cursor, so nothing is skipped or applied twice. If a domain were instead "active from
+sequence number s", it could not vote on an older request that is not yet stable, and the cell would deadlock.
+
+There are three special cases:
+
+- Requests that a cell restart has settled have no updates. The domain executes them itself, whatever its role.
+- In a mode without updates (`FeedSettings.has_updates`), the domain executes every request.
+- A fresh domain receives nothing until it has loaded a snapshot. From that position on it is fed like a passive one.
+
+Source: docs/protocol.md, L1: one feed per domain.
 """
 
 import enum
@@ -22,22 +28,24 @@ from replica_manager.protocol.roles import Role
 __all__ = ["EXECUTES_IN_FLIGHT_MAX", "EXECUTE_BYTES_IN_FLIGHT_MAX", "Feed", "FeedSettings", "Power", "PowerAction"]
 
 EXECUTES_IN_FLIGHT_MAX = 256
-"""Requests handed to a domain and not answered: enough to hide a round trip, few enough to bound its queue."""
+"""Unanswered requests per domain: enough to hide a round trip, few enough to bound its queue."""
 EXECUTE_BYTES_IN_FLIGHT_MAX = 8 * 1024 * 1024
-"""Their bytes, unless a single one is larger: clients with large requests must not fill the queue to a domain, which
-would be taken for a domain that does not read."""
+"""Total size of these requests, unless a single one is larger.
+
+Otherwise large requests could fill the queue to a domain, which would look as if the domain had stopped reading.
+"""
 
 
 class PowerAction(enum.Enum):
-    """What the shell must ask of the hypervisor."""
+    """An action that the server must request from the hypervisor."""
 
     SUSPEND = "suspend"
     RESUME = "resume"
     DESTROY = "destroy"
     SERVE = "serve"
-    """Give it the CPU share of a domain that serves."""
+    """Give the domain the full CPU share."""
     YIELD = "yield"
-    """Give it the CPU share of one that others must not wait for."""
+    """Give the domain a low CPU share, so that it does not slow down those that serve clients."""
 
 
 class Feed(FeedProgress):
@@ -46,7 +54,7 @@ class Feed(FeedProgress):
     # -- CPU time ----------------------------------------------------------------------------------------------
 
     def is_refresh_due(self, buffer: UpdateBuffer) -> bool:
-        """Whether a passive domain should be woken for updates."""
+        """Whether a passive domain should be resumed to apply updates."""
         waiting = buffer.waiting_count(self.cursor)
         return (
             waiting >= self._refresh_updates
@@ -58,7 +66,7 @@ class Feed(FeedProgress):
         )
 
     def plan_power(self, buffer: UpdateBuffer) -> PowerAction | None:
-        """Return what to ask of the hypervisor now, and note that it was asked."""
+        """Return the hypervisor action that is needed now, if any, and record it as requested."""
         if not self.is_linked or self.power is Power.GONE:
             return None
         if self.power is Power.SUSPENDED and self._needs_cpu(buffer):
@@ -72,12 +80,13 @@ class Feed(FeedProgress):
         return None
 
     def _plan_share(self) -> PowerAction | None:
-        """Return whether its CPU share is to change.
+        """Return the action that changes the domain's CPU share, if one is needed.
 
-        Nobody waits for what is booted or filled, nor for the state that a sleeper gives, unless a vote stalls.
+        No client waits for a domain that is booting or loading its state, or for a passive replica that is sending a
+        snapshot, so these get a low share. A passive replica gets the full share again while a vote is stalled.
         """
-        gives_state = self.role is Role.PASSIVE and self.state_point and not self.is_alert
-        is_awaited = self.role is not Role.STARTING and not gives_state
+        sends_snapshot = self.role is Role.PASSIVE and self.state_point and not self.is_alert
+        is_awaited = self.role is not Role.STARTING and not sends_snapshot
         if is_awaited == self.has_full_share:
             return None
         self.has_full_share = is_awaited
@@ -90,10 +99,10 @@ class Feed(FeedProgress):
         is_sync_wanted = self._has_unsynced and self.synced_cursor <= buffer.wanted_on_disk
         return bool(busy) or is_sync_wanted or self.is_refresh_due(buffer)
 
-    # -- what is handed next -----------------------------------------------------------------------------------
+    # -- what to send next -------------------------------------------------------------------------------------
 
     def pump(self, requests: RequestLog, buffer: UpdateBuffer, out: list[ToWrapper]) -> None:
-        """Append the frames that can be sent now to `out` and move the cursor."""
+        """Append the frames that can be sent now to `out`, and advance the cursor."""
         if not self.is_linked or self.power is not Power.RUNNING or not self.is_filled:
             return
         if self._has_to_omit:
@@ -128,10 +137,11 @@ class Feed(FeedProgress):
         return self._execute(record, out)
 
     def _waits_for_survivor(self, record: RequestRecord) -> bool:
-        """Whether this domain was activated after another one had died of the number, and nobody has lived through it.
+        """Whether to withhold a request that crashed a domain before this one was activated, and has no vote yet.
 
-        Those that were active before are fed it in any case, and one of them is correct: it votes, or it dies too and
-        the number is held before this domain has met it.
+        The domains that were already active receive the request in any case, and one of them is correct. Either it
+        votes, which shows that the request is harmless, or it crashes too, and the request is quarantined before it
+        reaches this domain.
         """
         is_late = 0 < record.deadly_at <= self.active_since and self.domain not in record.scouts
         return is_late and not record.votes and record.stable_digest is None
@@ -155,7 +165,7 @@ class Feed(FeedProgress):
         if self._maybe_take_state(out):
             return True
         if self.is_refresh_due(buffer) and self.cursor <= buffer.prefix:
-            # A point, or a long log, wakes the sleepers of all servers at once: afterwards they go on staggered again.
+            # A snapshot or a long log refreshes the passive replicas of all servers at once. Stagger them again.
             is_common = bool(self.points) or self.cursor <= buffer.wanted_on_disk
             self._refresh_updates = self._first_refresh_updates if is_common else self._settings.refresh_updates_max
             return self._apply(buffer, out)
@@ -178,7 +188,7 @@ class Feed(FeedProgress):
     def _maybe_take_state(self, out: list[ToWrapper]) -> bool:
         if not self.points or self.points[0] > self.cursor or self.state_point:
             return False
-        assert self.points[0] == self.cursor, "a feed passed a position whose state was wanted"
+        assert self.points[0] == self.cursor, "the feed has passed a position at which a snapshot was requested"
         self.state_point, self.state_part_count = self.points.popleft(), 0
         state_format = self._point_formats.pop(self.state_point)
         out.append(TakeState(self.previous, self.state_point, state_format))

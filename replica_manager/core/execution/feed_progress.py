@@ -21,7 +21,7 @@ from replica_manager.protocol.roles import Role
 
 
 class Power(enum.Enum):
-    """Whether the domain has CPU time."""
+    """Whether a domain is running or paused."""
 
     STARTING = "starting"
     RUNNING = "running"
@@ -33,102 +33,104 @@ class Power(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class FeedSettings:
-    """When a passive domain is refreshed."""
+    """When passive replicas are refreshed, and how."""
 
     refresh_updates_max: int
-    """`U_max`: non-empty updates."""
+    """`U_max`: refresh after this many non-empty updates."""
     refresh_bytes_max: int
     refresh_lag_max: int
-    """Numbers, with or without update: so that a stretch of read-only requests does not hold the log for ever."""
+    """Refresh after this many sequence numbers, so that a run of read-only requests cannot block log truncation."""
     batch_bytes_max: int
-    """Bytes of one `ApplyUpdates` frame."""
+    """Size limit of one `ApplyUpdates` frame."""
     is_passive_kept_running: bool
     has_updates: bool = True
-    """Whether domains tell what requests change, for others to apply.  Else every domain executes everything."""
+    """Whether domains report updates for other domains to apply. If not, every domain executes every request."""
 
 
 class FeedProgress:
-    """What one local domain was handed, has answered and is to be handed next."""
+    """What one local domain was sent, has answered and has synced. It checks each answer against what was sent."""
 
     def __init__(self, domain: DomainId, role: Role, settings: FeedSettings, first_refresh_updates: int) -> None:
-        """Make the feed of a domain that has not said Hello.
+        """Create the feed of a domain that has not connected yet.
 
         Args:
-            domain: its name.
+            domain: the domain's name.
             role: its role in the cell.
             settings: see `FeedSettings`.
-            first_refresh_updates: the first refresh comes after this many updates (staggered over the servers).
+            first_refresh_updates: updates before the first refresh; differs by server, to stagger the refreshes.
         """
         self.domain = domain
         self.role = role
         self.active_since = 0
-        """Position from which it is active, if it is."""
+        """Position at which the domain last became active."""
         self.power = Power.STARTING
         self.is_linked = False
         self.cursor = 1
         self.previous = 0
-        """Last number covered by a frame."""
+        """The last sequence number covered by a frame that was sent."""
         self.confirmed = 0
-        """Every number up to and including this one is executed or applied by the domain."""
+        """The domain has executed or applied every sequence number up to and including this one."""
         self.synced_cursor = 1
         self.is_sync_due = False
         self.points: deque[int] = deque()
-        """Positions at which the domain will give its state, ascending."""
+        """Positions at which the domain has yet to send a snapshot, ascending."""
         self._point_formats: dict[int, int] = {}
-        """In which format it will give it there."""
+        """The state format requested for each of these positions."""
         self.state_format = 0
-        """The newest format in which it gives and takes states, as its wrapper says."""
+        """The highest state format that the domain can write and read, as its wrapper reports."""
         self.state_point = 0
-        """Position whose state is streaming; 0: none."""
+        """Position of the snapshot that the domain is sending; 0 if none."""
         self.state_part_count = 0
-        """Parts of states that it has given."""
+        """Parts received of its current or most recent snapshot."""
         self.is_blocking = False
-        """Whether its service executes nothing while it gives its state."""
+        """Whether its service cannot execute requests while it sends a snapshot."""
         self.executing: deque[int] = deque()
-        """Handed and not answered, ascending."""
+        """Requests sent and not yet answered, ascending."""
         self.working_since_ms = 0
-        """Since when it works for its next answer, if it was handed a request."""
+        """When the domain started to work on its next answer, if a request is outstanding."""
         self._executing_bytes: deque[int] = deque()
         self._bytes_in_flight = 0
         self.answers = OpenAnswers()
         self._answered_through = 0
-        """Last number of which the domain has said that its state covers it."""
+        """The last sequence number that the domain has reported as executed or applied."""
         self.applying_up_to = 0
-        """Last number of the batch that is being applied; 0: none."""
+        """The last sequence number of the batch that it is applying; 0 if none."""
         self.applying_count = 0
         self._applying_from = 0
         self.rewinding_to = 0
-        """First number that it has to undo; 0: none.  See `TentativeFeed`."""
+        """The first sequence number that it must undo; 0 if none. See `TentativeFeed`."""
         self._settings = settings
         self._refresh_updates = self._first_refresh_updates = first_refresh_updates
         self.is_syncing = False
         self._has_unsynced = False
         self._has_to_omit = not settings.has_updates
-        """Whether the domain has yet to be told that nobody wants its updates."""
+        """Whether `OmitUpdates` has yet to be sent to the domain."""
         self.is_alert = False
-        """Whether a vote stalls, so that a sleeper should be awake and as far as updates reach."""
+        """Whether a vote is stalled, so that a passive replica should run and apply all available updates."""
         self.has_full_share = role is not Role.STARTING
-        """Whether it was asked for that it has the CPU share of a domain that serves; fresh ones boot without."""
+        """Whether the full CPU share was requested for it. Fresh domains boot with a low share."""
         self.is_filled = role is not Role.STARTING
-        """Whether it holds a state that it can be fed from."""
+        """Whether the domain has a state, so that it can receive requests and updates."""
         self.is_state_durable = self.is_filled
-        """Whether that state is on its disk: before, it could not come back after a loss of power."""
+        """Whether that state is on its disk. Until then, the domain would not survive a power failure."""
         self.replay_through = 0
-        """Last number that it executes for itself after a restart of the cell although it counts as stable here."""
+        """After a cell restart: the last sequence number that the domain executes itself, although it counts as
+        stable.
+        """
         self.is_expecting = False
-        """Whether the point is known whose state it gets."""
+        """Whether the position is known of the snapshot that this fresh domain will load."""
 
-    # -- what the domain and the hypervisor say ----------------------------------------------------------------
+    # -- reports from the domain and the hypervisor ------------------------------------------------------------
 
     def on_linked(self, cursor: int, delivered: int | None) -> None:
-        """The wrapper said Hello with this cursor; it has CPU time.
+        """Start at the cursor from the wrapper's Hello. The domain is running.
 
         Args:
-            cursor: the first number that is not in its state, as it claims.
-            delivered: the last number of the agreed order here; None: not known yet.
+            cursor: the first sequence number that is not in its state, as it claims.
+            delivered: the last position of the agreed log on this server; None if that is not known yet.
 
         Raises:
-            FeedMisuse: it claims what cannot be: to be beyond the order, or beyond a position that it was to halt at.
+            FeedMisuse: the cursor is below 1, beyond the log, or beyond a position at which a snapshot is pending.
         """
         if delivered is not None:
             limit = self.points[0] if self.points else delivered + 1
@@ -140,37 +142,37 @@ class FeedProgress:
         self._has_to_omit = not self._settings.has_updates
         self.power = Power.RUNNING
         if self.is_filled:
-            self._stand_at(cursor)
-            # It may come back from pages that the kernel, here or in its guest, has not written yet.
+            self._set_cursor(cursor)
+            # Its state may come from pages that the host or guest kernel has not yet written to disk.
             self.synced_cursor, self._has_unsynced = 1, cursor > 1
 
-    def _stand_at(self, cursor: int) -> None:
+    def _set_cursor(self, cursor: int) -> None:
         self.cursor = self.synced_cursor = cursor
         self.previous = self.confirmed = cursor - 1
 
     def take_role(self, role: Role, position: int) -> None:
-        """The domain has another role from this position on."""
+        """Record that the domain has a new role from `position` on."""
         if role is Role.ACTIVE and self.role is not Role.ACTIVE:
             self.active_since = position
         self.role = role
 
     def await_state(self, point: int) -> None:
-        """The fresh domain will be filled with the state at `point`: updates from there on are kept for it."""
-        self._stand_at(point)
+        """Record that the fresh domain will load the snapshot at `point`. Updates from there on are retained for it."""
+        self._set_cursor(point)
         self.is_expecting = True
 
     def expect_nothing(self) -> None:
-        """The fresh domain gets no state for now."""
+        """Record that no snapshot is planned for the fresh domain at present."""
         self.is_expecting = False
 
     def on_filled(self) -> None:
-        """The fresh domain holds the state at its cursor; it is on its disk only after the next sync."""
+        """Record that the fresh domain has loaded its snapshot. The state is durable only after the next sync."""
         self.is_filled = True
         self.synced_cursor = 1
         self._has_unsynced = self.is_sync_due = True
 
     def on_gone(self) -> None:
-        """The domain is no more."""
+        """Record that the domain has stopped."""
         self.is_linked = False
         self.power = Power.GONE
         self.executing.clear()
@@ -178,10 +180,10 @@ class FeedProgress:
         self._bytes_in_flight = 0
 
     def on_executed(self, sequence: int, *, has_update: bool) -> None:
-        """The domain executed `sequence`.
+        """Record the answer to request `sequence`.
 
         Raises:
-            FeedMisuse: it was not asked, or not in this order.
+            FeedMisuse: this is not the oldest outstanding request.
         """
         if not self.executing or self.executing[0] != sequence:
             raise FeedMisuse(
@@ -194,10 +196,10 @@ class FeedProgress:
             self._has_unsynced = True
 
     def on_applied(self, up_to: int) -> int:
-        """The domain applied a batch; return how many updates it had.
+        """Record that the domain has applied a batch, and return the number of updates in it.
 
         Raises:
-            FeedMisuse: no such batch is outstanding, or requests handed before it are not answered.
+            FeedMisuse: no such batch is outstanding, or requests sent before it are unanswered.
         """
         if not self.applying_up_to or up_to != self.applying_up_to:
             raise FeedMisuse(WRONG_BATCH.format(sequence=up_to, expected=self.applying_up_to or "nothing"))
@@ -211,15 +213,15 @@ class FeedProgress:
         return self.applying_count
 
     def on_rewound(self, cursor: int) -> None:
-        """The domain has undone every request from `cursor` on.
+        """Record that the domain has undone every request from `cursor` on.
 
         Raises:
-            FeedMisuse: it was not asked to.
+            FeedMisuse: no rewind was requested. Only `TentativeFeed` requests one.
         """
         raise FeedMisuse(UNREQUESTED.format(kind="Rewound"))
 
     def _note_confirmed(self) -> None:
-        """Everything before the oldest answer that is outstanding is executed or applied."""
+        """Advance `confirmed` to just before the oldest outstanding request or batch."""
         if self.executing:
             self.confirmed = self.executing[0] - 1
         elif self.applying_up_to:
@@ -228,13 +230,13 @@ class FeedProgress:
             self.confirmed = self.cursor - 1
 
     def on_synced(self, cursor: int) -> None:
-        """Everything before `cursor` is on the domain's disk.
+        """Record that everything before `cursor` is on the domain's disk.
 
-        That covers at least what it answered before: were less believed, one domain could say "nothing yet" for ever,
-        and no server of the cell could ever forget its log.
+        The sync must cover at least what the domain has already answered. If less were accepted, one faulty domain
+        could report "nothing yet" for ever, and no server in the cell could truncate its log.
 
         Raises:
-            FeedMisuse: not asked, a cursor that the domain was never handed, or one below what it has answered.
+            FeedMisuse: no sync was requested, or the cursor is beyond what was sent or below what was answered.
         """
         if not self.is_syncing or not self._answered_through < cursor <= self.cursor:
             raise FeedMisuse(
@@ -246,15 +248,15 @@ class FeedProgress:
 
     @property
     def is_held_up(self) -> bool:
-        """Whether its service does nothing of what was asked since, because it gives its state."""
+        """Whether the service is blocked by a snapshot, and so cannot process what was sent after it."""
         return self.is_blocking and self.state_point > 0 and not self.executing
 
     def owes_state(self, point: int) -> bool:
-        """Whether it gives its state at `point`, or will."""
+        """Whether the domain is sending the snapshot at `point`, or has yet to."""
         return self.state_point == point or point in self.points
 
     def cancel_state(self, point: int) -> bool:
-        """Nobody needs the state at `point` any more; return whether it streams now."""
+        """Cancel the snapshot at `point`. Return whether the domain was already sending it."""
         if point in self.points:
             self.points.remove(point)
             del self._point_formats[point]
@@ -264,59 +266,59 @@ class FeedProgress:
         return True
 
     def on_snapshot_sent(self, point: int) -> None:
-        """The last part of the state at `point` has come."""
+        """Record that the last part of the snapshot at `point` has arrived."""
         if point == self.state_point:
             self.state_point = 0
 
-    # -- what the cell wants -----------------------------------------------------------------------------------
+    # -- snapshots, syncs, and what must be retained -----------------------------------------------------------
 
     def request_state(self, point: int, state_format: int) -> None:
-        """Have the domain give its state as of `point`, in the format that all others give it in."""
+        """Request a snapshot at `point`, in the state format that all donors use."""
         self.points.append(point)
         self._point_formats[point] = state_format
 
     @property
     def holds_the_log(self) -> bool:
-        """Whether numbers from its cursor on must be kept for it, also behind a loss of power.
+        """Whether the log from its cursor on must be retained for the domain, also across a power failure.
 
-        So it is from the moment on that it is to be filled with the state there: nobody else could tell it what came
-        between that state and the begin of a log that was cut meanwhile.
+        For a fresh domain this starts as soon as its snapshot position is known. If the log were truncated while it
+        loads the snapshot, the entries between the snapshot and the start of the log would be lost to it.
         """
         return self.power is not Power.GONE and (self.is_filled or self.is_expecting)
 
     def request_sync(self) -> None:
-        """Have the domain make its state durable: an active one now, a passive one at its next refresh."""
+        """Request a sync if anything is unsynced. An active domain syncs now, a passive one at its next refresh."""
         self.is_sync_due = self._has_unsynced
 
     def durable_through(self, buffer: UpdateBuffer) -> int:
-        """Return the last number whose effects are on the domain's disk, numbers without effect included."""
+        """Return the sequence number up to which all effects are on the domain's disk. Entries without effect count."""
         if self._has_unsynced or self.is_syncing:
             return self.synced_cursor - 1
         if self._is_fed_updates_alone and not self.applying_up_to:
             return max(self.confirmed, buffer.next_update(self.cursor) - 1)
-        # What is handed and not confirmed is not on the disk: a power cut would have to feed it again.
+        # What is sent but unconfirmed is not on disk, and would have to be sent again after a power failure.
         return self.confirmed
 
     @property
     def is_replaying(self) -> bool:
-        """Whether it has yet to be handed requests that it executes for itself though they may be stable."""
+        """Whether the domain must still execute requests itself, even if they are stable."""
         return self.cursor <= self.replay_through or not self._settings.has_updates
 
     @property
     def executes_from(self) -> int | None:
-        """The first number whose request it needs though it counts as stable; None: it needs none."""
+        """The first sequence number whose request the domain needs even if it is stable; None if it needs none."""
         is_needed = self.confirmed < self.replay_through or not self._settings.has_updates
         return self.confirmed + 1 if is_needed else None
 
     def needed_from(self, buffer: UpdateBuffer) -> int:
-        """Return the first number that the domain may still need from the log."""
+        """Return the first sequence number that the domain may still need from the log."""
         if self._is_fed_updates_alone:
             return min(self.confirmed + 1, self.cursor) if self.applying_up_to else buffer.next_update(self.cursor)
         return self.confirmed + 1
 
     @property
     def _is_fed_updates_alone(self) -> bool:
-        """Whether numbers without update are nothing to it: it is passive and has no request to execute any more."""
+        """Whether the domain needs only updates: it is passive and has no request left to execute."""
         return self.role is Role.PASSIVE and not self.executing and not self.is_replaying
 
     # Alias for release 0.1.0.

@@ -1,9 +1,9 @@
-"""What one domain has answered and no vote has settled: its manager has to hold replies and updates until then.
+"""Limits the memory for one domain's answers, which the manager must keep until their requests are stable.
 
-A domain may answer at once while the others are busy with a slow request, and with frames of 16 MiB; without bounds it
-would fill its manager's memory before any vote can convict it.
+A faulty domain can answer immediately, with frames of 16 MiB, while the other domains are busy with a slow request.
+Without these limits it could exhaust the manager's memory before any vote proved it faulty.
 
-Source: design "Fault model and promises", 3 (containment).
+Source: docs/threat-model.md.
 """
 
 from replica_manager.core.execution.errors import FeedMisuse
@@ -11,37 +11,36 @@ from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.reasons import ANSWERS_TOO_LARGE
 
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
-"""With so many bytes open, the domain is handed no further request until others have voted."""
+"""With this many bytes of undecided answers, a domain receives no more requests until other domains have voted."""
 ANSWER_BYTES_LIMIT = 4 * ANSWER_BYTES_MAX
-"""Above that the domain is given up: what it had been handed already was answered with far more than usual."""
+"""Above this the domain is retired: its answers to the requests already sent were far larger than expected."""
 SPOOLED_BYTES_LIMIT = 4 * 1024 * 1024 * 1024
-"""The same for large answers, which wait in files: clients may ask for many downloads at once."""
+"""The same limit for large answers, which wait in files. Clients may request many downloads at once."""
 ANSWER_BYTES_FREE = 1024
-"""So small an answer is not counted: `open_requests_max` of them are a few MiB."""
+"""Answers up to this size are not counted: `open_requests_max` of them take only a few MiB."""
 FORGETTING = 0.9
-"""What a large answer counts, with each one after it, for how large the next ones may be."""
+"""Decay factor of the expected answer size, applied with each counted answer."""
 
 
 class OpenAnswers:
-    """Sizes of one domain's answers to open numbers."""
+    """The sizes of one domain's answers to requests that are not yet stable."""
 
     def __init__(self) -> None:
-        """Nothing is answered."""
         self._bytes: dict[int, int] = {}
         self.byte_count = 0
         self._spooled_bytes = 0
         self.usual_bytes = 0.0
-        """How large an answer is expected to be; 0: none has been counted yet."""
+        """The expected size of an answer; 0 until one has been counted."""
 
     def has_room(self, in_flight: int) -> bool:
-        """Whether another request may be handed while `in_flight` are not answered yet."""
+        """Whether another request may be sent while `in_flight` requests are unanswered."""
         return self.byte_count + in_flight * self.usual_bytes < ANSWER_BYTES_MAX
 
     def keep(self, sequence: int, byte_count: int) -> None:
-        """The answer to `sequence` has to be held.
+        """Count the answer to `sequence`, which has to be kept.
 
         Raises:
-            FeedMisuse: it is too much.
+            FeedMisuse: the domain's undecided answers exceed a hard limit.
         """
         self.usual_bytes = max(byte_count, FORGETTING * self.usual_bytes)
         self._bytes[sequence] = byte_count
@@ -51,7 +50,7 @@ class OpenAnswers:
             raise FeedMisuse(ANSWERS_TOO_LARGE.format(count=self.byte_count))
 
     def settle(self, sequence: int) -> None:
-        """The number is decided; repeated, or for another domain's number, this changes nothing."""
+        """Stop counting the answer to `sequence`. Does nothing if none is counted."""
         byte_count = self._bytes.pop(sequence, 0)
         self.byte_count -= byte_count
         self._spooled_bytes -= byte_count if byte_count > LARGE_BYTES else 0

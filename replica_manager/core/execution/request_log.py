@@ -1,7 +1,9 @@
-"""Everything known about sequence numbers that somebody may still need.
+"""This server's records of the sequence numbers that a domain, a peer or an operator may still need.
 
-Source: design "What may be dropped": votes, digests and values below `stable_all`; requests below both `stable_all`
-and every local cursor; nothing else.
+Votes, digests and values may be dropped up to `stable_all`. A request may be dropped when it is also below the cursor
+of every local domain. Nothing else may be dropped; `retention` applies these rules.
+
+Source: docs/protocol.md, L12: what may be dropped.
 """
 
 from collections import deque
@@ -13,15 +15,15 @@ from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.requests import Outcome
 
 KEPT_FOR_EXPLANATION = 10_000
-"""Dropped numbers that an operator can still ask for, requests and commands; about 150 bytes per request."""
+"""How many dropped sequence numbers `spare explain` can still describe. A request takes about 150 bytes."""
 RECORD_BYTES = 1_000
-"""What a request with its votes occupies beside its bytes."""
+"""Estimated memory of a request's record and votes, excluding its payload and value."""
 NEVER = 1 << 63
-"""Above every number."""
+"""Higher than any sequence number."""
 
 
 class RequestRecord:
-    """One accepted request on this server."""
+    """An accepted request, with its votes and values on this server."""
 
     __slots__ = (
         "client",
@@ -55,7 +57,6 @@ class RequestRecord:
     def __init__(
         self, sequence: int, client: ClientId, number: int, timestamp_us: int, seed: bytes, payload: bytes
     ) -> None:
-        """Remember the request at `sequence`; nobody has voted."""
         self.sequence = sequence
         self.client = client
         self.number = number
@@ -65,52 +66,56 @@ class RequestRecord:
         self.payload_bytes = len(payload)
         self.votes: dict[DomainId, bytes] = {}
         self.values: dict[bytes, tuple[bytes, bytes]] = {}
-        """Digest → (reply, update), of local domains or fetched."""
+        """Digest → (reply, update), from local domains or fetched from peers."""
         self.stable_digest: bytes | None = None
         self.is_contested = False
-        """Whether votes differ."""
+        """Whether its votes differ."""
         self.is_complete = False
-        """Whether it is stable and the stable value is here."""
+        """Whether it is stable and this server has the stable value."""
         self.first_vote_ms = 0
         self.stalled_ms: int | None = None
-        """When its vote diverged, or stayed out for too long; None: neither."""
+        """When its votes diverged or timed out; None if neither has happened."""
         self.deadly_at = 0
-        """Position at which the cell learned that a domain ended while it executed this; 0: none has."""
+        """Position at which the cell learned that a domain crashed while executing it; 0 if none has."""
         self.dead_on: frozenset[int] = frozenset()
-        """Servers of which a domain may have ended of it."""
+        """Servers on which it may have crashed a domain."""
         self.crashes_tolerated = 0
-        """`f'` when the first of them ended."""
+        """`f'` at the time of the first such crash."""
         self.scouts: frozenset[DomainId] = frozenset()
-        """Who alone are fed it, while nobody else is left to show whether it kills."""
+        """Newly activated domains that may execute it, because no other domain is left to show whether it causes a
+        crash.
+        """
         self.scouted_ms: int | None = None
-        """Since when there are any."""
+        """When the first scout was chosen."""
         self.is_held = False
-        """Whether no domain may be fed it: it stopped more domains than the bound allows."""
+        """Whether it is quarantined: it crashed more than `f'` domains, so no further domain receives it."""
         self.is_frozen = False
-        """Whether this server has consented to skip it: no vote ends it while the others are asked."""
+        """Whether this server has consented to skip it. It cannot become stable while the other servers are asked."""
         self.is_settled = False
-        """Whether it was stable before a restart of the cell, or must have been: nobody votes on it."""
+        """Whether a cell restart has settled it: it was stable before, or a domain's disk contains it. No vote is
+        taken.
+        """
         self.is_skipped = False
-        """Whether an operator skipped it: a fixed outcome, no update."""
+        """Whether it was skipped. It then has a fixed outcome and no update."""
         self.failure: Outcome | None = None
-        """Under best-effort determinism, what its client is told instead of a reply."""
+        """Under best-effort determinism: the outcome that the client receives instead of a reply."""
         self.is_reported = False
-        """Whether operators have been told that domains differ on it."""
+        """Whether an event has already reported that the domains disagree on it."""
         self.kept_bytes = 0
-        """What it counts in `RequestLog.kept_bytes`."""
+        """Its share of `RequestLog.kept_bytes`."""
 
     def forget_deaths(self) -> None:
-        """Every domain may be fed it, whatever has ended others; what ends the next one counts anew."""
+        """Lift the quarantine: every domain may receive the request again, and crashes are counted from zero."""
         self.is_held, self.deadly_at, self.dead_on = False, 0, frozenset()
         self.scouts, self.scouted_ms = frozenset(), None
 
 
 CommandName = str
-"""What an entry is that no domain executes, such as `Progress`."""
+"""The name of an entry that no domain executes, such as `Progress`."""
 
 
 class _Explained(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What is kept of a dropped number; packed, since nearly all of them are dropped again without being looked at."""
+    """The summary of a dropped request. It is stored encoded, because almost none is ever read."""
 
     sequence: int
     client: ClientId
@@ -126,7 +131,7 @@ class _Explained(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @classmethod
     def of(cls, record: RequestRecord) -> "_Explained":
-        """What an operator may ask about a record."""
+        """Summarize a record."""
         stable, votes = record.stable_digest, record.votes
         agreeing = tuple(domain for domain, digest in votes.items() if digest == stable)
         others = {} if len(agreeing) == len(votes) else {d: vote for d, vote in votes.items() if vote != stable}
@@ -136,7 +141,7 @@ class _Explained(msgspec.Struct, array_like=True, frozen=True, gc=False):
         )  # fmt: skip
 
     def record(self) -> RequestRecord:
-        """The record again, without what only executing needed."""
+        """Rebuild the record without its payload, seed and values."""
         record = RequestRecord(self.sequence, self.client, self.number, self.timestamp_us, b"", b"")
         record.payload_bytes = self.payload_bytes
         record.stable_digest, record.is_contested = self.stable_digest, self.is_contested
@@ -152,62 +157,61 @@ _decoder = msgspec.msgpack.Decoder(_Explained)
 
 
 class RequestLog:
-    """Records by sequence number, dense from `first` to `last`; of commands it has the name alone."""
+    """Records by sequence number, without gaps from `first` to `last`. For a command it stores only the name."""
 
     def __init__(self) -> None:
-        """Make an empty log before number 1."""
         self._records: deque[RequestRecord | CommandName] = deque()
         self.first = 1
         self.kept_count = 0
-        """Requests that are complete and whose bytes are still here."""
+        """Number of complete requests whose payload and value are still retained."""
         self.kept_bytes = 0
-        """What these occupy."""
+        """The memory that these requests occupy."""
         self.survived_through = 0
-        """Up to here some domain had executed everything before the cell restarted."""
+        """Before the last cell restart, some domain had executed every request up to this sequence number."""
         self._frozen: set[int] = set()
         self.frozen_from = NEVER
-        """The lowest number that servers are being asked to skip: what comes after it may show what it did."""
+        """The lowest sequence number that the servers are being asked to skip. Later results may depend on it."""
         self._light_through = 0
         self._dropped: deque[bytes | CommandName] = deque(maxlen=KEPT_FOR_EXPLANATION)
-        """What was at the numbers right before `first`, without gaps; requests packed."""
+        """Summaries of the sequence numbers just before `first`, without gaps. Requests are encoded."""
         self._packing = bytearray()
 
     @property
     def last(self) -> int:
-        """The newest number; `first - 1` when empty."""
+        """The highest sequence number; `first - 1` if the log is empty."""
         return self.first + len(self._records) - 1
 
     @property
     def first_explained(self) -> int:
-        """The oldest number that `explain` still knows."""
+        """The lowest sequence number that `explain` still knows."""
         return self.first - len(self._dropped)
 
     def append(self, sequence: int, record: RequestRecord | CommandName) -> None:
-        """Add the next number: a request, or the name of a command, which nobody executes."""
-        assert sequence == self.last + 1, f"number {sequence} after {self.last}"
+        """Add the next sequence number: a request, or the name of a command."""
+        assert sequence == self.last + 1, f"sequence number {sequence} does not follow {self.last}"
         self._records.append(record)
 
     def get(self, sequence: int) -> RequestRecord | None:
-        """Return the record; None for a command, a dropped or a future number."""
+        """Return the record; None for a command, or for a sequence number that is dropped or not yet delivered."""
         index = sequence - self.first
         found = self._records[index] if 0 <= index < len(self._records) else None
         return found if isinstance(found, RequestRecord) else None
 
     def records(self, first: int) -> Iterator[RequestRecord]:
-        """Yield the records from `first` on, ascending."""
+        """Yield the records of the requests from `first` on, in ascending order."""
         for sequence in range(max(first, self.first), self.last + 1):
             record = self.get(sequence)
             if record is not None:
                 yield record
 
     def freeze(self, record: RequestRecord) -> None:
-        """No vote ends this number or a later one while servers are asked whether it can be skipped."""
+        """Keep this request and all later ones from becoming stable while the servers are asked to skip it."""
         record.is_frozen = True
         self._frozen.add(record.sequence)
         self.frozen_from = min(self._frozen)
 
     def thaw(self, sequence: int) -> None:
-        """Nobody is asked about this number any more."""
+        """Undo `freeze` for one sequence number."""
         record = self.get(sequence)
         if record is not None:
             record.is_frozen = False
@@ -215,12 +219,12 @@ class RequestLog:
         self.frozen_from = min(self._frozen, default=NEVER)
 
     def thaw_all(self) -> None:
-        """Nobody is asked about anything any more."""
+        """Undo `freeze` for all sequence numbers."""
         for sequence in tuple(self._frozen):
             self.thaw(sequence)
 
     def note_complete(self, record: RequestRecord) -> None:
-        """A request has its stable value: from here on only others need it."""
+        """Count a complete request as retained. From now on it is kept only for other servers and domains."""
         assert record.stable_digest is not None
         reply, update = record.values[record.stable_digest]
         record.kept_bytes = RECORD_BYTES + record.payload_bytes + len(reply) + len(update)
@@ -228,7 +232,7 @@ class RequestLog:
         self.kept_bytes += record.kept_bytes
 
     def _forget_bytes(self, record: RequestRecord) -> None:
-        """Who voted what stays."""
+        """Release the payload and the values, but keep the votes."""
         record.payload = b""
         record.values.clear()
         if record.kept_bytes:
@@ -237,7 +241,7 @@ class RequestLog:
             record.kept_bytes = 0
 
     def drop_through(self, sequence: int) -> None:
-        """Forget every number up to and including `sequence`, but keep what it was and who voted what for a while."""
+        """Drop all sequence numbers up to and including `sequence`, and keep a summary of each for `explain`."""
         while self._records and self.first <= sequence:
             record = self._records.popleft()
             self.first += 1
@@ -245,15 +249,15 @@ class RequestLog:
 
     def _pack(self, record: RequestRecord) -> bytes:
         self._forget_bytes(record)
-        # By way of a buffer: the encoder's result would occupy 512 bytes whatever it holds.
+        # Encode into a reusable buffer: a direct result of the encoder would occupy 512 bytes regardless of its length.
         _encoder.encode_into(_Explained.of(record), self._packing)
         return bytes(self._packing)
 
     def forget_values_through(self, sequence: int) -> None:
-        """Forget requests and values up to `sequence`, which every live server has stable and no local domain executes.
+        """Release payloads and values up to `sequence`, which every live server has stable and no local domain needs.
 
-        The numbers stay until each local domain has passed them: one that sleeps would otherwise keep the bytes of
-        thousands of replies in memory.
+        The records stay until every local domain has passed them. Without this step, a paused passive replica would
+        keep thousands of replies in memory.
         """
         for number in range(max(self._light_through + 1, self.first), min(sequence, self.last) + 1):
             record = self._records[number - self.first]
@@ -262,7 +266,7 @@ class RequestLog:
         self._light_through = max(self._light_through, min(sequence, self.last))
 
     def restart_at(self, first: int) -> None:
-        """Forget everything; the next number is `first`."""
+        """Drop everything, and continue at sequence number `first`."""
         self.thaw_all()
         self._records.clear()
         self._dropped.clear()
@@ -271,7 +275,7 @@ class RequestLog:
         self._light_through = first - 1
 
     def explain(self, sequence: int) -> RequestRecord | CommandName | None:
-        """Return what is at `sequence`, also a while after it was dropped; None: a forgotten or a future number."""
+        """Return the record or command at `sequence`, even if it was dropped recently; None if it is unknown."""
         if sequence >= self.first:
             index = sequence - self.first
             return self._records[index] if index < len(self._records) else None

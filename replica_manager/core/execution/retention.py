@@ -1,6 +1,6 @@
-"""How far this server is, and what may therefore be dropped here and everywhere.
+"""Reports this server's progress, and drops the data that no server or local domain needs any more.
 
-Source: design "What may be dropped, and catching up" (`L12` of its list of traps).
+Source: docs/protocol.md, L12: what may be dropped.
 """
 
 from collections.abc import Callable, Mapping
@@ -17,44 +17,48 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
 DIGESTS_KEPT = 64
-"""Digests of the cell state that reports of slower servers are compared with."""
+"""How many past digests of the cell state are kept, to compare them with the reports of slower servers."""
 FOLLOWER_LAG_MAX = 5_000
-"""Numbers by which a peer may lag for the others to keep what it misses, beyond `stable_all`."""
+"""Values are retained for a peer below `stable_all` only while it lags by at most this many sequence numbers."""
 OVERRUN_FACTOR = 2
-"""At its bound the buffer makes intake refuse requests, here; other servers' intakes go on until theirs are full.
-At this multiple the domain that holds everything up is given up: one faulty sleeper must not fill the memory."""
+"""At this multiple of the buffer limits, the slowest local domain is retired.
+
+At the limits themselves this server refuses requests, but other servers keep accepting them. Without this second limit,
+one faulty passive replica could exhaust the memory.
+"""
 
 
 class Held(NamedTuple):
-    """What waits for a domain of this server."""
+    """The amount of data that is buffered for this server's domains."""
 
     entries: int
     bytes: int
     kind: str
-    """`updates`, or `requests` where every domain executes everything."""
+    """`updates`, or `requests` in a mode where every domain executes every request."""
 
     def exceeds(self, entries_max: int, bytes_max: int) -> bool:
-        """Whether it is far more than the bounds."""
+        """Whether it exceeds `OVERRUN_FACTOR` times either limit."""
         return self.entries > OVERRUN_FACTOR * entries_max or self.bytes > OVERRUN_FACTOR * bytes_max
 
 
 class Retention:
-    """Reports progress, compares it, and drops what nobody needs."""
+    """Produces progress reports, checks those of other servers, and trims the request log and the update buffer."""
 
     def __init__(
         self, cell: CellState, requests: RequestLog, buffer: UpdateBuffer, feeds: Mapping[DomainId, Feed]
     ) -> None:
-        """Keep watch over these; nothing is reported yet."""
         self._cell = cell
         self._requests = requests
         self._buffer = buffer
         self._feeds = feeds
         self.followers_stable: Callable[[], Mapping[int, int]] = dict
-        """The stable prefixes that peers have told of, live ones and learners, by server; its owner sets it."""
+        """Returns the stable prefix that each live peer and learner has reported. `Components` sets it."""
         self.is_whole_log_needed: Callable[[], bool] = lambda: False
-        """Whether domains may come back that nothing is known of yet; its owner sets it."""
+        """Returns whether domains with unknown cursors may still come back from their disks. `Components` sets it."""
         self.kept_bytes_max = 1 << 62
-        """What may be kept for a server that is in no quorum; its owner sets it."""
+        """Above this many retained bytes, nothing more is kept for a server outside `stable_all`. `Components`
+        sets it.
+        """
         self._digests: dict[int, bytes] = {}
         self._last_request = 0
         self._reported: tuple[int, int, int] = (0, 0, 0)
@@ -64,7 +68,7 @@ class Retention:
         return [feed for feed in self._feeds.values() if feed.holds_the_log]
 
     def on_delivered(self, sequence: int, *, is_request: bool) -> None:
-        """An entry was applied."""
+        """Note the last request, and remember the state digest at every multiple of `DIGEST_INTERVAL`."""
         if is_request:
             self._last_request = sequence
         if sequence % DIGEST_INTERVAL == 0:
@@ -73,22 +77,23 @@ class Retention:
 
     @property
     def durable(self) -> int:
-        """Up to where every domain of this server has on its disk what it was handed, or would be."""
+        """The sequence number up to which every local domain has all effects on its disk."""
         return min((feed.durable_through(self._buffer) for feed in self._present()), default=self._buffer.prefix)
 
     @property
     def stable_request(self) -> int:
-        """How far this server is, in requests: what is reported soon after it has changed."""
+        """The stable prefix, capped at the last request. A change of this value soon causes a progress report."""
         return min(self._buffer.prefix, self._last_request)
 
     def report(self) -> Progress | None:
-        """Return what to tell the cell; None: nothing worth an entry."""
+        """Return the next progress report; None if nothing has changed that justifies an entry."""
         if not self._cell.mode.has_passive_replicas:
             self._requests_held = self._count_requests()
         prefix, durable = self._buffer.prefix, self.durable
         position = max(self._digests, default=0)
-        # A report is an entry itself and extends the prefix: count requests only, or an idle cell would never rest.
-        # But refused requests make the log longer too, and the cell may wait for this very report to cut it.
+        # A report is itself an entry and extends the prefix, so only requests count as progress. Otherwise an idle cell
+        # would report for ever. Refused requests also lengthen the log, however, and truncating it may depend on this
+        # report, so progress up to `wanted_on_disk` counts too.
         awaited = max(self._last_request, self._buffer.wanted_on_disk)
         useful = (self.stable_request, min(durable, prefix, awaited), position)
         if useful == self._reported:
@@ -97,10 +102,10 @@ class Retention:
         return Progress(self._cell.sequence, prefix, min(durable, prefix), position, self._digests.get(position, b""))
 
     def on_progress(self, progress: ProgressMade) -> None:
-        """A server's report was delivered: its cell state must be ours, and old numbers may go.
+        """Check a server's digest of the cell state against the local one, then drop what is no longer needed.
 
-        A difference is a broken invariant and ends the process, before a domain is told anything that the others' are
-        not: a crash is inside the fault model, a wrong vote is not.
+        A mismatch is a broken invariant. The process exits before its domains receive different input than those of
+        other servers: the fault model covers a crashed server, but not a wrong one.
         """
         own = self._digests.get(progress.digest_position)
         assert own is None or own == progress.digest, (
@@ -109,10 +114,10 @@ class Retention:
         self.drop()
 
     def drop(self) -> None:
-        """Forget values that every live server has; numbers and updates also when every domain here was handed them.
+        """Drop the values that every live server has, and the records and updates that every local domain has passed.
 
-        With no domain here nobody would ever be handed them, unless the cell restarts and they come back from their
-        disks.
+        A server without domains keeps no updates, unless the cell is restarting and its domains may come back from
+        their disks.
         """
         if self.is_whole_log_needed():
             return
@@ -124,18 +129,19 @@ class Retention:
         self._buffer.drop_below(needed_from)
 
     def _held_for_followers(self) -> list[int]:
-        """Who is near gets the values it misses, also one that joined while `stable_all` was ahead of it.
+        """Return the positions above which values must be retained for peers that `stable_all` does not cover.
 
-        A learner that is far begins with a state: from its point on it needs the values, and may read of the point, and
-        say how far it is, long after the others have everything stable.  A live server reports, and so is in
-        `stable_all` itself.
+        A live server reports its progress, so `stable_all` normally covers it. A peer that is close behind also
+        receives the values that it lacks, even if it joined when `stable_all` was ahead of it. A learner that is far
+        behind starts from a snapshot and needs the values from that position on. It may learn of the position, and
+        report its progress, long after the other servers have everything stable.
         """
         if self._requests.kept_bytes > self.kept_bytes_max:
             return []
         limit = self._cell.sequence - FOLLOWER_LAG_MAX
         stable = dict(self.followers_stable())
         point = self._cell.state_point
-        # What a server left behind that has vanished waits for nothing.
+        # Nothing is retained for starting domains that a vanished server has left behind.
         present = stable.keys() | ({point.host} if point is not None and point.kind == REPAIR else set())
         for server in present:
             points = [one.since for one in self._cell.domains_of(server) if one.role is Role.STARTING]
@@ -149,7 +155,7 @@ class Retention:
 
     @property
     def held(self) -> Held:
-        """What the slowest domain of this server has everybody keep; of requests as of the last report."""
+        """What is buffered for the slowest local domain. Requests are counted only at each progress report."""
         if self._cell.mode.has_passive_replicas:
             return Held(self._buffer.entry_count, self._buffer.byte_count, "updates")
         return self._requests_held
@@ -160,10 +166,10 @@ class Retention:
         return Held(len(waiting), values + sum(one.payload_bytes for one in waiting), "requests")
 
     def lagging_replica(self, entries_max: int, bytes_max: int) -> DomainId | None:
-        """Return the domain for which far more is kept than the bounds allow, if there is one."""
+        """Return the slowest local domain if the data buffered for it far exceeds the limits; otherwise None."""
         if not self.held.exceeds(entries_max, bytes_max):
             return None
-        self.drop()  # what was confirmed since the last report may suffice
+        self.drop()  # what the domains have confirmed since the last report may free enough
         if not self.held.exceeds(entries_max, bytes_max):
             return None
         slowest = min(self._present(), key=lambda feed: feed.needed_from(self._buffer), default=None)

@@ -1,13 +1,13 @@
 """The feed of a domain under best-effort determinism, where an executed request may have to be undone.
 
-An answer is *tentative* until its request has a result on this server.  If the domain's update is the settled one, the
-answer is confirmed.  Otherwise the domain rewinds to that request, its later answers are discarded, and it takes the
+An answer is *tentative* until its request has a result on this server. If the domain's update is the settled one, the
+answer is confirmed. Otherwise the domain rewinds to that request, its later answers are discarded, and it applies the
 settled update like a passive replica.
 
-Invariant: everything up to `confirmed` equals the settled history.  Only that part is synced, given as a state, or
+Invariant: everything up to `confirmed` equals the settled history. Only that part is synced, sent as a snapshot, or
 extended by updates.
 
-Source: `docs/best-effort.md`, rule 4.
+Source: docs/best-effort.md, rule 4.
 """
 
 from collections import deque
@@ -23,8 +23,9 @@ from replica_manager.protocol.reasons import WRONG_REWIND, WRONG_SYNC
 from replica_manager.protocol.roles import Role
 
 TENTATIVE_MAX = 4
-"""Requests handed to a domain and not confirmed: enough to hide the ordering of a `Settle`, few enough that a rewind
-wastes little work.  It also bounds the memory that a domain's answers occupy."""
+"""Unconfirmed requests per domain: enough to hide the ordering of a `Settle`, few enough that a rewind wastes little
+work. This also bounds the memory for a domain's answers.
+"""
 
 
 @dataclass(slots=True)
@@ -37,7 +38,7 @@ class Tentative:
 
 
 class TentativeFeed(Feed):
-    """What one local domain was handed, has answered, and has to undo."""
+    """A feed that also tracks which answers are unconfirmed, and which the domain must undo."""
 
     def __init__(self, domain: DomainId, role: Role, settings: FeedSettings, first_refresh_updates: int) -> None:
         """See `Feed`."""
@@ -46,18 +47,18 @@ class TentativeFeed(Feed):
         self._is_rewind_sent = False
         self._syncing_before = 0
 
-    # -- what the domain says ----------------------------------------------------------------------------------
+    # -- reports from the domain -------------------------------------------------------------------------------
 
     def on_linked(self, cursor: int, delivered: int | None) -> None:
-        """See `Feed`.  The first frame is a sync, so that a wrapper that cannot rewind fails before it executes."""
+        """See `Feed`. The first frame is a sync, so that a wrapper that cannot rewind fails before it executes."""
         super().on_linked(cursor, delivered)
         self.is_sync_due = self.is_filled
 
     def on_answer(self, answer: Executed) -> None:
-        """The domain executed a request.
+        """Record a tentative answer. It is discarded if a rewind is pending.
 
         Raises:
-            FeedMisuse: it was not asked, or not in this order.
+            FeedMisuse: it does not answer the oldest outstanding request.
         """
         self.on_executed(answer.sequence, has_update=False)
         if not self.rewinding_to:
@@ -72,7 +73,7 @@ class TentativeFeed(Feed):
         self._note_confirmed()
 
     def on_synced(self, cursor: int) -> None:
-        """See `Feed`; the domain must have synced exactly what it was asked to."""
+        """See `Feed`. The cursor must be exactly the requested one."""
         if not self.is_syncing or cursor != self._syncing_before:
             raise FeedMisuse(
                 WRONG_SYNC.format(cursor=cursor, expected=self._syncing_before if self.is_syncing else "nothing")
@@ -89,12 +90,12 @@ class TentativeFeed(Feed):
     # -- what the cell has settled -----------------------------------------------------------------------------
 
     def confirm(self) -> None:
-        """The oldest tentative answer has the settled update."""
+        """Confirm the oldest tentative answer, whose update is the settled one."""
         self._has_unsynced |= bool(self.tentative.popleft().answer.update)
         self._note_confirmed()
 
     def reject(self) -> None:
-        """The oldest tentative answer has another update than the settled one."""
+        """Rewind to the oldest tentative answer, whose update differs from the settled one."""
         self.rewinding_to = self.cursor = self.tentative[0].answer.sequence
         self.tentative.clear()
         self._note_confirmed()
@@ -111,11 +112,11 @@ class TentativeFeed(Feed):
     def _is_unconfirmed(self) -> bool:
         return bool(self.executing or self.tentative or self.rewinding_to)
 
-    # -- what it needs -----------------------------------------------------------------------------------------
+    # -- what must be retained ---------------------------------------------------------------------------------
 
     @property
     def is_replaying(self) -> bool:
-        """Never: after a restart the updates come from the log."""
+        """Always False: after a restart, the updates come from the log."""
         return False
 
     @property
@@ -130,7 +131,7 @@ class TentativeFeed(Feed):
     def _needs_cpu(self, buffer: UpdateBuffer) -> bool:
         return self._is_unconfirmed or super()._needs_cpu(buffer)
 
-    # -- what is handed next -----------------------------------------------------------------------------------
+    # -- what to send next -------------------------------------------------------------------------------------
 
     def _step(self, requests: RequestLog, buffer: UpdateBuffer, out: list[ToWrapper]) -> bool:
         if self.rewinding_to:

@@ -78,11 +78,10 @@ CellEntry = (
 )
 
 NEWEST_TAG_OF_VERSION = {1: 26, 2: 28, 3: 59}
-"""Entries with a higher tag may be ordered only when the cell speaks a newer version: who does not know an entry that
-is in the order cannot go on."""
+"""The highest tag that may be proposed at each protocol version. A server cannot continue past an unknown entry."""
 
 TAG_BYTE = 1
-"""Where an encoded entry has its tag.
+"""Index of the tag in an encoded entry.
 
 Source: the msgpack specification, `fixarray` (no entry has more than 15 fields) and `positive fixint` (the tag).
 """
@@ -94,11 +93,11 @@ _decoder: msgspec.msgpack.Decoder[CellEntry] = msgspec.msgpack.Decoder(CellEntry
 
 
 class EntryError(Exception):
-    """Raised for agreed bytes that are no entry: a broken invariant, since only managers propose entries."""
+    """Raised when an agreed payload is not a valid entry. Only trusted managers propose, so an invariant is broken."""
 
 
 def encode_entry(entry: CellEntry) -> bytes:
-    """Return the bytes that agreement carries."""
+    """Return the payload that agreement carries."""
     return _encoder.encode(entry)
 
 
@@ -106,29 +105,29 @@ def decode_entry(payload: bytes) -> CellEntry:
     """Return the entry in `payload`.
 
     Raises:
-        EntryError: the bytes are no entry of this version.
+        EntryError: the payload is not an entry that this release knows.
     """
     try:
         return decode_in_place(_decoder.decode, payload) if len(payload) > LARGE_BYTES else _decoder.decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise EntryError(f"agreed bytes are no entry: {error}") from error
+        raise EntryError(f"the agreed log contains an invalid entry: {error}") from error
 
 
 def is_known_to(version: int, payload: bytes) -> bool:
-    """Say whether every program that speaks `version` can read an entry."""
+    """Whether every release that supports protocol `version` can decode this entry."""
     return payload[TAG_BYTE] <= NEWEST_TAG_OF_VERSION[version]
 
 
 def is_offer(payload: bytes) -> bool:
-    """Say whether an entry is an `Offer`."""
+    """Whether the payload is an `Offer`."""
     return isinstance(decode_entry(payload), Offer)
 
 
 def command_name(agreed: Entry | Change) -> str:
-    """Return what an agreed entry is called that no domain executes.
+    """Return the name under which `spare explain` shows an entry that no domain executes.
 
     Raises:
-        EntryError: the bytes are no entry of this version.
+        EntryError: the payload is not an entry that this release knows.
     """
     command = decode_entry(agreed.payload) if isinstance(agreed, Entry) else agreed
     return "Request, not executed" if isinstance(command, Request) else type(command).__name__

@@ -4,43 +4,46 @@ from replica_manager.core.cell.entries.requests import BaseEntry
 
 
 class Stopped(BaseEntry, frozen=True, tag=3):
-    """The hosting server knows that its domain is gone."""
+    """Retires a domain for good. Its own server is trusted, so its report needs no vote."""
 
     domain: str
     reason: str
     seen: int
     at: int = 0
-    """The request that it was executing, or was stopped for executing too long; 0: none."""
+    """The request that the domain was executing, or that exceeded the execution limit; 0 if none."""
 
 
 class Ended(Stopped, frozen=True, tag=40):
-    """As `Stopped`, of a domain that is not proven faulty: it may be booted again from its disk."""
+    """Like `Stopped`, for a domain that crashed without being proven faulty. It may be booted again from its disk."""
 
     through: int = 0
-    """The last request that may have ended it."""
+    """The last request that may have caused the crash."""
 
 
 class Retire(Stopped, frozen=True, tag=41):
-    """As `Stopped`, by an operator; ignored if fewer than `T` domains would be left."""
+    """Like `Stopped`, but commanded by an operator. Ignored if fewer than `T` domains would remain."""
 
 
 class Stalled(BaseEntry, frozen=True, tag=8):
-    """A voter cannot finish its lowest open number; it stands for all higher numbers too.
+    """A server cannot decide its lowest open sequence number. The report covers all higher ones too.
 
-    Source: SPARE §4.4.2, §4.4.3; design "Stalled verification".
+    Source: SPARE §4.4.2, §4.4.3.
     """
 
     sequence: int
     seen: int
-    """Position that the proposer had delivered."""
+    """The last position that the proposer had applied."""
     contributed: list[str]
-    """Domains whose vote on `sequence` the proposer has, by name."""
+    """The domains whose votes on `sequence` the proposer has, sorted by name."""
     count: int
-    """Domains to be activated, see `is_late`."""
+    """How many domains to activate; see `is_late`."""
     is_late: bool
-    """Whether votes stayed out.  Then `count` is `T - m`, `m` the largest number of equal votes, and active domains
-    that have not contributed are suspected.  Else votes diverge: who has not voted may still do so, is suspected of
-    nothing, and is not replaced."""
+    """True if votes timed out, False if they diverge.
+
+    After a timeout, `count` is `T - m`, where `m` is the largest number of equal votes, and the active domains that
+    have not voted are suspected. If votes diverge, a domain that has not voted may still do so, and is neither
+    suspected nor replaced.
+    """
 
 
 class Offer(BaseEntry, frozen=True, tag=4):
@@ -52,17 +55,17 @@ class Offer(BaseEntry, frozen=True, tag=4):
 
 
 class Convicted(BaseEntry, frozen=True, tag=9):
-    """A voter holds proof that a domain is faulty."""
+    """A server has proof that a domain is faulty."""
 
     domain: str
     sequence: int
-    """What it was wrong about: a request, or the point of a state; 0: neither."""
+    """The request, or the snapshot position, on which the domain was wrong; 0 if neither."""
     reason: str
     seen: int
 
 
 class Suspected(BaseEntry, frozen=True, tag=10):
-    """A domain does not do in time what it should; no proof, so it is replaced before it is given up."""
+    """A domain has timed out. That is no proof of a fault, so it is retired only after it has been replaced."""
 
     domain: str
     reason: str
@@ -70,64 +73,64 @@ class Suspected(BaseEntry, frozen=True, tag=10):
 
 
 class Dissented(BaseEntry, frozen=True, tag=31):
-    """A domain has differed from agreed results more often than any other, and is to be replaced."""
+    """A domain has differed from the agreed results more often than any other, and must be replaced."""
 
     domain: str
     seen: int
 
 
 class Promote(BaseEntry, frozen=True, tag=11):
-    """The planner, or the operator, wants a passive domain active."""
+    """The role planner or an operator makes a passive domain active."""
 
     domain: str
     seen: int
 
 
 class Demote(BaseEntry, frozen=True, tag=12):
-    """The planner wants an active domain passive."""
+    """The role planner makes an active domain passive."""
 
     domain: str
     seen: int
 
 
 class Resolve(BaseEntry, frozen=True, tag=15):
-    """The operator decides about a request that stays open because more than `f'` domains failed on it.
+    """An operator decides about a request that cannot become stable because more than `f'` domains failed on it.
 
-    Source: design "More rounds, and more than f faults".
+    Source: docs/protocol.md, L13: requests that crash domains.
     """
 
     sequence: int
     action: str
-    """`skip`: a fixed error reply and no update, once every server consents.  `retry`: domains may be fed it again."""
+    """`skip`: a fixed error reply and no update, if every server consents. `retry`: domains may receive it again."""
     token: int
 
 
 class AutoResolve(Resolve, frozen=True, tag=44):
-    """As `Resolve`, by a server itself; a skip is refused if the request may have been answered."""
+    """Like `Resolve`, but proposed by a server itself. A skip is ignored if the request may have been answered."""
 
 
 class Consent(BaseEntry, frozen=True, tag=16):
-    """A server's answer to a `Resolve` that skips, at version 1; later it is a `SkipConsent`."""
+    """A server's answer to a proposed skip at protocol version 1. Later versions use `SkipConsent`."""
 
     sequence: int
     is_open: bool
-    """Whether the number was not stable there."""
+    """Whether the request was not stable on that server."""
     has_fresh_domain: bool
-    """Whether a domain there was not handed the number, and so has nothing of it in its state."""
+    """Whether that server has a domain that never received the request, and whose state is therefore unaffected."""
 
 
 class SkipConsent(BaseEntry, frozen=True, tag=28):
-    """A server's answer to a `Resolve` that skips: stability is no agreed knowledge, so each has to be asked.
+    """A server's answer to a proposed skip. Each server must be asked, because stability is local knowledge.
 
-    From the delivery of the `Resolve` on a server that consents lets no vote on the number or a later one end.
+    Once the `Resolve` is delivered, a server that consents lets neither the request nor a later one become stable.
     """
 
     sequence: int
     token: int
-    """Of the `Resolve`: an answer to an earlier one says nothing about this one."""
+    """The token of the `Resolve`. An answer to an earlier `Resolve` does not count for this one."""
     is_open: bool
-    """Whether the number was not stable there."""
+    """Whether the request was not stable on that server."""
     executed: list[str]
-    """Domains there that were handed the number, and may show it in whatever they say from then on."""
+    """That server's domains that received the request. Any of their later output may depend on it."""
     has_fresh_domain: bool
-    """Whether another domain there has nothing of it in its state."""
+    """Whether that server has another domain whose state is unaffected by the request."""

@@ -4,50 +4,50 @@ from replica_manager.core.cell.entries.requests import BaseEntry
 
 
 class RestartBegun(BaseEntry, frozen=True, tag=17):
-    """All live servers have started again together: each boots its domains from their own disks.
+    """All live servers have restarted together. Each one boots its domains from their own disks.
 
-    Source: design "Cell restart".
+    Source: docs/protocol.md, L4: restarting a cell.
     """
 
     token: int
-    """Higher than that of every restart before, also of one that was itself interrupted."""
+    """Higher than the token of every earlier restart, including interrupted ones."""
 
 
 class Restarted(BaseEntry, frozen=True, tag=18):
-    """A domain is back from its own disk."""
+    """A domain has booted from its own disk."""
 
     domain: str
     cursor: int
-    """First number that is not in its state."""
+    """The first sequence number that is not in its state."""
     token: int
-    """Of the `RestartBegun` that it answers."""
+    """The token of the `RestartBegun` that this entry answers."""
     life: int
-    """Of the process that booted it; any number that no former process of the server had."""
+    """Identifies the process run that booted it: a number that no earlier process of that server has used."""
 
 
 class RebootWanted(BaseEntry, frozen=True, tag=42):
-    """Too few domains are left: all live servers are to restart, and to boot those that have merely ended."""
+    """Too few domains are left. All live servers must restart, and boot the crashed domains again."""
 
     seen: int
     attempt: int
-    """Restarts in a row that have not helped."""
+    """How many consecutive restarts have not helped."""
 
 
 class Paused(BaseEntry, frozen=True, tag=43):
-    """A server's answer to `RebootWanted`: it answers no client until it has restarted."""
+    """A server's answer to `RebootWanted`: it sends no more replies to clients until it has restarted."""
 
     wanted_at: int
     """Position of the `RebootWanted`."""
     answered_through: int
-    """No client was told the result of a higher number by this process."""
+    """This process has sent no reply for a higher sequence number."""
 
 
 class VersionRaised(BaseEntry, frozen=True, tag=27):
-    """Every member speaks a newer version: from here on the cell does.
+    """Raises the cell's protocol version from this position on.
 
-    Ordered by the lowest live server, and never before every member was heard to know this very entry.
+    The lowest live server proposes it, and only after every member has announced that it supports the version.
     """
 
     version: int
-    """Of `protocol_version`'s list."""
+    """One of the versions in `protocol.version`."""
     seen: int

@@ -4,52 +4,54 @@ from replica_manager.core.cell.entries.requests import BaseEntry
 
 
 class RecoveryPoint(BaseEntry, frozen=True, tag=6):
-    """Domains give their state as it is after every entry before this one.
+    """Requests snapshots of the state after all earlier entries.
 
-    One point is open at a time: a domain that still streams its state for an earlier one could not give this one's
-    later.
+    Only one snapshot position is open at a time: a domain that is still sending one snapshot could not take the next
+    one at its position.
     """
 
     kind: str
-    """`checkpoint`: digests are compared and reported, nothing is replaced.  `recovery`: next generations get it.
-    `export`: the server that orders it writes it to a file."""
+    """`checkpoint`: the digests are compared and reported, and nothing is replaced. `recovery`: the next generations
+    load the snapshot. `export`: the proposing server writes it to a file.
+    """
     seen: int
     token: int
-    """Of a recovery: its number."""
+    """For a recovery, its number. Otherwise chosen by the requester."""
     attempt: int = 0
-    """Of an export: 0: as few domains as can be enough give their state; higher: all do."""
+    """For an export: at 0, only as many domains as needed are donors; above 0, all are."""
 
 
 class PointClosed(BaseEntry, frozen=True, tag=7):
-    """Every domain has given its state at `point`, or is gone; ordered by every server that knows, the first counts.
+    """Closes a checkpoint or an export.
 
-    An export ends when its own server says so, in whatever way.
+    A checkpoint is complete when no donor's snapshot is outstanding. Every server that sees this proposes the entry,
+    and the first one counts. An export is closed only by its own server, whether it succeeded or not.
     """
 
     point: int
     digests: list[tuple[str, bytes]]
-    """Of a checkpoint: content digest per domain, by name."""
+    """For a checkpoint: each domain's content digest, sorted by name."""
 
 
 class RepairPoint(BaseEntry, frozen=True, tag=13):
-    """Domains give their state as it is before this entry, so that fresh domains of one server are filled with it.
+    """Requests snapshots of the state after all earlier entries, for the fresh domains of one server.
 
-    Source: design "Repair" (Deviates: the thesis waits for the next recovery).
+    Deviates: the thesis replaces a faulty domain only at the next proactive recovery.
     """
 
     domains: list[str]
-    """The fresh domains, all of one server; booted, empty."""
+    """The fresh domains, which are booted but have no state. All are on one server."""
     attempt: int
-    """0: as few domains as can be enough give their state; higher: all do."""
+    """At 0, only as many domains as needed are donors; above 0, all are."""
     seen: int
     image: str = ""
-    """What they were booted from; empty: a command without image."""
+    """The image that they booted; empty for domains that are started by a command."""
     state_format: int = 0
-    """The newest in which they take it, as they say."""
+    """The highest state format that they can read, as they report it."""
 
 
 class DomainReady(BaseEntry, frozen=True, tag=14):
-    """A fresh domain holds the agreed state, and may be relied on."""
+    """A fresh domain has loaded the agreed state and can be given a role."""
 
     domain: str
     cursor: int
@@ -57,39 +59,39 @@ class DomainReady(BaseEntry, frozen=True, tag=14):
 
 
 class RecoveryBegun(BaseEntry, frozen=True, tag=19):
-    """Every server gets a fresh domain from a clean image in the place of one that has served long.
+    """Starts a proactive recovery: on every server, a fresh domain from a clean image replaces the oldest one.
 
-    Source: SPARE §4.5; design "Proactive recovery".
+    Source: SPARE §4.5.
     """
 
     kind: str
     """`lightweight` or `resilient`."""
     number: int
-    """One higher than that of the last recovery: so that several triggers begin one."""
+    """The previous recovery's number plus one, so that concurrent triggers start only one recovery."""
     token: int
-    """Chosen by who asks for it; 0: nobody waits for its end."""
+    """Chosen by the requester; 0 if no command waits for the result."""
     server: int = -1
-    """Of a step of a roll-out: the only server of which a domain is replaced."""
+    """For a roll-out step: the only server on which a domain is replaced."""
     place: str = ""
-    """Of a step of a roll-out: the role of the domain that is replaced; empty: it is none."""
+    """For a roll-out step: the role of the domain to replace. Empty for an ordinary recovery."""
     image: str = ""
-    """Of a step of a roll-out: what the fresh domain boots."""
+    """For a roll-out step: the image that the fresh domain boots."""
 
 
 class NextBooted(BaseEntry, frozen=True, tag=20):
-    """A server's next generation is booted, and empty."""
+    """A server's next generation has booted, and has no state yet."""
 
     domain: str
     number: int
-    """Of the recovery."""
+    """The number of the recovery."""
     image: str = ""
-    """What it was booted from; empty: a command without image."""
+    """The image that it booted; empty for a domain that is started by a command."""
     state_format: int = 0
-    """The newest in which it takes a state, as it says."""
+    """The highest state format that it can read, as it reports it."""
 
 
 class Switch(BaseEntry, frozen=True, tag=21):
-    """A server's next generation holds the agreed state: its sleeper becomes active, and the new one sleeps."""
+    """A server's next generation has the agreed state. It becomes passive, and the passive replica becomes active."""
 
     domain: str
     """The next generation."""
@@ -97,10 +99,10 @@ class Switch(BaseEntry, frozen=True, tag=21):
 
 
 class RecoveryAborted(BaseEntry, frozen=True, tag=22):
-    """The recovery goes on without the servers that hold it up.
+    """Continues a recovery without the servers that delay it.
 
-    Before its point those whose next generation is not there; afterwards, as states differ or do not come, all whose
-    next generation holds none yet.
+    Before the snapshot position is ordered, these are the servers whose next generation has not booted. Afterwards,
+    when snapshots differ or time out, they are all servers whose next generation has no state yet.
     """
 
     number: int
@@ -108,36 +110,36 @@ class RecoveryAborted(BaseEntry, frozen=True, tag=22):
 
 
 class SettleImage(BaseEntry, frozen=True, tag=23):
-    """A server of a new cell tells what its first domains have booted: its fresh ones boot that, too."""
+    """A server of a new cell reports the image of its first domains. Its fresh domains will boot that image too."""
 
     server: int
     image: str
     state_format: int
-    """The newest that all of them give and take."""
+    """The highest state format that all of these domains can write and read."""
 
 
 class RollOutBegun(BaseEntry, frozen=True, tag=24):
-    """An operator wants other images on some servers.
+    """An operator starts a roll-out of new images to some servers.
 
-    Source: SPARE §4.5.4; design "Choice and evolution".
+    Source: SPARE §4.5.4.
     """
 
     token: int
     images: list[tuple[int, str]]
-    """Server and new image, ascending."""
+    """Pairs of server and new image, sorted by server."""
 
 
 class ProveImage(BaseEntry, frozen=True, tag=25):
-    """A domain on a new image has given enough votes that became stable, as its own server has counted."""
+    """A domain on a new image has cast enough votes that became stable, as counted by its own server."""
 
     domain: str
     number: int
-    """Of the roll-out."""
+    """The number of the roll-out."""
     votes: int
 
 
 class HaltRollOut(BaseEntry, frozen=True, tag=26):
-    """An operator halts a roll-out, which goes back to the former images then."""
+    """An operator halts a roll-out, which then returns to the previous images."""
 
     number: int
     reason: str

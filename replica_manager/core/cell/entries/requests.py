@@ -4,16 +4,16 @@ import msgspec
 
 
 class BaseEntry(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Common shape: a tagged msgpack array."""
+    """Base class of all entries. An entry is encoded as a msgpack array that starts with its tag."""
 
 
 class OpenClient(BaseEntry, frozen=True, tag=1):
-    """Issue a client id."""
+    """Issues a client id."""
 
     random: bytes
-    """16 random bytes of the intake server; the id is the sequence number followed by these."""
+    """16 random bytes from the proposer. The id is the sequence number followed by these bytes."""
     token: int
-    """Chosen by the intake server to recognise its own entry."""
+    """Chosen by the proposer to recognise its own entry."""
 
 
 class Request(BaseEntry, frozen=True, tag=2):
@@ -21,55 +21,55 @@ class Request(BaseEntry, frozen=True, tag=2):
 
     client: bytes
     number: int
-    """Per client, ascending."""
+    """The client's own request number, which increases with each request."""
     timestamp_us: int
-    """Clock of the intake server; lowered by the leader if too far ahead, adjusted at delivery."""
+    """The proposer's wall clock. The leader lowers it if it is too far ahead, and delivery makes it monotonic."""
     random: bytes
-    """16 random bytes of the intake server; seed = SHA-256(these ‖ sequence)."""
+    """16 random bytes from the proposer. The request's seed is SHA-256(these bytes ‖ sequence number)."""
     payload: bytes
 
 
 class Fragment(BaseEntry, frozen=True, tag=50):
-    """A part of an entry that is too large for agreement; see `cell.fragments`."""
+    """A part of an entry that is too large for agreement. See `cell.fragments`."""
 
     life: int
-    """Of the process that orders it; any number that no former process of the server had."""
+    """Identifies the proposer's process run: a number that no earlier process of that server has used."""
     number: int
-    """Of the entry among the fragmented ones of that process."""
+    """Counts the fragmented entries of that process."""
     size: int
-    """Bytes of the whole entry."""
+    """Size of the whole entry in bytes."""
     offset: int
     timestamp_us: int
-    """Of a request; lowered by the leader like that of a `Request`, which gets the one of its last fragment."""
+    """Lowered by the leader like `Request.timestamp_us`. A request gets the timestamp of its last fragment."""
     data: bytes
 
 
 class Progress(BaseEntry, frozen=True, tag=5):
-    """How far one server is; from these follows what may be dropped everywhere."""
+    """One server's progress. The reports of all servers determine what may be dropped."""
 
     seen: int
     stable: int
-    """Contiguous stable prefix of the server: every number up to and including this one is stable there."""
+    """Every sequence number up to and including this one is stable on the server."""
     durable: int
-    """Every number up to and including this one is on the disk of each domain of the server."""
+    """Every sequence number up to and including this one is on the disk of each of the server's domains."""
     digest_position: int
-    """Position at which `digest` was taken, a multiple of `DIGEST_INTERVAL`; 0: none yet."""
+    """Position at which `digest` was computed, a multiple of `DIGEST_INTERVAL`; 0 if there is none yet."""
     digest: bytes
     """Digest of the cell state right after `digest_position`."""
 
 
 class Settle(BaseEntry, frozen=True, tag=29):
-    """`T` domains agree on the update of a request, in a cell with best-effort determinism."""
+    """Under best-effort determinism: `T` domains agree on the update of a request, so it takes effect."""
 
     sequence: int
     dispute: str
-    """Empty if `T` of them also agree on the reply.  Else `disagreement` or `timeout`, and `reply` is empty."""
+    """Empty if `T` domains also agree on the reply. Otherwise `disagreement` or `timeout`, and `reply` is empty."""
     reply: bytes
     update: bytes
 
 
 class Void(BaseEntry, frozen=True, tag=30):
-    """A request has no effect, in a cell with best-effort determinism; domains that executed it rewind."""
+    """Under best-effort determinism: a request has no effect. Domains that have executed it rewind."""
 
     sequence: int
     cause: str

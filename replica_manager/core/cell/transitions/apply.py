@@ -113,7 +113,7 @@ def apply(cell: CellState, sequence: int, agreed: Entry | Change) -> tuple[Effec
     Raises:
         EntryError: the payload is not a valid entry (a broken invariant).
     """
-    assert sequence == cell.sequence + 1, f"entry {sequence} after {cell.sequence}: the order has a gap"
+    assert sequence == cell.sequence + 1, f"entry {sequence} after {cell.sequence}: the agreed log has a gap"
     cell.sequence = sequence
     cell.assembled = None
     match agreed:
@@ -261,7 +261,7 @@ def _apply_progress(cell: CellState, sequence: int, server: int, entry: Progress
     cell.poison.drop_through(cell.stable_all)
     cell.table.forget_retired(cell.stable_all, cell.revival.ended)
     made = ProgressMade(server, cell.stable_all, cell.durable_all, entry.digest_position, entry.digest)
-    # A round that was closed now may have been the one that looked for domains in place of those that stopped.
+    # The round that was just dropped may have been the one that was looking for replacements of stopped domains.
     return (made, *maybe_open_round(cell, sequence))
 
 

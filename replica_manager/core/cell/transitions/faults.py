@@ -1,6 +1,6 @@
-"""What entries about faults do to the cell state.  Pure functions of the state and the entry.
+"""Transitions for faults, role changes, and the resolution of requests that cannot become stable.
 
-Source: design "The replicated cell state", "Fault handling" (`L2`, `L5`, `L13` of its list of traps).
+Source: docs/protocol.md, L2: rounds; L5: stale role changes; L13: requests that crash domains.
 """
 
 from collections.abc import Container
@@ -46,21 +46,22 @@ from replica_manager.protocol.reasons import (
 from replica_manager.protocol.roles import Role
 
 FIRST_VERSION_OF_CONSENTS = 2
-"""Of the protocol, with `SkipConsent`, and with deaths of one cause that count once."""
+"""The first protocol version that has `SkipConsent`, and counts crashes with a common cause once."""
 
 
 def apply_stopped(cell: CellState, sequence: int, entry: Stopped) -> tuple[Effect, ...]:
-    """A domain is gone, as its own server knows."""
+    """Retire a domain that its server reports as stopped, and count the crash against the request that it executed."""
     record = cell.table.present(entry.domain)
     if record is None:
         if not isinstance(entry, Ended):
-            cell.revival.ended.pop(DomainId(entry.domain), None)  # it has misbehaved, or its disk is pruned
+            # no longer revivable: it misbehaved, or its disk was deleted
+            cell.revival.ended.pop(DomainId(entry.domain), None)
         return ()
     if isinstance(entry, Retire) and record.role is not Role.STARTING and len(copies(cell)) <= cell.threshold:
         return ()
     if isinstance(entry, Ended):
         note_ended(cell, record, sequence)
-    # Votes that it gave while it ran keep counting: it is not convicted of anything.
+    # The domain is not proven faulty, so the votes that it has already cast still count.
     effects: list[Effect] = [cell.table.change(record, Role.RETIRED, entry.reason, sequence)]
     effects += release_point(cell, record.domain)
     if cell.restarting is not None:
@@ -75,7 +76,7 @@ def apply_stopped(cell: CellState, sequence: int, entry: Stopped) -> tuple[Effec
 
 
 def apply_proven_faulty(cell: CellState, sequence: int, entry: Convicted) -> tuple[Effect, ...]:
-    """A domain is proven faulty: it is retired, and its votes do not count any more."""
+    """Retire a domain that is proven faulty, and stop counting its votes."""
     record = cell.domains.get(DomainId(entry.domain))
     if record is None or not record.is_counted:
         return ()
@@ -96,7 +97,7 @@ def apply_suspected(cell: CellState, entry: Suspected) -> tuple[Effect, ...]:
 
 
 def apply_stalled(cell: CellState, sequence: int, entry: Stalled) -> tuple[Effect, ...]:
-    """A vote cannot end: open a round, and suspect who is late."""
+    """Open a round for a stalled vote. After a timeout, also suspect the active domains that have not voted."""
     if entry.sequence <= cell.stable_all or entry.count < 1 or cell.rounds.is_obsolete(entry):
         return ()
     effects: list[Effect] = []
@@ -110,7 +111,7 @@ def apply_stalled(cell: CellState, sequence: int, entry: Stalled) -> tuple[Effec
 
 
 def apply_offer(cell: CellState, sequence: int, offer: Offer) -> tuple[Effect, ...]:
-    """A server offers its sleeper in the current round."""
+    """Activate an offered passive replica, if the current round still needs one."""
     record = cell.table.present(offer.domain)
     if record is None or record.role is not Role.PASSIVE:
         return ()
@@ -120,7 +121,7 @@ def apply_offer(cell: CellState, sequence: int, offer: Offer) -> tuple[Effect, .
 
 
 def apply_promote(cell: CellState, sequence: int, entry: Promote) -> tuple[Effect, ...]:
-    """A sleeper becomes active, as planner or operator wish."""
+    """Activate a passive replica, unless roles have changed since the proposal."""
     record = cell.table.present(entry.domain)
     if record is None or record.role is not Role.PASSIVE or cell.is_overtaken(entry.seen):
         return ()
@@ -128,7 +129,7 @@ def apply_promote(cell: CellState, sequence: int, entry: Promote) -> tuple[Effec
 
 
 def apply_demote(cell: CellState, sequence: int, entry: Demote) -> tuple[Effect, ...]:
-    """An active domain goes to sleep, as the planner wishes; never below `T`, nor where nobody sleeps."""
+    """Make an active domain passive, unless the proposal is stale or fewer than `T` would stay active."""
     record = cell.table.present(entry.domain)
     if record is None or record.role is not Role.ACTIVE or not cell.can_demote(entry.seen):
         return ()
@@ -138,12 +139,12 @@ def apply_demote(cell: CellState, sequence: int, entry: Demote) -> tuple[Effect,
 def apply_resolve(
     cell: CellState, sequence: int, server: int, entry: Resolve | Consent | SkipConsent
 ) -> tuple[Effect, ...]:
-    """An operator decides about a number that stays open; servers consent."""
+    """Apply a command to skip or retry a request, or a server's answer to a proposed skip."""
     match entry:
         case Resolve():
             return _begin_resolving(cell, entry)
         case Consent() if cell.version >= FIRST_VERSION_OF_CONSENTS:
-            return ()  # the asking that it belongs to ended when the version was raised
+            return ()  # it answers a skip that was cancelled when the version was raised
         case Consent() | SkipConsent():
             return _apply_consent(cell, sequence, server, entry)
 
@@ -168,7 +169,8 @@ def _apply_consent(cell: CellState, sequence: int, server: int, entry: Consent |
 def _begin_resolving(cell: CellState, entry: Resolve) -> tuple[Effect, ...]:
     number, action, token = entry.sequence, entry.action, entry.token
     has_tokens = cell.version >= FIRST_VERSION_OF_CONSENTS
-    # What some domain had executed before a restart may be held for the others, though nobody votes on it any more.
+    # A request that one domain had executed before a restart counts as stable, but may still be held for the others. It
+    # must remain possible to retry it.
     closed = min(cell.stable_all, cell.durable_all) if has_tokens and action == "retry" else cell.stable_all
     if not closed < number < cell.sequence:
         return (RequestResolved(number, action, token, NOT_OPEN),)
@@ -186,7 +188,7 @@ def _begin_resolving(cell: CellState, entry: Resolve) -> tuple[Effect, ...]:
 
 
 def _is_superfluous(cell: CellState, entry: Resolve) -> bool:
-    """Whether a server's own decision is ignored: another one came first, or the number may have been answered."""
+    """Whether to ignore an automatic resolution: another came first, a restart is in progress, or a skip is unsafe."""
     if cell.poison.is_being_skipped(entry.sequence) or entry.sequence in cell.poison.skipped:
         return True
     is_doubtful = entry.action == "skip" and entry.sequence <= cell.revival.doubtful_through
@@ -194,13 +196,15 @@ def _is_superfluous(cell: CellState, entry: Resolve) -> bool:
 
 
 def abort_skips(cell: CellState) -> tuple[Effect, ...]:
-    """End the asking for consent: a server that left may have told its client what the others would skip."""
+    """Cancel all pending skips. A server that has left may already have answered the request that the others would
+    skip.
+    """
     ended = cell.poison.abort_skipping()
     return tuple(RequestResolved(number, "skip", token, objection) for number, token, objection in ended)
 
 
 def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
-    """Skip what every live server has consented to, and give up the domains that have executed it."""
+    """Skip each request to which every live server has consented, and retire the domains that received it."""
     executed = cell.poison.executed
     effects: list[Effect] = []
 
@@ -214,7 +218,7 @@ def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
         if not objection and is_reviving(cell):
             cell.revival.note_skip(number)
         for record in filter(None, map(cell.domains.get, domains)):
-            # Its votes on what came later, and its state, may show the number, though it did nothing wrong.
+            # The domain did nothing wrong, but its state and its later votes may reflect the skipped request.
             effects += cell.table.set_aside(record, EXECUTED_SKIPPED.format(sequence=number), sequence)
             effects += release_point(cell, record.domain)
         effects.append(RequestResolved(number, "skip", token, objection, domains))
@@ -222,7 +226,7 @@ def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
 
 
 def maybe_open_round(cell: CellState, sequence: int) -> tuple[Effect, ...]:
-    """If fewer than `T` domains are active, look for more; unless the current round already does."""
+    """Open a round if fewer than `T` domains are active, unless the current round already asks for enough."""
     active = len(cell.domains_in(Role.ACTIVE))
     missing = cell.threshold - active
     if cell.restarting is not None or missing <= 0 or not cell.domains_in(Role.PASSIVE):

@@ -1,6 +1,7 @@
-"""What the entries of a proactive recovery do to the cell state.
+"""Transitions for proactive recoveries, and for roll-out steps, which are recoveries of a single domain.
 
-Source: SPARE §4.5; design "Proactive recovery" (`L6`, `L10` of its list of traps).
+Source: SPARE §4.5; docs/protocol.md, L6: passive replicas that are busy during a recovery; L10: a domain that is proven
+        faulty is never activated.
 """
 
 from collections.abc import Iterable
@@ -28,12 +29,12 @@ from replica_manager.protocol.roles import DomainRecord, Role
 
 
 def apply_begun(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:
-    """A recovery begins, unless one is under way; where nobody sleeps nobody could take over."""
+    """Start a recovery. It is refused during another one or a restart, and in a mode without passive replicas."""
     recoveries = cell.recoveries
     if recoveries.current is not None or cell.restarting is not None or not cell.mode.has_passive_replicas:
         return (RecoveryRefused(entry.token),)
     if entry.number != recoveries.begun_count + 1:
-        return (RecoveryRefused(entry.token),) if entry.token else ()  # ordered twice
+        return (RecoveryRefused(entry.token),) if entry.token else ()  # another proposal came first
     if entry.place:
         return _begin_step(cell, sequence, entry)
     if not may_recover(cell):
@@ -44,7 +45,7 @@ def apply_begun(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[E
 
 
 def _begin_step(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:
-    """Begin a step of the roll-out, if it is still the next one."""
+    """Start a roll-out step, if it is still the next one."""
     current, step = cell.roll_outs.current, RollStep(entry.server, Role(entry.place), entry.image)
     if current is None or plan_of(cell, current) != step:
         return ()
@@ -53,7 +54,7 @@ def _begin_step(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[E
 
 
 def apply_booted(cell: CellState, sequence: int, entry: NextBooted) -> tuple[Effect, ...]:
-    """A server's next generation is there, and empty."""
+    """Register a server's next generation as a starting domain."""
     current = cell.recoveries.current
     if current is None or current.number != entry.number or current.point:
         return ()
@@ -67,7 +68,7 @@ def apply_booted(cell: CellState, sequence: int, entry: NextBooted) -> tuple[Eff
 
 
 def apply_recovery_point(cell: CellState, sequence: int, number: int) -> tuple[Effect, ...]:
-    """Every next generation is there: this is the position whose state they get.  What serves an operator gives way."""
+    """Open the snapshot position once all next generations have booted. This preempts a checkpoint or export."""
     current, former = cell.recoveries.current, cell.state_point
     if current is None or current.number != number or current.point or not current.is_booted:
         return ()
@@ -88,19 +89,20 @@ def apply_recovery_point(cell: CellState, sequence: int, number: int) -> tuple[E
 
 
 def _kind(cell: CellState, wanted: str) -> str:
-    """Return how the state is found: sleepers suffice only if none was ever active or suspected and there are enough.
+    """Return the kind of recovery that is safe.
 
-    Source: design "Choice and evolution".
+    Snapshots of passive replicas alone suffice only if every live server has one, there are at least `T`, and none was
+    ever active or is suspected.
     """
-    sleepers = cell.domains_in(Role.PASSIVE)
-    are_clean = all(record.is_clean_passive and not record.was_active for record in sleepers)
-    has_each = {record.server for record in sleepers} >= set(cell.live_servers)
-    suffice = are_clean and has_each and len(sleepers) >= cell.threshold
+    passive = cell.domains_in(Role.PASSIVE)
+    are_clean = all(record.is_clean_passive and not record.was_active for record in passive)
+    has_each = {record.server for record in passive} >= set(cell.live_servers)
+    suffice = are_clean and has_each and len(passive) >= cell.threshold
     return LIGHTWEIGHT if wanted == LIGHTWEIGHT and suffice else RESILIENT
 
 
 def note_filled(cell: CellState, record: DomainRecord) -> tuple[Effect, ...] | None:
-    """A next generation holds the agreed state, and waits for its server's turn; None: the domain is none."""
+    """Record that a next generation has its state and awaits its `Switch`. Return None for any other domain."""
     renewal = _renewal_of(cell, record.domain)
     if renewal is None:
         return None
@@ -109,16 +111,16 @@ def note_filled(cell: CellState, record: DomainRecord) -> tuple[Effect, ...] | N
 
 
 def in_order_of_renewal(own: Iterable[DomainRecord]) -> list[DomainRecord]:
-    """Return the active domains among these: who is suspected goes first, and then the oldest."""
+    """Return the active domains in `own` in the order of replacement: suspected ones first, then the oldest."""
     return sorted((one for one in own if one.role is Role.ACTIVE), key=lambda one: (not one.suspicion, one.since))
 
 
 def apply_switch(cell: CellState, sequence: int, entry: Switch) -> tuple[Effect, ...]:
-    """A server's sleeper becomes active, and its next generation the sleeper; one server at a time.
+    """Make a server's passive replica active and its next generation passive. One server switches at a time.
 
-    The domain that was active goes on until the new one has done everything before this position, and is then given up
-    by its server.  What was convicted or suspected is replaced first: where there is no clean sleeper the next
-    generation takes its place, and who is active stays.
+    The previously active domain keeps running until its successor has caught up to this position, and its server then
+    retires it. Faulty and suspected domains are replaced first: if the server has no unsuspected passive replica, the
+    next generation only fills that gap, and the active domain stays.
     """
     current = cell.recoveries.current
     renewal = _renewal_of(cell, entry.domain)
@@ -128,18 +130,18 @@ def apply_switch(cell: CellState, sequence: int, entry: Switch) -> tuple[Effect,
     if not renewal.is_filled or renewal.switched_at or any(one.is_leaving for one in current.renewals):
         return ()
     own = cell.domains_of(renewal.server)
-    sleepers = [one for one in own if one.is_clean_passive]
+    passive = [one for one in own if one.is_clean_passive]
     active = in_order_of_renewal(own)
     if current.place is not None:
         return _take_place(cell, sequence, current.place, renewal, record, active)
     renewal.switched_at = sequence
     reason = SWITCHED.format(number=current.number)
     effects: list[Effect] = [cell.table.change(record, Role.PASSIVE, reason, sequence)]
-    if sleepers and active:
-        effects.append(cell.table.change(sleepers[0], Role.ACTIVE, reason, sequence))
-        renewal.old, renewal.successor = active[0].domain, sleepers[0].domain
+    if passive and active:
+        effects.append(cell.table.change(passive[0], Role.ACTIVE, reason, sequence))
+        renewal.old, renewal.successor = active[0].domain, passive[0].domain
     elif len(active) > 1:
-        # A fault has activated the sleeper already.
+        # Fault handling has already activated the passive replica.
         renewal.old, renewal.successor = active[0].domain, active[-1].domain
     else:
         current.finish(renewal)
@@ -154,12 +156,13 @@ def _take_place(
     fresh: DomainRecord,
     active: list[DomainRecord],
 ) -> tuple[Effect, ...]:
-    """The next generation takes the place of an active domain, or of the sleeper, and nobody else's role changes.
+    """For a roll-out step: give the next generation the role `place`, without changing any other domain's role.
 
-    If what it was to replace is gone meanwhile it is one more, and the planner sends another one to sleep.
+    If the domain that it was to replace is already gone, there may be one active domain too many, and the role planner
+    demotes one.
     """
     current, roll_out = cell.recoveries.current, cell.roll_outs.current
-    assert current is not None, "a step has a recovery"
+    assert current is not None, "a roll-out step is always a recovery"
     renewal.switched_at = sequence
     effects = (
         cell.table.change(fresh, place, SWITCHED_TO_IMAGE.format(number=current.number, image=fresh.image), sequence),
@@ -168,14 +171,14 @@ def _take_place(
     if former:
         renewal.old, renewal.successor = former[0].domain, fresh.domain
     else:
-        current.finish(renewal)  # a former sleeper is given up as one too many
+        current.finish(renewal)  # `retire_surplus` retires the previous passive replica
     if place is Role.ACTIVE and roll_out is not None and roll_out.needs_proof(renewal.server):
         roll_out.proving = fresh.domain
     return effects
 
 
 def apply_aborted(cell: CellState, entry: RecoveryAborted) -> tuple[Effect, ...]:
-    """The recovery goes on without the servers that hold it up, and perhaps ends by that."""
+    """Continue the recovery without the servers that delay it. That may end the recovery."""
     current, point = cell.recoveries.current, cell.state_point
     if current is None or current.number != entry.number or all(one.is_filled for one in current.renewals):
         return ()
@@ -187,7 +190,7 @@ def apply_aborted(cell: CellState, entry: RecoveryAborted) -> tuple[Effect, ...]
 
 
 def follow(cell: CellState, sequence: int, effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
-    """Return what `effects` mean for the recovery and the roll-out, and their ends."""
+    """Return the consequences of `effects` for the current recovery and roll-out, either of which may end."""
     _note_gone(cell, effects)
     halted = judge(cell, sequence, effects)
     _note_gone(cell, halted)
@@ -206,8 +209,8 @@ def _note_gone(cell: CellState, effects: tuple[Effect, ...]) -> None:
 
 def _ending(ended: Recovery) -> RecoveryEnded:
     place = "" if ended.place is None else ended.place.value
-    renewed, given_up = tuple(ended.renewed), tuple(ended.given_up)
-    return RecoveryEnded(ended.number, ended.kind, ended.token, renewed, given_up, ended.image, place)
+    renewed, left_out = tuple(ended.renewed), tuple(ended.given_up)
+    return RecoveryEnded(ended.number, ended.kind, ended.token, renewed, left_out, ended.image, place)
 
 
 def _renewal_of(cell: CellState, domain: str) -> Renewal | None:

@@ -1,6 +1,6 @@
-"""What entries of a restarting cell do to the cell state.
+"""Transitions for a restart of the whole cell from its disks.
 
-Source: design "Cell restart".
+Source: docs/protocol.md, L4: restarting a cell.
 """
 
 from collections.abc import Sequence
@@ -22,12 +22,14 @@ from replica_manager.protocol.reasons import (
 from replica_manager.protocol.roles import DomainRecord, Role
 
 FIRST_VERSION_IN_DOUBT = 2
-"""Of the protocol: programs of version 1 believe whatever number a domain says, and begin a restart whenever they are
-told to; they must come to the same state."""
+"""The first protocol version that rejects impossible cursors and outdated `RestartBegun` entries.
+
+Releases of version 1 accept both, so a cell at that version must too, or its servers' states would diverge.
+"""
 
 
 def apply_restart(cell: CellState, sequence: int, entry: RestartBegun | Restarted) -> tuple[Effect, ...]:
-    """All servers have started again; domains come back from their disks."""
+    """Begin a restart, or record that a domain is back from its disk."""
     match entry:
         case RestartBegun(token=token):
             return _begin_restart(cell, sequence, token)
@@ -46,23 +48,23 @@ def apply_restart(cell: CellState, sequence: int, entry: RestartBegun | Restarte
 
 
 def _objection(cell: CellState, sequence: int, record: DomainRecord, cursor: int) -> str:
-    """Return why a domain that is back with this cursor cannot be used; empty: it can."""
+    """Return why a domain that is back with this cursor cannot be used; empty if it can."""
     if cursor > sequence and cell.version >= FIRST_VERSION_IN_DOUBT:
-        # What it says that it has done was ordered before it said so, and that before this entry.  Nobody would
-        # vote on what is yet to come if such a word counted.
+        # Whatever the domain has executed was ordered before its report, and so before this entry. If a higher cursor
+        # were believed, future requests would count as settled and would never be voted on.
         return CURSOR_BEYOND_LOG.format(cursor=cursor)
     skipped = cell.revival.ended.get(record.domain, End(0)).skipped
     return EXECUTED_SKIPPED.format(sequence=skipped) if 0 < skipped < cursor else ""
 
 
 def _begin_restart(cell: CellState, sequence: int, token: int) -> tuple[Effect, ...]:
-    """Fresh domains are given up, filled or not; searches and states that were under way have ended."""
+    """Begin a restart: retire all starting domains, and cancel the round, skips and snapshots in progress."""
     if token <= cell.restart_token:
         return ()
     if cell.version >= FIRST_VERSION_IN_DOUBT and token <= cell.restarted_at:
-        return ()  # ordered while a restart went on that is complete by now: nobody would answer
+        return ()  # proposed during a restart that has since completed, so no server would answer it
     cell.restart_token = token
-    cell.poison.abort_skipping()  # votes that are lost decide nothing about it any more
+    cell.poison.abort_skipping()  # the consents depended on votes that the restart has lost
     effects: list[Effect] = []
     for record in cell.domains_in(Role.STARTING):
         effects.append(cell.table.change(record, Role.RETIRED, RESTARTED_BEFORE_FILLED, sequence))
@@ -79,27 +81,26 @@ def _begin_restart(cell: CellState, sequence: int, token: int) -> tuple[Effect, 
 
 
 def _active_after_restart(cell: CellState, back: Sequence[DomainRecord]) -> Sequence[DomainRecord]:
-    """Return who was active, and as many sleepers as are missing to answer: those without suspicion first."""
+    """Return the domains to make active: those that were, plus passive ones up to `T`, unsuspected ones first."""
     if cell.version == 1:
         return back
     active = [record for record in back if record.role is Role.ACTIVE]
-    sleepers = sorted(
-        (record for record in back if record.role is not Role.ACTIVE), key=lambda one: bool(one.suspicion)
-    )
+    passive = sorted((record for record in back if record.role is not Role.ACTIVE), key=lambda one: bool(one.suspicion))
     if not is_reviving(cell):
-        return [*active, *sleepers[: max(0, cell.threshold - len(active))]]
-    while sleepers and len(active) < cell.threshold:
-        # One per server where possible: all of them may have been booted again as passive ones.
-        chosen = min(sleepers, key=lambda one: (bool(one.suspicion), sum(one.server == o.server for o in active)))
-        sleepers.remove(chosen)
+        return [*active, *passive[: max(0, cell.threshold - len(active))]]
+    while passive and len(active) < cell.threshold:
+        # Spread them over the servers, since all domains may have been booted again as passive ones.
+        chosen = min(passive, key=lambda one: (bool(one.suspicion), sum(one.server == o.server for o in active)))
+        passive.remove(chosen)
         active.append(chosen)
     return active
 
 
 def _retire_ahead(cell: CellState, sequence: int, current: Restarting) -> list[Effect]:
-    """Retire the few domains that claim to have executed a request which ended more than `f'` domains.
+    """Retire the at most `f'` domains that claim to have executed a request that crashed more than `f'` domains.
 
-    Their word is not enough to feed the request to the others, and as long as they are there it cannot be skipped.
+    They may all be faulty, so their claim does not justify sending the request to the others. As long as they are
+    present, however, it cannot be skipped either.
     """
     cursors = sorted((cursor for _, cursor in current.cursors), reverse=True)
     if not is_reviving(cell) or cell.mode.is_best_effort or len(cursors) <= cell.f_prime:
@@ -111,14 +112,14 @@ def _retire_ahead(cell: CellState, sequence: int, current: Restarting) -> list[E
         return []
     for domain in ahead:
         current.note_gone(domain)
-    reason = AHEAD_OF_HELD_REQUEST
-    return [cell.table.change(cell.domains[domain], Role.RETIRED, reason, sequence) for domain in ahead]
+    return [cell.table.change(cell.domains[domain], Role.RETIRED, AHEAD_OF_HELD_REQUEST, sequence) for domain in ahead]
 
 
 def conclude_restart(cell: CellState, sequence: int) -> list[Effect]:
-    """When all are back or given up, everybody goes on from its own cursor.
+    """Complete the restart once every domain is back or retired. Each domain continues from its own cursor.
 
-    Who slept sleeps on, so that a request that kills meets no more domains than ever.
+    Passive replicas stay passive where possible, so that a request that crashes domains reaches no more of them than
+    usual.
     """
     current = cell.restarting
     if current is None or not current.is_complete:
@@ -127,8 +128,8 @@ def conclude_restart(cell: CellState, sequence: int) -> list[Effect]:
     effects = _retire_ahead(cell, sequence, current)
     for record in _active_after_restart(cell, [cell.domains[domain] for domain, _ in current.cursors]):
         effects.append(cell.table.change(record, Role.ACTIVE, BACK_AFTER_RESTART, sequence))
-    # What was stable on every server is in nobody's memory but the client's any more: peers would never be given its
-    # value.  What is on every disk may be below where a server's log begins.  Neither is voted on again.
+    # Two ranges are never voted on again. The values of requests that were stable on every server are lost, so a peer
+    # could never fetch them. Requests that are on every disk may already be truncated from a server's log.
     agreed = max(cell.stable_all, cell.durable_all)
     if cell.version > 1:
         settled = max(agreed, current.executed_through())
@@ -137,14 +138,14 @@ def conclude_restart(cell: CellState, sequence: int) -> list[Effect]:
     for domain, cursor in current.cursors:
         if cursor <= settled:
             cell.table.note_executing(cell.domains[domain])
-    # What servers had stable before is not in their memory any more: they begin again with what is settled, and a
-    # report from before, chosen only now, must not say otherwise.
+    # The servers no longer know which requests were stable. They continue from `settled`, and `restarted_at` makes the
+    # cell ignore progress reports that were proposed before the restart and are delivered only now.
     cell.restarted_at = sequence
     for member in cell.members.values():
         member.stable = settled
     cell.stable_all = settled
     if cell.revival.ended:
-        # Reports since their ends say nothing of the disks that were booted again.
+        # The reports since the crashes did not cover the disks that were booted again.
         for member in cell.members.values():
             member.durable = cell.durable_all
         release_ended(cell)

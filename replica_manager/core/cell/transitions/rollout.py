@@ -1,6 +1,6 @@
-"""What the entries of a roll-out do to the cell state, and what other entries mean for it.
+"""Transitions for image roll-outs, and the rules by which other entries halt or end a roll-out.
 
-Source: SPARE §4.5.4; design "Choice and evolution".
+Source: SPARE §4.5.4; docs/protocol.md, M5: image roll-outs.
 """
 
 from replica_manager.core.cell.effects import (
@@ -49,13 +49,13 @@ from replica_manager.protocol.roles import Role
 
 
 def plan_of(cell: CellState, roll_out: RollOut) -> RollPlan:
-    """Return what a roll-out needs next, while no recovery is under way."""
+    """Return what a roll-out needs next. No recovery may be in progress."""
     records = tuple(cell.domains.values())
     return plan_roll_out(roll_out, records, cell.live_servers, cell.f_prime, awaits_coming=cell.version > 1)
 
 
 def apply_settled(cell: CellState, entry: SettleImage) -> tuple[Effect, ...]:
-    """A server tells what its domains have booted: from now on its fresh ones boot that."""
+    """Record the image of a server's first domains. Its fresh domains boot that image from now on."""
     settled = cell.roll_outs.settled
     if not cell.is_live(entry.server) or entry.server in settled:
         return ()
@@ -68,7 +68,7 @@ def apply_settled(cell: CellState, entry: SettleImage) -> tuple[Effect, ...]:
 
 
 def apply_roll_out(cell: CellState, sequence: int, entry: RollOutBegun) -> tuple[Effect, ...]:
-    """An operator wants other images on some servers."""
+    """Start a roll-out on the servers whose image changes, or refuse it."""
     roll_outs, wanted = cell.roll_outs, dict(entry.images)
     objection = _objection(cell, wanted)
     targets = {server: image for server, image in wanted.items() if image != roll_outs.settled.get(server)}
@@ -96,7 +96,7 @@ def _objection(cell: CellState, wanted: dict[int, str]) -> str:
 
 
 def apply_proof(cell: CellState, entry: ProveImage) -> tuple[Effect, ...]:
-    """A domain on the new image has given the votes that it had to: fresh ones of its server boot that image, too."""
+    """Settle the new image for a server, after its domain has cast enough stable votes."""
     current = cell.roll_outs.current
     if current is None or current.number != entry.number or not entry.domain or current.proving != entry.domain:
         return ()
@@ -108,7 +108,7 @@ def apply_proof(cell: CellState, entry: ProveImage) -> tuple[Effect, ...]:
 
 
 def apply_halt(cell: CellState, sequence: int, entry: HaltRollOut) -> tuple[Effect, ...]:
-    """An operator has had enough of it."""
+    """Halt the current roll-out at an operator's command."""
     current = cell.roll_outs.current
     if current is None or current.number != entry.number or current.halted:
         return ()
@@ -116,38 +116,39 @@ def apply_halt(cell: CellState, sequence: int, entry: HaltRollOut) -> tuple[Effe
 
 
 def judge(cell: CellState, sequence: int, effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
-    """Halt the roll-out if what has just happened speaks against the new image.
+    """Halt the roll-out if `effects` cast doubt on the new image, or the cell can no longer tolerate its failure.
 
-    A domain that has to prove itself may not be suspected, and may not lose its role; one that has may not be wrong.
+    The domain that is proving the image must not be suspected or lose its role. No domain on the new image may be
+    proven faulty.
     """
     current = cell.roll_outs.current
     if current is None or current.halted:
         return ()
     if cell.f_prime < 1 and _is_unproven(cell, current):
-        alone = _take_out(cell, sequence, current.proving)
+        alone = _retire_unproven(cell, sequence, current.proving)
         return (*alone, *_halt(cell, sequence, NO_FAULT_TOLERATED))
     for effect in effects:
-        reason = _accusation(cell, current, effect)
+        reason = _reason_to_halt(cell, current, effect)
         if reason:
             return _halt(cell, sequence, reason)
     return ()
 
 
 def _is_unproven(cell: CellState, current: RollOut) -> bool:
-    """Whether a domain serves, or is about to, on an image that has proven nothing."""
+    """Whether a domain on an unproven image is active, or is about to become active."""
     step = cell.recoveries.current
     is_coming = step is not None and step.place and any(current.needs_proof(one.server) for one in step.renewals)
     return bool(current.proving or is_coming)
 
 
-def _take_out(cell: CellState, sequence: int, domain: str) -> tuple[Effect, ...]:
-    """Retire a domain, whose votes count no more, if the others are enough without it.
+def _retire_unproven(cell: CellState, sequence: int, domain: str) -> tuple[Effect, ...]:
+    """Retire a domain on an unproven image and stop counting its votes, if `T` other domains remain.
 
-    Where one vote suffices an image that has proven nothing would decide alone.  Where they are not enough it cannot:
-    its vote and another one are needed.
+    When one vote suffices, the unproven image would decide alone. If too few others remain, the domain stays: a second
+    vote is then required, so it cannot decide alone.
     """
     record = cell.table.present(domain)
-    # Not those that only wait for it: their end may be ordered already.  Programs of version 1 count them.
+    # Exclude the domains that it is replacing, whose retirement may already be proposed. Version 1 counts them.
     active = cell.lasting if cell.version > 1 else cell.domains_in(Role.ACTIVE)
     others = [*active, *(one for one in cell.domains_in(Role.PASSIVE) if one.is_clean_passive)]
     if record is None or sum(1 for one in others if one.domain != domain) < cell.threshold:
@@ -159,35 +160,32 @@ def _take_out(cell: CellState, sequence: int, domain: str) -> tuple[Effect, ...]
     return (*effects, *conclude_restart(cell, sequence))
 
 
-def _accusation(cell: CellState, current: RollOut, effect: Effect) -> str:
+def _reason_to_halt(cell: CellState, current: RollOut, effect: Effect) -> str:
     match effect:
         case DomainSuspected(domain=domain, reason=reason) if domain == current.proving:
             return DOMAIN_SUSPECTED.format(domain=domain, reason=reason)
         case RoleChanged(domain=domain, role=role, reason=reason) if domain == current.proving:
-            return (
-                "" if role is Role.ACTIVE else DOMAIN_CHANGED_ROLE.format(domain=domain, role=role.value, reason=reason)
-            )
+            if role is Role.ACTIVE:
+                return ""
+            return DOMAIN_CHANGED_ROLE.format(domain=domain, role=role.value, reason=reason)
         case RoleChanged(domain=domain, role=Role.RETIRED, reason=reason) if reason.startswith(PROVEN_FAULTY_PREFIX):
             record = cell.domains[domain]
-            return (
-                DOMAIN_PROVEN_FAULTY.format(domain=domain, reason=reason)
-                if record.image == current.targets.get(record.server)
-                else ""
-            )
+            is_on_new_image = record.image == current.targets.get(record.server)
+            return DOMAIN_PROVEN_FAULTY.format(domain=domain, reason=reason) if is_on_new_image else ""
         case _:
             return ""
 
 
 def _halt(cell: CellState, sequence: int, reason: str) -> tuple[Effect, ...]:
     current = cell.roll_outs.current
-    assert current is not None, "nothing to halt"
+    assert current is not None, "no roll-out is in progress"
     cell.roll_outs.settle_back()
     current.turn_back(reason)
-    return (RollOutHalted(current.number, reason), *_give_up_step(cell, sequence, reason))
+    return (RollOutHalted(current.number, reason), *_abort_step(cell, sequence, reason))
 
 
-def _give_up_step(cell: CellState, sequence: int, reason: str) -> tuple[Effect, ...]:
-    """What was on its way to the new image is given up, unless it has taken its place already."""
+def _abort_step(cell: CellState, sequence: int, reason: str) -> tuple[Effect, ...]:
+    """Abort the current step and retire its fresh domain, unless that domain has already taken over."""
     recovery = cell.recoveries.current
     effects: list[Effect] = []
     if recovery is None or recovery.place is None:
@@ -202,7 +200,7 @@ def _give_up_step(cell: CellState, sequence: int, reason: str) -> tuple[Effect, 
 
 
 def note_step_ended(cell: CellState, sequence: int, ended: Recovery) -> tuple[Effect, ...]:
-    """A step is over; one that has failed on the way forward halts the roll-out."""
+    """Handle a failed step: halt the roll-out, or count the failure if it is already rolling back."""
     current = cell.roll_outs.current
     if current is None or not ended.given_up:
         return ()
@@ -217,7 +215,9 @@ def note_step_ended(cell: CellState, sequence: int, ended: Recovery) -> tuple[Ef
 
 
 def note_left(cell: CellState, server: int) -> None:
-    """A server left: what it rejoins with boots the image that is settled for it, on the way back the former one."""
+    """Leave a departed server out of the roll-out. It rejoins with its settled image, the previous one in a
+    rollback.
+    """
     current = cell.roll_outs.current
     if current is None or current.halted:
         return
@@ -227,16 +227,17 @@ def note_left(cell: CellState, server: int) -> None:
 
 
 def may_recover(cell: CellState) -> bool:
-    """Whether an ordinary recovery may begin: while a roll-out is under way only if that waits, and nothing is proven.
+    """Whether an ordinary recovery may start. During a roll-out, only while that is waiting and no domain is proving.
 
-    It would move roles, and the new image with them.  Where repairs wait for the next recovery, it waits for that.
+    A recovery changes roles, and would move the new image to another role. It is allowed while the roll-out waits,
+    because the repair that the roll-out is waiting for may be deferred to the next recovery.
     """
     current = cell.roll_outs.current
     return current is None or (not current.proving and isinstance(plan_of(cell, current), Waiting))
 
 
 def maybe_end(cell: CellState, sequence: int) -> tuple[Effect, ...]:
-    """End the roll-out if there is nothing more to do."""
+    """End the roll-out if nothing remains to be done."""
     current = cell.roll_outs.current
     if current is None or cell.recoveries.current is not None or cell.restarting is not None:
         return ()
@@ -249,10 +250,10 @@ def maybe_end(cell: CellState, sequence: int) -> tuple[Effect, ...]:
 
 
 def _maybe_raise_format(cell: CellState) -> tuple[Effect, ...]:
-    """States are given in the newest format that everybody reads; while a server is away nobody knows what it reads."""
+    """Raise the state format to the highest one that all domains support. Not while a server is out of the cell."""
     present = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
     if is_reviving(cell):
-        # An ended domain may be booted again, and the image of a server without domains is of an unknown format.
+        # A crashed domain may be booted again, and the format of a server without domains is unknown.
         if {record.server for record in present} != set(cell.members):
             return ()
         present += tuple(cell.domains[domain] for domain in cell.revival.ended)

@@ -1,7 +1,4 @@
-"""What entries about states of domains do to the cell state: checkpoints, exports, repairs, domains that are filled.
-
-Source: design "Repair", "Proactive recovery".
-"""
+"""Transitions that open and close snapshot positions: checkpoints, exports and repairs."""
 
 from replica_manager.core.cell.effects import (
     DomainFilled,
@@ -22,7 +19,7 @@ from replica_manager.protocol.roles import Role
 
 
 def apply_point(cell: CellState, sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
-    """Domains give their state as of this position, as `server` ordered."""
+    """Open a snapshot position of the kind that `server` has proposed."""
     match entry.kind:
         case kind if kind == RECOVERY:
             return apply_recovery_point(cell, sequence, entry.token)
@@ -33,7 +30,7 @@ def apply_point(cell: CellState, sequence: int, server: int, entry: RecoveryPoin
 
 
 def _apply_checkpoint(cell: CellState, sequence: int, token: int) -> tuple[Effect, ...]:
-    """Every domain gives its state as of this position, unless another point is open."""
+    """Request a snapshot from every domain, unless another snapshot position is open."""
     if cell.state_point is not None:
         return (StateRefused(token, cell.state_point.point),)
     donors = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
@@ -44,10 +41,10 @@ def _apply_checkpoint(cell: CellState, sequence: int, token: int) -> tuple[Effec
 
 
 def _apply_export(cell: CellState, sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
-    """Give the server that ordered this a state to write.
+    """Request snapshots for an export on `server`.
 
-    A further attempt takes the place of the one before; so does another export of that server, which has given the
-    former one up: its end may come after this entry.
+    This replaces an open export of the same server. That is either an earlier attempt, or an export that the server has
+    aborted and whose `PointClosed` may come after this entry.
     """
     former = cell.state_point
     if not cell.is_live(server):
@@ -63,7 +60,7 @@ def _apply_export(cell: CellState, sequence: int, server: int, entry: RecoveryPo
 
 
 def apply_closed(cell: CellState, server: int, point: int, digests: list[tuple[str, bytes]]) -> tuple[Effect, ...]:
-    """Every domain has given its state at a checkpoint, or is gone; or an export has ended, as its server says."""
+    """Close a checkpoint with its digests, or an export at the request of its own server."""
     current = cell.state_point
     if current is None or current.point != point or not current.is_preemptible:
         return ()
@@ -74,7 +71,7 @@ def apply_closed(cell: CellState, server: int, point: int, digests: list[tuple[s
 
 
 def end_export(cell: CellState, server: int) -> tuple[Effect, ...]:
-    """A server writes no file any more."""
+    """Close the open snapshot position if it belongs to an export on `server`."""
     current = cell.state_point
     if current is None or (current.kind, current.host) != (EXPORT, server):
         return ()
@@ -83,11 +80,13 @@ def end_export(cell: CellState, server: int) -> tuple[Effect, ...]:
 
 
 def apply_repair(cell: CellState, sequence: int, entry: RepairPoint) -> tuple[Effect, ...]:
-    """Begin to fill fresh domains; a further attempt of the same server takes the place of the one before.
+    """Request snapshots for the fresh domains of a server. This replaces an earlier attempt of the same server.
 
-    A checkpoint or an export gives way: one domain that does not give its state would else keep every repair out, also
-    its own.  Void for a domain that does not read the states of this cell: when it booted they had another format
-    (programs of version 1 of the protocol do not look at that).
+    A repair preempts a checkpoint or export. Otherwise a domain that never sends its snapshot could block every repair,
+    including its own replacement.
+
+    The repair is refused if the fresh domains cannot read the cell's state format, which was raised after they booted.
+    Protocol version 1 does not check this.
     """
     if not cell.table.may_begin(entry.domains) or cell.table.is_overtaken(entry.domains, entry.seen):
         return (RepairRefused(tuple(entry.domains)),)
@@ -110,7 +109,7 @@ def apply_repair(cell: CellState, sequence: int, entry: RepairPoint) -> tuple[Ef
 
 
 def apply_ready(cell: CellState, sequence: int, entry: DomainReady) -> tuple[Effect, ...]:
-    """A fresh domain holds the agreed state."""
+    """Make a fresh domain passive once it has its state. A next generation or a joining domain gets its role later."""
     record = cell.table.present(entry.domain)
     if record is None or record.role is not Role.STARTING:
         return ()

@@ -1,6 +1,6 @@
-"""What the entry that raises the cell's version does to the cell state.
+"""The transition that raises the cell's protocol version.
 
-Source: `docs/decisions/0026-manager-upgrade.md`.
+Source: docs/decisions.md, 0026.
 """
 
 from replica_manager.core.cell.effects import Effect, VersionRaisedTo
@@ -11,15 +11,15 @@ from replica_manager.core.cell.transitions.faults import abort_skips
 
 
 def apply_raised(cell: CellState, entry: VersionRaised) -> tuple[Effect, ...]:
-    """The cell speaks a newer version from here on, if all its servers are there to hear it.
+    """Raise the protocol version, unless a server is out of the cell.
 
-    Void while one is away.  Its proposer saw all of them speak the version, and one that left meanwhile may come back
-    as an older program; after the entry it could not.
+    The proposer saw that all servers support the version. But a server that has left since then may come back with an
+    older release, and could not rejoin once the version is raised.
     """
     if entry.version <= cell.version or len(cell.live_servers) < cell.mode.server_count:
         return ()
     if cell.version < FIRST_VERSION_OF_REVIVAL <= entry.version:
         cell.revival.doubtful_through = cell.sequence  # older versions do not track it
     cell.version = entry.version
-    # Whoever answers an operator's question now does so in another way.
+    # Consent to a skip has another form at the new version, so pending skips are cancelled.
     return (VersionRaisedTo(entry.version), *abort_skips(cell))
