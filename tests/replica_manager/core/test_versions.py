@@ -238,5 +238,5 @@ def test_a_server_that_would_order_what_another_one_cannot_read_ends_before() ->
 
 def test_an_entry_of_no_version_is_named_as_one() -> None:
     """Should it come to that: the program ends, which is a crash, and nobody goes on differently."""
-    with pytest.raises(EntryError, match="no entry"):
+    with pytest.raises(EntryError, match="invalid entry"):
         decode_entry(msgspec.msgpack.encode([99, 1]))

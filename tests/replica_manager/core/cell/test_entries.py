@@ -47,7 +47,7 @@ def test_where_there_is_nothing_to_say_an_entry_says_so(entry: CellEntry, writte
 
 
 def test_bytes_that_are_no_entry_are_a_broken_invariant() -> None:
-    with pytest.raises(EntryError, match="agreed bytes are no entry"):
+    with pytest.raises(EntryError, match="the agreed log contains an invalid entry"):
         decode_entry(b"\x91\x00")
 
 
