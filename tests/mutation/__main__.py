@@ -1,7 +1,7 @@
 """Mutation testing of the cores: `python -m tests.mutation [--hours 2] [--sample 60]`, or `make mutants`.
 
-Goes on where the last run ended.  Results are in var/mutants/results.jsonl, a summary in var/mutants/summary.md.
-Exit code 1 if fewer than 85 % of the mutants were killed, 2 if some were not tried yet, 130 after Ctrl-C.
+Resumes the previous run. Results are in var/mutants/results.jsonl, and a summary in var/mutants/summary.md.
+Exit code: 1 if fewer than 85 % of the mutants were killed, 2 if some have not been tried yet, 130 after Ctrl-C.
 """
 
 import argparse
@@ -21,18 +21,20 @@ ACCEPTED = Path(__file__).with_name("accepted.toml")
 
 
 def main() -> int:
-    """Run; return the exit code."""
+    """Parse the arguments, run, and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.mutation", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("modules", nargs="*", help="only these files")
-    parser.add_argument("--hours", type=float, default=2.0, help="start nothing later than that (default: 2)")
-    parser.add_argument("--jobs", type=int, default=2, help="trials at a time (default: 2)")
-    parser.add_argument("--sample", type=int, default=0, help="try only so many, drawn at random")
-    parser.add_argument("--list", action="store_true", help="name all mutants and try none")
-    parser.add_argument("--directory", type=Path, default=DIRECTORY, help="where results are (default: var/mutants)")
+    parser.add_argument("modules", nargs="*", help="mutate only these files")
+    parser.add_argument("--hours", type=float, default=2.0, help="start no trial after this many hours (default: 2)")
+    parser.add_argument("--jobs", type=int, default=2, help="parallel trials (default: 2)")
+    parser.add_argument("--sample", type=int, default=0, help="try only this many mutants, chosen at random")
+    parser.add_argument("--list", action="store_true", help="list the mutants without trying them")
+    parser.add_argument(
+        "--directory", type=Path, default=DIRECTORY, help="directory for results (default: var/mutants)"
+    )
     options = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # whoever ends it otherwise loses nothing either
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # save results on SIGTERM too
     settings = RunSettings(options.hours, max(1, options.jobs), options.sample, options.modules)
     if options.list:
         print(*(f"{mutant.line}\t{mutant.name}" for mutant in all_mutants(ROOT, settings.modules)), sep="\n")
@@ -41,24 +43,24 @@ def main() -> int:
         with alone(options.directory):
             return run(settings, options.directory)
     except BlockingIOError:
-        print(f"error: another run is at work in {options.directory}; wait for it, or end it", file=sys.stderr)
+        print(f"error: another run is using {options.directory}; wait for it, or stop it", file=sys.stderr)
     except (TrialBroken, AssertionError, ValueError) as error:
         print(f"error: {error}", file=sys.stderr)
     except KeyboardInterrupt:
-        print("interrupted; the same command goes on from here", file=sys.stderr)
+        print("interrupted; run the same command to resume", file=sys.stderr)
         return 130
     return 1
 
 
 def run(settings: RunSettings, directory: Path) -> int:
-    """Try what has no result yet; write and print where all stand."""
+    """Try the mutants that have no result yet, then write and print the summary."""
     accepted = read_accepted(ACCEPTED)
     print("listing all mutants …", file=sys.stderr, flush=True)
     mutants = all_mutants(ROOT, settings.modules)
     log = ResultLog(directory / "results.jsonl")
     jury = Jury(measured(ROOT, directory, settings.jobs), log.killers())
     for name in jury.failed:
-        print(f"left out, since it fails without any mutant: {name}", file=sys.stderr)
+        print(f"ignoring a test that fails without any mutant: {name}", file=sys.stderr)
     todo = [mutant for mutant in mutants if log.find(mutant, jury.evidence(mutant)) is None]
     chosen = todo[: settings.sample] if settings.sample else todo
     print(f"{len(mutants)} mutants, {len(todo)} without a result", file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""Processes that trials run in, from the runner's side: one for each trial, or a warm one that forks."""
+"""Starts and stops the processes that run trials: a new one per trial, or a warm one that forks for each."""
 
 import contextlib
 import json
@@ -15,25 +15,24 @@ from pathlib import Path
 from tests.mutation.trial import PYTEST_OPTIONS
 from tests.mutation.warm import CHANNEL_VARIABLE
 
-# Hypothesis draws the same examples for every mutant, and sets have the same order.
+# Make Hypothesis examples and the iteration order of sets the same for every mutant.
 _ENVIRONMENT = {"CI": "1", "PYTHONHASHSEED": "0"}
 START_WARM_S = 1800.0
-"""To import everything, on a machine that has other things to do."""
+"""Time allowed for importing everything on a busy machine."""
 
 
 class Interrupted(Exception):
-    """Raised in a worker when the run was told to end; the trial under way has no result."""
+    """Raised in a worker when the run is stopped. The current trial has no result."""
 
 
 class TrialBroken(Exception):
-    """Raised when a trial ended without a result: a mistake of ours, not of a mutant's tests."""
+    """Raised when a trial ends without a result. This is a bug in the tool, not a killed mutant."""
 
 
 class Children:
     """The processes of one sandbox, of which at most one runs a trial at a time."""
 
     def __init__(self, directory: Path) -> None:
-        """Start nothing yet."""
         self._directory = directory
         self._lock = threading.Lock()
         self._is_ended = False
@@ -44,11 +43,11 @@ class Children:
         self._trial_pid: int | None = None
 
     def run(self, command: Sequence[str], log: Path, timeout_s: float, variables: Mapping[str, str]) -> int:
-        """Run a child to its end; return its exit code.
+        """Run a child process, and return its exit code.
 
         Raises:
-            subprocess.TimeoutExpired: it did not end in time, and has been ended.
-            Interrupted: by `end`.
+            subprocess.TimeoutExpired: it timed out and was killed.
+            Interrupted: `end` was called.
         """
         child = self._child = self._start(command, log, variables)
         try:
@@ -73,14 +72,14 @@ class Children:
                 pass_fds=descriptors,
             )
 
-    # -- the warm one ------------------------------------------------------------------------------------------
+    # -- the warm process --------------------------------------------------------------------------------------
 
     def start_warm(self, files: Sequence[str], markers: str, log: Path) -> None:
-        """Let a process import test files, and the simulator, as they are now.
+        """Start a process that imports the test files and the simulator in their current state.
 
         Raises:
-            TrialBroken: it could not.
-            Interrupted: by `end`.
+            TrialBroken: the process exited.
+            Interrupted: `end` was called.
         """
         own, other = socket.socketpair()
         options = ["-p", "tests.mutation.warm", "-m", markers, "--basetemp", str(self._directory / "tmp")]
@@ -89,19 +88,19 @@ class Children:
         with other:
             self._warm = self._start(command, log, variables, other.fileno())
         self._channel = own
-        # A mutant that was planted earlier would be imported, and be part of every trial.
+        # Wait for the imports. A mutant that was planted before they finish would be part of every trial.
         self._answer(START_WARM_S)
 
     def fork(self, request: str, timeout_s: float) -> int | None:
-        """Let the warm process try a mutant; return the trial's exit code, or `None`: it has to be imported.
+        """Try a mutant in a fork of the warm process. Return the exit code, or None if the mutant needs a new import.
 
         Raises:
-            TimeoutError: the trial did not end in time, and has been ended.
-            TrialBroken: the warm process is gone.
-            Interrupted: by `end`.
+            TimeoutError: the trial timed out and was killed.
+            TrialBroken: the warm process has exited.
+            Interrupted: `end` was called.
         """
         assert self._channel is not None
-        with contextlib.suppress(OSError):  # a process that is gone answers nothing either
+        with contextlib.suppress(OSError):  # if the process has exited, `_answer` reports it
             self._channel.sendall(request.encode() + b"\n")
         pid = self._answer(START_WARM_S)["pid"]
         if pid is None:
@@ -140,10 +139,10 @@ class Children:
         answer: dict[str, int | None] = json.loads(line)
         return answer
 
-    # -- the end -----------------------------------------------------------------------------------------------
+    # -- stopping ----------------------------------------------------------------------------------------------
 
     def end(self) -> None:
-        """End whatever runs, from any thread; nothing starts here any more."""
+        """Kill the running children and start no more. May be called from any thread."""
         with self._lock:
             self._is_ended = True
             if self._trial_pid is not None:
@@ -153,7 +152,7 @@ class Children:
                     _end(child)
 
     def close(self) -> None:
-        """End whatever runs, when no other thread is at work here."""
+        """Kill the running children and close the channel. No other thread may be using this object."""
         self.end()
         if self._channel is not None:
             self._channel.close()
@@ -164,14 +163,14 @@ class Children:
 
 
 def _end(child: "subprocess.Popen[bytes]") -> None:
-    """End a child and everything that it started."""
+    """Kill a child and its process group."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(child.pid, signal.SIGKILL)
     child.wait()
 
 
 def _end_session(pid: int) -> None:
-    """End a trial, which may not have its session yet, and everything that it started."""
+    """Kill a trial and its process group, which it may not have created yet."""
     for end in (os.killpg, os.kill):
         with contextlib.suppress(ProcessLookupError):
             end(pid, signal.SIGKILL)

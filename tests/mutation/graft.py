@@ -1,7 +1,7 @@
-"""A mutant put into modules that are imported already: the code of its one function is exchanged.
+"""Applies a mutant to a module that is already imported, by replacing the code object of one function.
 
-Whoever holds the function, under whatever name, calls the mutant from then on.  That is so only for a mistake within
-one function that nothing has called yet; every other mutant needs a process that imports it.
+Every reference to the function then calls the mutant. This works only if the change is inside one function that has not
+been called yet. Any other mutant needs a new process that imports it.
 """
 
 import ast
@@ -15,27 +15,27 @@ from types import CodeType, FunctionType
 
 @dataclass(frozen=True)
 class Graft:
-    """Other code for a function."""
+    """The replacement code for a function."""
 
     functions: tuple[FunctionType, ...]
-    """All that run the original: a loop may have made several of one definition."""
+    """All function objects with the original code. A loop may have created several from one definition."""
     code: CodeType
 
     def apply(self) -> None:
-        """Exchange the code."""
+        """Replace the code."""
         for function in self.functions:
             function.__code__ = self.code
 
 
 class Orchard:
-    """The functions of modules that are imported, and what their modules' text was."""
+    """The functions of the imported modules, and the source from which they were imported."""
 
     def __init__(self, sources: dict[str, str], called: Collection[str]) -> None:
-        """Look for the functions of modules.
+        """Find the functions of the given modules.
 
         Args:
-            sources: text of every module, by its absolute file name, as it was imported.
-            called: `file:qualified name` of functions that have run: what they made is there already.
+            sources: the source of each module as it was imported, by absolute file name.
+            called: `file:qualified name` of the functions that have already run, and whose results may be cached.
         """
         self._sources = sources
         self._called = called
@@ -47,12 +47,12 @@ class Orchard:
                 self._functions.setdefault(key, []).append(function)
 
     def graft(self, file: str, mutant: str) -> Graft | None:
-        """Return what turns the module of `file` into `mutant`; `None` if only an import does."""
+        """Return the graft that turns the module in `file` into `mutant`; None if that needs a new import."""
         code = changed_function(self._original(file), compile(mutant, file, "exec", dont_inherit=True))
         if code is None or f"{file}:{code.co_qualname}" in self._called:
             return None
         functions = self._functions.get((file, code.co_qualname), [])
-        # A property and its setter have one name, and which is meant cannot be told from it.
+        # A property and its setter have the same name, so the name would be ambiguous.
         if len({function.__code__ for function in functions}) != 1:
             return None
         if functions[0].__code__.co_freevars != code.co_freevars:
@@ -60,7 +60,7 @@ class Orchard:
         return Graft(tuple(functions), code)
 
     def _original(self, file: str) -> CodeType:
-        """Return the code of a module as if it had been written like its mutants, so that lines agree."""
+        """Compile a module from its unparsed form, like its mutants, so that the line numbers match."""
         if file not in self._originals:
             text = ast.unparse(ast.parse(self._sources[file]))
             self._originals[file] = compile(text, file, "exec", dont_inherit=True)
@@ -68,13 +68,13 @@ class Orchard:
 
 
 def changed_function(original: CodeType, mutant: CodeType) -> CodeType | None:
-    """Return the mutant's code of the one outermost function that differs; `None` if anything else does."""
+    """Return the mutant's code of the one outermost function that differs; None if anything else differs."""
     changed = list(_changes(original, mutant))
     return changed[0] if len(changed) == 1 else None
 
 
 def _changes(original: CodeType, mutant: CodeType) -> Iterator[CodeType | None]:
-    """Give every outermost function that differs, and `None` for a difference elsewhere."""
+    """Yield each outermost function that differs, and None for any other difference."""
     if _bare(original) != _bare(mutant):
         yield None
         return
@@ -91,7 +91,7 @@ def _changes(original: CodeType, mutant: CodeType) -> Iterator[CodeType | None]:
 
 
 def _bare(code: CodeType) -> CodeType:
-    """Return the code of a module or class body without what is within it, and without columns of its text."""
+    """Return the code of a module or class body without nested code objects and source positions."""
     constants = tuple(None if isinstance(value, CodeType) else value for value in code.co_consts)
     return code.replace(co_consts=constants, co_linetable=b"")
 
@@ -101,5 +101,5 @@ def _inner(code: CodeType) -> list[CodeType]:
 
 
 def sources_below(root: Path, modules: Collection[str]) -> dict[str, str]:
-    """Return the texts of modules by absolute file name."""
+    """Return the sources of `modules`, by absolute file name."""
     return {str(root / module): (root / module).read_text() for module in modules}

@@ -1,4 +1,4 @@
-"""What a test file imports, directly or through others: whether it can reach a module, and whether it has changed."""
+"""The transitive imports of test files: they show whether a test can reach a module, and whether it has changed."""
 
 import ast
 import hashlib
@@ -15,7 +15,7 @@ def reaching_files(root: Path, modules: Sequence[str]) -> list[str]:
 
 
 def digest(root: Path, file: str, modules: Sequence[str]) -> str:
-    """Return a digest of what a test file imports of the tests and of `modules`, and of what pytest adds to it."""
+    """Return a digest of a test file, its conftest files, and what they import from `tests` and `modules`."""
     path = root / file
     around = [folder / "conftest.py" for folder in path.parents if folder.is_relative_to(root)]
     files = _closure(root, path).union(*(_closure(root, conftest) for conftest in around if conftest.is_file()))
@@ -54,7 +54,7 @@ def _names(tree: ast.AST) -> Iterator[str]:
 
 
 def _files_of(root: Path, name: str) -> Iterator[Path]:
-    """Give the module of a dotted name and the packages around it; the last word may be a value in a module."""
+    """Yield the files of a dotted name's module and packages. The last component may be a name in the module."""
     path = root
     for word in name.split("."):
         path /= word

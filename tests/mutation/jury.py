@@ -1,4 +1,4 @@
-"""Who can notice a mutant: the tests and seeds that execute its statement, likely ones first."""
+"""Selects the tests and seeds that can kill a mutant: those that execute its statement, likely killers first."""
 
 import hashlib
 import sys
@@ -15,32 +15,32 @@ from tests.mutation.trial import Attempt
 
 SEEDS = 50
 TESTS_COST_MAX = 10.0
-"""Of the tests that are tried on one mutant, as measured: what these do not notice the simulator may."""
+"""Budget for the tests of one mutant, in `Reached.cost`. The simulator may kill what these tests miss."""
 CPU_S_MIN = 4.0
 WALL_S_MIN = 60.0
-"""What any test may take on a machine that has other things to do."""
+"""The least time that any test is allowed, to tolerate a busy machine."""
 FILES_MAX = 4
-"""Files with tests that are tried on a mutant outside of functions: a process imports them for that one trial."""
-PATIENCE = 3
-"""How many times longer than it took while it was measured, which is slow, a test may take."""
+"""Test files to try on a mutant outside of functions. A new process imports them for that one trial."""
+TIMEOUT_FACTOR = 3
+"""A test may take this many times as long as it did under line tracing, which is already slow."""
 _NOT_TRIED = ("tests/simulation/", "tests/mutation/", "tests/fuzz/")
-"""The simulator has a turn of its own; random bytes hardly reach a core."""
+"""The simulator is run separately, and fuzzing rarely reaches a core."""
 
 
 def files_to_measure(root: Path) -> list[str]:
-    """Return the files with tests that can reach a mutant, by what they import."""
+    """Return the test files whose imports can reach a mutant."""
     return [file for file in reaching_files(root, target_modules(root)) if not file.startswith(_NOT_TRIED)]
 
 
 def measured(root: Path, directory: Path, jobs: int) -> Measured:
-    """Return what every file with tests executes, and measure those that have changed since that was last done."""
+    """Return the coverage of every test file. Files that have changed since the last run are measured again."""
     path = directory / "reach.json"
     known = Measured.load(path)
     modules = target_modules(root)
     digests = {file: digest(root, file, modules) for file in [*files_to_measure(root), SIMULATOR]}
     outdated = known.outdated(digests)
     if outdated:
-        say = f"running {len(outdated)} files with tests once to see what each test executes …"
+        say = f"running {len(outdated)} test files once to measure what each test executes …"
         print(say, file=sys.stderr, flush=True)
         try:
             _measure(root, directory, outdated, jobs, lambda reached: known.update(digests, reached))
@@ -52,7 +52,7 @@ def measured(root: Path, directory: Path, jobs: int) -> Measured:
 def _measure(
     root: Path, directory: Path, files: list[str], jobs: int, keep: Callable[[dict[str, list[Reached]]], None]
 ) -> None:
-    """Measure files; `keep` is called with what is known by then, also when this is interrupted."""
+    """Measure the coverage of `files`. `keep` receives the results so far, even after an interruption."""
     shares = [files[number::jobs] for number in range(min(jobs, len(files)))]
     sandboxes = [Sandbox(root, directory / f"tree-{number}") for number in range(len(shares))]
     with ThreadPoolExecutor(len(shares)) as pool:
@@ -67,10 +67,10 @@ def _measure(
 
 
 class Jury:
-    """Who can notice a mutant, likely ones first."""
+    """The tests and seeds to try on each mutant."""
 
     def __init__(self, measured: Measured, killers: Iterable[tuple[str, str]] = ()) -> None:
-        """Take what was measured, and what is known of mutants and their killers from earlier runs."""
+        """`killers` lists the mutants that earlier runs killed, each with its killer."""
         self._digests = measured.digests
         self._reach = Reach(one for reached in measured.reached.values() for one in reached)
         self.failed = self._reach.failed
@@ -79,15 +79,15 @@ class Jury:
             self.note(name, killed_by)
 
     def tests(self, mutant: Mutant) -> list[Reached]:
-        """Return the tests to run: who killed a mutant of the same function first, then by cost."""
+        """Return the tests to run: first those that killed a mutant of the same function, then by cost."""
         return within(self._likely_first(mutant, are_seeds=False), TESTS_COST_MAX)
 
     def seeds(self, mutant: Mutant) -> list[Reached]:
-        """Return the seeds to run; the others do the same as without the mutant."""
+        """Return the seeds to run. All other seeds behave as they do without the mutant."""
         return self._likely_first(mutant, are_seeds=True)
 
     def evidence(self, mutant: Mutant) -> Evidence:
-        """Return a digest of who can notice."""
+        """Return the digests of the tests and the simulator that reach the mutant."""
         reached = self._reached(mutant)
         files = {file_of(one.name) for one in reached}
         tests = "".join(f"{file} {self._digests[file]}\n" for file in sorted(files - {SIMULATOR}))
@@ -96,7 +96,7 @@ class Jury:
         )
 
     def note(self, mutant_name: str, killed_by: str) -> None:
-        """Whoever killed a mutant is likely to kill its neighbours: the last one is tried first."""
+        """Record a kill. The most recent killer is tried first on other mutants of the same function."""
         killers = self._killers.setdefault(_function(mutant_name), [])
         test = _name(killed_by)
         if test in killers:
@@ -104,7 +104,7 @@ class Jury:
         killers.insert(0, test)
 
     def _reached(self, mutant: Mutant) -> list[Reached]:
-        """Return who executes the mutant; outside of functions all tests of the files that are nearest to it."""
+        """Return the tests that execute the mutant. Outside of functions, use the files that cover its module best."""
         reached = self._reach.of(mutant)
         if not mutant.scope.startswith(MODULE_LEVEL):
             return reached
@@ -114,7 +114,7 @@ class Jury:
             lines[file] = lines.get(file, 0) | one.lines[mutant.module]
         files = sorted(lines.keys() - {SIMULATOR}, key=lambda file: (-lines[file].bit_count(), file))
         near = {SIMULATOR, *files[:FILES_MAX]}
-        # Also those that execute nothing of the module: one may compare a constant with what it should be.
+        # Include tests that execute no line of the module, because one may check a constant.
         return [one for one in self._reach.sound if file_of(one.name) in near]
 
     def _likely_first(self, mutant: Mutant, are_seeds: bool) -> list[Reached]:
@@ -129,7 +129,7 @@ def _function(mutant_name: str) -> str:
 
 
 def _name(killed_by: str) -> str:
-    """Return the test or seed without what it says."""
+    """Return the name of the test or seed without its failure message."""
     if killed_by.startswith("seed "):
         return killed_by.partition(": ")[0]
     for end in (NO_END, WAITS, NO_MEMORY):
@@ -138,5 +138,5 @@ def _name(killed_by: str) -> str:
 
 
 def attempt(one: Reached) -> Attempt:
-    """Return how long a test or seed may take."""
-    return Attempt(one.name, round(CPU_S_MIN + PATIENCE * one.cpu_s), round(WALL_S_MIN + PATIENCE * one.wall_s))
+    """Return a test or seed with its time limits."""
+    return Attempt(one.name, round(CPU_S_MIN + TIMEOUT_FACTOR * one.cpu_s), round(WALL_S_MIN + PATIENCE * one.wall_s))

@@ -1,7 +1,7 @@
-"""All mutants of a module.
+"""Generates the mutants of a module.
 
-Left alone is what cannot be noticed or is not meant for machines: texts, annotations, decorators, imports, assertions
-(they say what is always so: in correct code a weaker one cannot be noticed), and the arguments of `raise`.
+These are never mutated: strings, annotations, decorators, imports, the arguments of `raise`, and assertions. An
+assertion always holds in correct code, so no test could detect a weaker one.
 """
 
 import ast
@@ -27,7 +27,7 @@ TARGETS = (
     "replica_manager/core/membership/*.py",
     "replica_manager/core/cell/transitions/*.py",
 )
-"""What is mutated, as far as it exists: where a mistake is a wrong vote or a lost request."""
+"""The files to mutate: those in which a bug could cause a wrong vote or a lost request."""
 
 MODULE_LEVEL = "<module>"
 NAME_CHARACTERS_MAX = 240
@@ -38,37 +38,37 @@ _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 @dataclass(frozen=True)
 class Mutant:
-    """One module with one mistake."""
+    """A module with one bug."""
 
     name: str
-    """Unique and the same after changes elsewhere in the module: place, statement before and after."""
+    """The location, and the statement before and after. Unique, and unaffected by changes elsewhere in the module."""
     module: str
     """File, relative to the root of the tree."""
     scope: str
     """Qualified name of the outermost function, or `MODULE_LEVEL`."""
     line: int
     lines: range
-    """Of the statement, without the statements in it: who executes none of them cannot notice."""
+    """The lines of the statement, without nested statements. Only a test that executes one can kill the mutant."""
     operator: str
     source: str
-    """The text of the module with the mistake."""
+    """The source of the mutated module."""
 
     @property
     def fingerprint(self) -> str:
-        """What a result is true of: the mistake in this very module."""
+        """A digest of the mutated source. A stored result is valid only for this fingerprint."""
         return hashlib.sha256(self.source.encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True)
 class _Place:
-    """Where a node hangs."""
+    """The position of a node in its parent."""
 
     parent: ast.AST
     field: str
     index: int | None
 
     def put(self, node: ast.AST | None) -> None:
-        """Hang a node there."""
+        """Put `node` at this position."""
         if self.index is None:
             setattr(self.parent, self.field, node)
         else:
@@ -82,7 +82,7 @@ def target_modules(root: Path) -> list[str]:
 
 
 def mutants_of(module: str, source: str) -> list[Mutant]:
-    """Return every mutant of a module that differs from it and compiles, in the order of its text."""
+    """Return every mutant of a module that differs from the original and compiles, in source order."""
     tree = ast.parse(source)
     original = ast.unparse(tree)
     names: Counter[str] = Counter()
@@ -115,7 +115,7 @@ def _replacements(node: ast.AST, scope: str) -> Iterator[tuple[str, Replacement]
 
 
 def _nodes(tree: ast.AST, scope: str, statement: ast.AST) -> Iterator[tuple[_Place, ast.AST, str, ast.AST]]:
-    """Give every node that may be mutated: where it hangs, its function, and its statement."""
+    """Yield every node that may be mutated, with its position, its scope and its statement."""
     for field, value in ast.iter_fields(tree):
         if field in _FIELDS_NOT_ENTERED or (isinstance(tree, ast.ClassDef) and field == "keywords"):
             continue
@@ -137,7 +137,7 @@ def _is_left_alone(node: ast.AST) -> bool:
 
 
 def _scope_in(scope: str, node: ast.AST) -> str:
-    """Return the scope of what is within `node`: names as in `co_qualname`, up to the first function."""
+    """Return the scope inside `node`: its `co_qualname`, cut off after the outermost function."""
     if not isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
         return scope
     if scope == MODULE_LEVEL:
@@ -149,7 +149,7 @@ def _scope_in(scope: str, node: ast.AST) -> str:
 
 
 def _lines(statement: ast.AST, node: ast.AST) -> range:
-    """Return the lines of a statement's head; of a definition all, since its defaults matter to whoever calls it."""
+    """Return the lines of a statement's head. For a definition return all, since its defaults affect every call."""
     if isinstance(node, ast.match_case):
         return range(node.pattern.lineno, node.body[0].lineno + 1)
     if not isinstance(statement, ast.stmt):

@@ -1,6 +1,6 @@
-"""The mistakes: for a node of a syntax tree, what a tired programmer may have written instead.
+"""The mutation operators: each yields plausible wrong variants of a syntax tree node.
 
-An operator returns replacements and leaves the node as it is.  `None` stands for a statement that is not there.
+An operator does not modify the node. A replacement of `None` removes the statement.
 """
 
 import ast
@@ -10,7 +10,7 @@ Replacement = ast.AST | None
 Operator = Callable[[ast.AST], Iterator[Replacement]]
 
 LARGE = 100
-"""Beyond it a number is a limit."""
+"""A larger number is treated as a limit."""
 COMPARISONS: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Lt: ast.LtE,
     ast.LtE: ast.Lt,
@@ -39,7 +39,7 @@ ARITHMETIC: dict[type[ast.operator], type[ast.operator]] = {
 
 
 def comparison(node: ast.AST) -> Iterator[Replacement]:
-    """A bound that is off by one, or the opposite."""
+    """Shift a bound by one, or negate an equality."""
     if isinstance(node, ast.Compare):
         for position, operator in enumerate(node.ops):
             ops = [*node.ops]
@@ -48,7 +48,7 @@ def comparison(node: ast.AST) -> Iterator[Replacement]:
 
 
 def boolean(node: ast.AST) -> Iterator[Replacement]:
-    """`and` for `or`, a forgotten `not`, a condition too few."""
+    """Swap `and` and `or`, drop a `not`, or drop one condition."""
     if isinstance(node, ast.BoolOp):
         yield ast.BoolOp(ast.Or() if isinstance(node.op, ast.And) else ast.And(), node.values)
         if len(node.values) > 2:
@@ -59,7 +59,7 @@ def boolean(node: ast.AST) -> Iterator[Replacement]:
 
 
 def arithmetic(node: ast.AST) -> Iterator[Replacement]:
-    """Plus for minus."""
+    """Swap an arithmetic operator, such as plus for minus."""
     if isinstance(node, ast.BinOp) and not _is_text(node.left) and type(node.op) in ARITHMETIC:
         yield ast.BinOp(node.left, ARITHMETIC[type(node.op)](), node.right)
     elif isinstance(node, ast.AugAssign) and type(node.op) in ARITHMETIC:
@@ -67,9 +67,9 @@ def arithmetic(node: ast.AST) -> Iterator[Replacement]:
 
 
 def constant(node: ast.AST) -> Iterator[Replacement]:
-    """One more, one less, the other truth value, other bytes.  Texts are for people and stay.
+    """Add or subtract one, flip a boolean, or change bytes. Strings are not mutated.
 
-    A large number is a limit, of which one more or less is nobody's mistake: it becomes 0, so that at least it matters.
+    A large number is a limit, where a difference of one is no bug. It becomes 0, to check that it matters at all.
     """
     if not isinstance(node, ast.Constant):
         return
@@ -87,7 +87,7 @@ def constant(node: ast.AST) -> Iterator[Replacement]:
 
 
 def condition(node: ast.AST) -> Iterator[Replacement]:
-    """The other branch."""
+    """Negate a condition."""
     if isinstance(node, ast.If | ast.While | ast.IfExp) and _is_negatable(node.test):
         yield _with(node, test=_negated(node.test))
     elif isinstance(node, ast.comprehension):
@@ -101,7 +101,7 @@ def condition(node: ast.AST) -> Iterator[Replacement]:
 
 
 def removal(node: ast.AST) -> Iterator[Replacement]:
-    """A forgotten statement.  Not an assignment to a name, without which nothing would run at all."""
+    """Remove a statement, except an assignment to a plain name, without which the code would not run at all."""
     if isinstance(node, ast.Expr):
         is_forgettable = isinstance(node.value, ast.Call) and not _is_call_of(node.value, "assert_never")
     elif isinstance(node, ast.Assign):
@@ -115,7 +115,7 @@ def removal(node: ast.AST) -> Iterator[Replacement]:
 
 
 def returned(node: ast.AST) -> Iterator[Replacement]:
-    """Another answer."""
+    """Negate a returned condition, or return None instead of another value."""
     if not isinstance(node, ast.Return) or node.value is None or isinstance(node.value, ast.Constant):
         return
     is_condition = isinstance(node.value, ast.Compare | ast.BoolOp | ast.UnaryOp)
@@ -129,7 +129,7 @@ OPERATORS: dict[str, Operator] = {
 
 
 def _is_negatable(test: ast.expr) -> bool:
-    """Whether its opposite is a mutant that `comparison` does not make already; `while True` has none."""
+    """Whether negating it yields a mutant that `comparison` does not. `while True` is not negated."""
     if isinstance(test, ast.Compare) and len(test.ops) == 1:
         return isinstance(test.ops[0], ast.Lt | ast.LtE | ast.Gt | ast.GtE)
     return not isinstance(test, ast.Constant)

@@ -1,7 +1,7 @@
-"""Which fast test, and which seed of the simulator, executes which lines: measured, never written down by hand.
+"""Measures which lines each fast test and each simulator seed executes.
 
-Two programs write what they saw, a line per file with tests as soon as it is through: the pytest plugin
-`-p tests.mutation.reach`, to the file that `REACH_FILE` names, and `python -m tests.mutation.reach FILE SEEDS`.
+Two programs append one line of results per finished test file: the pytest plugin `-p tests.mutation.reach`, to the file
+named by `REACH_FILE`, and `python -m tests.mutation.reach FILE SEEDS`.
 """
 
 import inspect
@@ -28,44 +28,44 @@ Tracer = Callable[[FrameType, str, Any], Any]
 
 @dataclass(frozen=True)
 class Reached:
-    """A test, or a seed, of which is known what it executes."""
+    """A test or seed, with the lines that it executes."""
 
     name: str
     """pytest's node id, or `trial.seed_name`."""
     cpu_s: float
-    """With the measurement, which takes several times as long."""
+    """Measured under line tracing, which makes a test several times slower."""
     wall_s: float
     lines: Mapping[str, int]
     """By module, one bit per line."""
     is_failed: bool = False
-    """Without any mutant: it tells nothing."""
+    """Whether it fails without any mutant, which makes it useless here."""
 
     @property
     def cost(self) -> float:
-        """What a trial takes from this machine; who waits takes little."""
+        """The load that running it puts on the machine. Time spent waiting counts little."""
         return self.cpu_s + self.wall_s / 10
 
     def executes(self, module: str, lines: int) -> bool:
-        """Whether any of these lines is among what it executes."""
+        """Whether it executes any of these lines."""
         return bool(self.lines.get(module, 0) & lines)
 
 
 class Recorder:
-    """Notes every line that runs within functions of some files, in every thread of this process."""
+    """Records every line that runs inside the functions of some files, in all threads of this process."""
 
     def __init__(self, root: Path, modules: Collection[str]) -> None:
-        """Watch modules, named relative to `root`."""
+        """`modules` are paths relative to `root`."""
         self._modules = {str(root / module): module for module in modules}
         self._lines: dict[str, set[int]] = {}
 
     def start(self) -> None:
-        """Forget what was seen, and watch."""
+        """Clear the recording and start tracing."""
         self._lines = {}
         threading.settrace(self._enter)
         sys.settrace(self._enter)
 
     def stop(self) -> dict[str, int]:
-        """Return what was seen since: by module, one bit per line."""
+        """Stop tracing, and return the executed lines: by module, one bit per line."""
         sys.settrace(None)
         threading.settrace(None)
         return {self._modules[file]: sum(1 << line for line in lines) for file, lines in self._lines.items()}
@@ -85,7 +85,7 @@ class Recorder:
 
 
 class _Plugin:
-    """Watches one test after the other."""
+    """Traces each test in turn."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -96,7 +96,7 @@ class _Plugin:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_make_collect_report(self, collector: pytest.Collector) -> Iterator[None]:
-        """Watch the import of a file: what is called there is part of all its tests."""
+        """Trace the import of a test file. Lines executed there count for all its tests."""
         if not isinstance(collector, pytest.Module):
             return (yield)
         self._recorder.start()
@@ -107,7 +107,7 @@ class _Plugin:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> Iterator[None]:
-        """Watch one test with its fixtures."""
+        """Trace one test with its fixtures."""
         wall, cpu = time.monotonic(), time.process_time()
         self._recorder.start()
         try:
@@ -121,12 +121,12 @@ class _Plugin:
                 self._finish(file)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Called thrice per test."""
+        """Called for the setup, the call and the teardown of each test."""
         if report.failed:
             self._failed.add(report.nodeid)
 
     def pytest_sessionfinish(self) -> None:
-        """Files without a fast test are through, too."""
+        """Also record the files that have no fast test."""
         for file in list(self._at_import):
             self._finish(file)
 
@@ -141,14 +141,14 @@ def _both(one: Mapping[str, int], other: Mapping[str, int]) -> dict[str, int]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register."""
+    """Register the plugin if `REACH_FILE` is set."""
     path = os.environ.get(FILE_VARIABLE)
     if path:
         config.pluginmanager.register(_Plugin(Path(path)), "reach-recorder")
 
 
 def measure_seeds(seeds: int) -> Iterator[Reached]:
-    """Run seeds of the simulator."""
+    """Run simulator seeds under tracing."""
     from tests.simulation.cell.run import run_seed
 
     recorder = Recorder(ROOT, target_modules(ROOT))
@@ -162,17 +162,17 @@ def measure_seeds(seeds: int) -> Iterator[Reached]:
         yield Reached(seed_name(seed), time.process_time() - cpu, time.monotonic() - wall, lines)
 
 
-# -- what was measured -------------------------------------------------------------------------------------------
+# -- stored measurements -----------------------------------------------------------------------------------------
 
 
 def write(path: Path, file: str, reached: Iterable[Reached]) -> None:
-    """Append what was measured of a file with tests."""
+    """Append the measurements of one test file."""
     with path.open("a") as lines:
         lines.write(json.dumps({"file": file, "reached": [_row(one) for one in reached]}) + "\n")
 
 
 def read(path: Path) -> dict[str, list[Reached]]:
-    """Read what `write` wrote so far, by file."""
+    """Read the complete lines that `write` has written, by file."""
     data = path.read_text() if path.exists() else ""
     whole = [json.loads(line) for line in data[: data.rfind("\n") + 1].splitlines()]
     return {row["file"]: [_reached(one) for one in row["reached"]] for row in whole}
@@ -190,7 +190,7 @@ def _reached(row: dict[str, object]) -> Reached:
 
 @dataclass
 class Measured:
-    """What is known of every file with tests, and as of which state of it; the simulator counts as one."""
+    """The coverage of each test file, and the digest of the measured version. The simulator counts as one file."""
 
     digests: dict[str, str] = field(default_factory=dict)
     reached: dict[str, list[Reached]] = field(default_factory=dict)
@@ -207,7 +207,7 @@ class Measured:
         )
 
     def save(self, path: Path) -> None:
-        """Write all; whoever is interrupted leaves the old file."""
+        """Write the file atomically."""
         files = {
             file: {"digest": digest, "reached": [_row(one) for one in self.reached[file]]}
             for file, digest in self.digests.items()
@@ -217,36 +217,36 @@ class Measured:
         new.replace(path)
 
     def outdated(self, digests: Mapping[str, str]) -> list[str]:
-        """Forget files that are gone; return those that have to be measured."""
+        """Forget the files that no longer exist, and return those that must be measured."""
         for file in set(self.digests) - set(digests):
             del self.digests[file], self.reached[file]
         return [file for file, digest in digests.items() if self.digests.get(file) != digest]
 
     def update(self, digests: Mapping[str, str], reached: Mapping[str, list[Reached]]) -> None:
-        """Keep what was measured of files in the state of `digests`."""
+        """Store new measurements together with the digests of their files."""
         self.digests |= {file: digests[file] for file in reached}
         self.reached |= reached
 
 
 def file_of(name: str) -> str:
-    """Return the file that a test stands in, or that runs a seed."""
+    """Return the file that contains a test, or that runs a seed."""
     return SIMULATOR if name.startswith(seed_name(0)[:-1]) else name.partition("::")[0]
 
 
 class Reach:
-    """Who executes what."""
+    """Looks up the tests and seeds that execute a line."""
 
     def __init__(self, reached: Iterable[Reached]) -> None:
         """Sort by cost."""
         known = sorted(reached, key=lambda one: (one.cost, one.name))
         self.failed = [one.name for one in known if one.is_failed]
         self.sound = [one for one in known if not one.is_failed]
-        """All others, cheapest first."""
+        """The tests and seeds that pass, cheapest first."""
 
     def of(self, mutant: Mutant) -> list[Reached]:
-        """Return who executes the mutant's statement, cheapest first.
+        """Return the tests and seeds that execute the mutant's statement, cheapest first.
 
-        What stands outside functions is executed once for all: then it is whoever executes anything of the module.
+        Code outside of functions runs only at import, so any test that executes part of the module counts.
         """
         is_outside = mutant.scope.startswith(MODULE_LEVEL)
         lines = -1 if is_outside else sum(1 << line for line in mutant.lines)
@@ -254,7 +254,7 @@ class Reach:
 
 
 def within(reached: Sequence[Reached], cost_max: float) -> list[Reached]:
-    """Return the first ones, up to a cost, and at least one."""
+    """Return the longest prefix within `cost_max`, but at least one."""
     chosen: list[Reached] = []
     cost = 0.0
     for one in reached:

@@ -1,4 +1,4 @@
-"""What became of every mutant: kept line by line, so that a run can end at any moment and go on later."""
+"""The result of each mutant. Results are appended line by line, so that an interrupted run can be resumed."""
 
 import contextlib
 import json
@@ -14,7 +14,7 @@ SCORE_MIN = 0.85
 
 
 class Fate(StrEnum):
-    """How a mutant ended."""
+    """The outcome of trying a mutant."""
 
     TESTS = "killed by tests"
     SIMULATION = "killed by simulation"
@@ -23,7 +23,7 @@ class Fate(StrEnum):
 
 @dataclass(frozen=True)
 class Evidence:
-    """Who was asked, as it was: a digest of the tests that reach a mutant, and of the simulator if it does."""
+    """Digests of the tests that reach a mutant, and of the simulator if it does."""
 
     tests: str
     seeds: str
@@ -35,14 +35,14 @@ class Result:
 
     name: str
     fingerprint: str
-    """Of the mutant's text: a result is true of this module as it was."""
+    """`Mutant.fingerprint`. The result is valid only while the module is unchanged."""
     tests: str
-    """Of the files with tests that reach the mutant: a survivor is tried again when they have changed."""
+    """Digest of the test files that reach the mutant. A survivor is tried again when they change."""
     seeds: str
-    """The same of the simulator."""
+    """The same for the simulator."""
     fate: Fate
     killed_by: str
-    """The test or seed that noticed."""
+    """The test or seed that failed."""
     seconds: float
     is_reached: bool
     """Whether a fast test executes the mutant's statement."""
@@ -52,7 +52,7 @@ class ResultLog:
     """Results in a file."""
 
     def __init__(self, path: Path) -> None:
-        """Read what earlier runs left; a last line without an end is forgotten."""
+        """Read the results of earlier runs, and discard an incomplete last line."""
         self._path = path
         self._results: dict[str, Result] = {}
         data = path.read_bytes() if path.exists() else b""
@@ -60,29 +60,30 @@ class ResultLog:
         if whole != data:
             path.write_bytes(whole)
         for line in whole.splitlines():
-            with contextlib.suppress(KeyError, TypeError, ValueError):  # of another version: tried again
+            # a line in another format; its mutant is tried again
+            with contextlib.suppress(KeyError, TypeError, ValueError):
                 row = json.loads(line)
                 self._results[row["name"]] = Result(**(row | {"fate": Fate(row["fate"])}))
 
     def find(self, mutant: Mutant, evidence: Evidence) -> Result | None:
-        """Return what is known of a mutant, if it still holds."""
+        """Return the stored result of a mutant, if it is still valid."""
         result = self._of(mutant)
         if result is None or result.fate is not Fate.SURVIVED:
             return result
         return result if Evidence(result.tests, result.seeds) == evidence else None
 
     def has_survived_tests(self, mutant: Mutant, evidence: Evidence) -> bool:
-        """Whether these very tests are known not to notice a mutant."""
+        """Whether the mutant has survived the current version of these tests."""
         result = self._of(mutant)
         return result is not None and result.fate is not Fate.TESTS and result.tests == evidence.tests
 
     def has_survived_seeds(self, mutant: Mutant, evidence: Evidence) -> bool:
-        """Whether this very simulator is known not to notice a mutant."""
+        """Whether the mutant has survived the current version of the simulator."""
         result = self._of(mutant)
         return result is not None and result.fate is Fate.SURVIVED and result.seeds == evidence.seeds
 
     def killers(self) -> Iterator[tuple[str, str]]:
-        """Give the name of every mutant that was killed, and by whom."""
+        """Yield the name of each killed mutant, and the test or seed that killed it."""
         for result in self._results.values():
             if result.fate is not Fate.SURVIVED:
                 yield result.name, result.killed_by
@@ -92,7 +93,7 @@ class ResultLog:
         return result if result is not None and result.fingerprint == mutant.fingerprint else None
 
     def add(self, result: Result) -> None:
-        """Keep a result."""
+        """Store a result."""
         self._results[result.name] = result
         with self._path.open("a") as file:
             file.write(json.dumps(asdict(result)) + "\n")
@@ -115,14 +116,14 @@ def read_accepted(path: Path) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class Score:
-    """Counts of one module, or of all."""
+    """Counts of mutants, for one module or for all."""
 
     mutants: int = 0
     by_tests: int = 0
     by_simulation: int = 0
     accepted: int = 0
     survived: int = 0
-    """Without a reason."""
+    """Survivors that are not accepted."""
 
     @property
     def tried(self) -> int:
@@ -131,28 +132,28 @@ class Score:
 
     @property
     def share(self) -> float:
-        """Killed among those that were tried and are not accepted."""
+        """The fraction killed, among the mutants that were tried and are not accepted."""
         counted = self.tried - self.accepted
         return (self.by_tests + self.by_simulation) / counted if counted else 1.0
 
     def __add__(self, other: "Score") -> "Score":
-        """Add up."""
+        """Add the counts."""
         mine, theirs = asdict(self), asdict(other)
         return Score(**{name: mine[name] + theirs[name] for name in mine})
 
 
 @dataclass(frozen=True)
 class Summary:
-    """Where all mutants stand."""
+    """The results of all mutants."""
 
     scores: Mapping[str, Score]
     """By module."""
     survivors: Sequence[Mutant]
-    """Without a reason."""
+    """Survivors that are not accepted."""
     unreached: Collection[str]
-    """Names of survivors that no fast test executes: perhaps nothing does."""
+    """Names of the survivors that no fast test executes. They may be dead code."""
     stale: Sequence[str]
-    """Accepted names that are no survivors: killed now, or no mutant at all."""
+    """Accepted names that are now killed, or that no longer name a mutant."""
 
     @property
     def total(self) -> Score:
@@ -165,7 +166,7 @@ class Summary:
         return self.total.tried == self.total.mutants
 
     def text(self) -> str:
-        """Return a page for people, in Markdown."""
+        """Return the summary in Markdown."""
         lines = [
             "# Mutants",
             "",
@@ -193,7 +194,7 @@ def _row(name: str, score: Score) -> str:
 def summarise(
     mutants: Iterable[Mutant], log: ResultLog, evidence: Callable[[Mutant], Evidence], accepted: Mapping[str, str]
 ) -> Summary:
-    """Return where all mutants stand."""
+    """Summarize the stored results of `mutants`."""
     scores: dict[str, Score] = {}
     survivors: list[Mutant] = []
     excused: set[str] = set()

@@ -1,4 +1,4 @@
-"""A run: every mutant without a result is tried by the fast tests that reach it, and then by the simulator."""
+"""A run: tries each mutant without a result, first with the fast tests that reach it, then with the simulator."""
 
 import fcntl
 import random
@@ -20,18 +20,18 @@ from tests.mutation.sandbox import Sandbox, TrialResult
 
 @dataclass(frozen=True)
 class RunSettings:
-    """How far to go."""
+    """The extent of a run."""
 
     hours: float
     jobs: int
     sample: int
-    """Try so many mutants, drawn at random, the same ones every time; 0: all."""
+    """Try only this many mutants, chosen at random with a fixed seed; 0 for all."""
     modules: Sequence[str]
-    """Only these; empty: all."""
+    """Mutate only these files; empty for all."""
 
 
 def all_mutants(root: Path, modules: Sequence[str]) -> list[Mutant]:
-    """Return the mutants of the modules (default: all targets), in an order that any part of represents the whole."""
+    """Return the mutants of the modules (default: all targets), shuffled so that any prefix is a fair sample."""
     chosen = modules or target_modules(root)
     mutants = [mutant for module in chosen for mutant in mutants_of(module, (root / module).read_text())]
     random.Random(0).shuffle(mutants)
@@ -44,7 +44,7 @@ class Run:
     def __init__(
         self, directory: Path, settings: RunSettings, log: ResultLog, jury: Jury, accepted: Collection[str] = ()
     ) -> None:
-        """Make the copies; of mutants that are `accepted` the simulator, which takes longest, is not asked."""
+        """Create the sandboxes. The simulator, which takes longest, is not run on `accepted` mutants."""
         self._accepted = accepted
         self._settings = settings
         self._log = log
@@ -56,11 +56,11 @@ class Run:
         self.tried = 0
 
     def go(self, mutants: Sequence[Mutant]) -> None:
-        """Try mutants until none is left or the time is over.
+        """Try mutants until none is left or the time is up.
 
         Raises:
-            KeyboardInterrupt: what was found so far is kept.
-            TrialBroken: a trial could not be held.
+            KeyboardInterrupt: the results so far are kept.
+            TrialBroken: a trial ended without a result.
         """
         files = sorted({file_of(one.name) for mutant in mutants for one in self._jury.tests(mutant)})
         todo = iter(mutants)
@@ -148,10 +148,10 @@ def _tried(
 
 @contextmanager
 def alone(directory: Path) -> Iterator[None]:
-    """Keep a second run out of the directory.
+    """Lock the directory against a second run.
 
     Raises:
-        BlockingIOError: there is one.
+        BlockingIOError: another run holds the lock.
     """
     directory.mkdir(parents=True, exist_ok=True)
     with (directory / "lock").open("w") as lock:

@@ -1,4 +1,4 @@
-"""Copies of the tree, and trials in them."""
+"""Runs trials in a copy of the source tree."""
 
 import json
 import shutil
@@ -20,7 +20,7 @@ _LEFT_OUT = (".git", ".venv", "var", "*_cache", ".hypothesis", "__pycache__", "*
 FAST_MARKERS = "not vm and not netns and not db and not browser and not disk and not slow"
 MEASURING_S = 5400.0
 TRIAL_S_MAX = 1800.0
-"""Every attempt has a limit of its own; this is for a mutant that disarms it."""
+"""Each attempt has its own time limit. This one catches a mutant that disables it."""
 NO_END = ": no end within its CPU time"
 WAITS = ": waits for ever"
 NO_MEMORY = ": memory without end"
@@ -28,18 +28,18 @@ NO_MEMORY = ": memory without end"
 
 @dataclass(frozen=True)
 class TrialResult:
-    """What came of one trial."""
+    """The result of one trial."""
 
     killed_by: str | None
-    """The test or seed that noticed; `None`: nobody."""
+    """The test or seed that failed; None if the mutant survived."""
     seconds: float
 
 
 class Sandbox:
-    """One copy of the tree, in which one mutant at a time lives."""
+    """A copy of the tree that contains at most one mutant at a time."""
 
     def __init__(self, root: Path, directory: Path) -> None:
-        """Copy `root` to `directory`, whatever was there before."""
+        """Copy `root` to `directory`, replacing its content."""
         shutil.rmtree(directory, ignore_errors=True)
         shutil.copytree(root, directory, ignore=shutil.ignore_patterns(*_LEFT_OUT), symlinks=True)
         self._directory = directory
@@ -48,37 +48,35 @@ class Sandbox:
         self._is_warm = False
 
     def __enter__(self) -> "Sandbox":
-        """Leave nothing running behind."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """As `close`."""
         self.close()
 
     def plant(self, mutant: Mutant) -> None:
-        """Put a mutant in the place of its module."""
+        """Replace a module with its mutant."""
         path = self._directory / mutant.module
         self._originals.setdefault(mutant.module, path.read_text() if path.exists() else "")
         self._write(mutant.module, mutant.source)
 
     def heal(self, module: str) -> None:
-        """Put the original back."""
+        """Restore the original module."""
         self._write(module, self._originals[module])
 
     def _write(self, module: str, source: str) -> None:
         path = self._directory / module
         path.write_text(source)
-        # Python compares a compiled module with its source by size and second: two mutants may agree in both.
+        # Python validates a .pyc file by the size and the mtime in seconds of its source. Two mutants may share both.
         for compiled in (path.parent / "__pycache__").glob(f"{path.stem}.*.pyc"):
             compiled.unlink()
 
-    # -- what reaches what ---------------------------------------------------------------------------------------
+    # -- coverage ------------------------------------------------------------------------------------------------
 
     def measure(self, files: Sequence[str], seeds: int) -> None:
-        """Run the fast tests of files once, the simulator's file stands for seeds, for `measured` to return.
+        """Measure the coverage of the fast tests in `files`, and of the seeds if `SIMULATOR` is among them.
 
         Raises:
-            TrialBroken: they did not even run.
+            TrialBroken: some file produced no measurement.
         """
         self._measured.unlink(missing_ok=True)
         tests = [file for file in files if file != SIMULATOR]
@@ -88,10 +86,10 @@ class Sandbox:
         if SIMULATOR in files:
             self._measure(["tests.mutation.reach", str(self._measured), str(seeds)])
         if set(files) - self.measured().keys():
-            raise TrialBroken(f"what tests execute could not be measured; see {self._log}")
+            raise TrialBroken(f"could not measure the coverage of the tests; see {self._log}")
 
     def measured(self) -> dict[str, list[Reached]]:
-        """Return what tests execute, of the files that are through."""
+        """Return the coverage of the files that `measure` has finished."""
         return reach.read(self._measured)
 
     @property
@@ -109,7 +107,7 @@ class Sandbox:
     # -- trials ------------------------------------------------------------------------------------------------
 
     def warm_up(self, files: Sequence[str]) -> None:
-        """Import test files once for all trials that need no import of their mutant; before any is planted."""
+        """Import the test files once for all trials that can be grafted. Call this before planting a mutant."""
         self._children.start_warm(files, FAST_MARKERS, self._directory.with_suffix(".warm.log"))
         self._is_warm = True
 
@@ -146,7 +144,7 @@ class Sandbox:
         return self._children.run(command, self._log, limit_s + TRIAL_S_MAX, {"PYTHONDONTWRITEBYTECODE": "1"})
 
     def _killer(self, mutant: Mutant, result: Path, code: int) -> str | None:
-        """Return who noticed, by what a trial wrote and how it ended."""
+        """Return the test or seed that killed the mutant, from the trial's result file and exit code."""
         lines = [json.loads(line) for line in result.read_text().splitlines()] if result.exists() else []
         last = lines[-1] if lines else {"at": "start"}
         if "killed_by" in last:
@@ -162,9 +160,9 @@ class Sandbox:
         raise TrialBroken(f"{mutant.name}: no result, exit code {code}; see {self._log} and {result}.log")
 
     def end(self) -> None:
-        """End whatever runs, from another thread; nothing starts here any more."""
+        """Kill the running trial and start no more. May be called from another thread."""
         self._children.end()
 
     def close(self) -> None:
-        """End whatever runs, when no other thread is at work here."""
+        """Kill the running trial and release resources. No other thread may be using this sandbox."""
         self._children.close()

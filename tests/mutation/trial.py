@@ -1,7 +1,7 @@
-"""One trial, in a process of its own in a copy of the tree: do these tests, or seeds, notice the mutant?
+"""One trial: runs tests or seeds against a mutant, in a separate process in a copy of the tree.
 
-`python -m tests.mutation.trial REQUEST` imports everything anew; `tests.mutation.warm` forks instead.  Both write lines
-to the result file: `{"at": …}` before every attempt, `{"killed_by": …}` (`null`: nobody noticed) at the end.
+`python -m tests.mutation.trial REQUEST` imports everything again; `tests.mutation.warm` forks instead. Both write lines
+to the result file: `{"at": …}` before each attempt, and `{"killed_by": …}` at the end (`null` if the mutant survived).
 """
 
 import importlib.util
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     import pytest
 
 MEMORY_BYTES_MAX = 3 * 1024**3
-"""A mutant that collects memory without end must not take the machine with it."""
+"""Keeps a mutant that leaks memory from exhausting the machine."""
 START_CPU_S = 60
-"""For the import of everything."""
+"""CPU time allowed for the imports."""
 PYTEST_OPTIONS = ("-q", "--no-header", "--tb=no", "--assert=plain", "-s", "-p", "no:cacheprovider", "--timeout=0")
-"""Why a mutant was noticed is of no interest."""
+"""Only whether a test fails matters, so failure reports are turned off."""
 
 
 class Attempt(NamedTuple):
@@ -41,7 +41,7 @@ class Request:
 
     module: str
     result: str
-    """The file for what comes of it."""
+    """The path of the result file."""
     are_seeds: bool
     attempts: Sequence[Attempt]
 
@@ -63,13 +63,13 @@ def main() -> int:
 
 
 def limit_memory() -> None:
-    """Set the limit of this process."""
+    """Limit this process's memory, and disable core dumps."""
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
 def allow(attempt: Attempt) -> None:
-    """Let the process be ended when an attempt takes longer than it may, by SIGXCPU or SIGALRM."""
+    """Arrange for SIGXCPU or SIGALRM to kill the process if the attempt exceeds its limits."""
     _, hard = resource.getrlimit(resource.RLIMIT_CPU)
     resource.setrlimit(resource.RLIMIT_CPU, (math.ceil(time.process_time()) + attempt.cpu_s, hard))
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
@@ -77,7 +77,7 @@ def allow(attempt: Attempt) -> None:
 
 
 def require_own_tree(module: str) -> None:
-    """A trial that imports another tree's module would call every mutant a survivor."""
+    """Check that the module is imported from the sandbox. Otherwise every mutant would appear to survive."""
     name = module.removesuffix(".py").replace("/", ".")
     try:
         spec = importlib.util.find_spec(name)
@@ -89,7 +89,7 @@ def require_own_tree(module: str) -> None:
 
 
 def begin(request: Request) -> Iterator[Attempt]:
-    """Give the attempts one after the other, each with its limits set and its name written down."""
+    """Yield each attempt after recording its name and setting its limits."""
     with Path(request.result).open("a", buffering=1) as file:
         for attempt in request.attempts:
             file.write(json.dumps({"at": attempt.name}) + "\n")
@@ -98,7 +98,7 @@ def begin(request: Request) -> Iterator[Attempt]:
 
 
 def write_killer(request: Request, killed_by: str | None) -> None:
-    """Write the end of a trial."""
+    """Write the final line of the result file."""
     with Path(request.result).open("a") as file:
         file.write(json.dumps({"killed_by": killed_by}) + "\n")
 
@@ -109,7 +109,7 @@ class FirstFailure:
     name: str | None = None
 
     def pytest_runtest_logreport(self, report: "pytest.TestReport") -> None:
-        """Called thrice per test."""
+        """Called for the setup, the call and the teardown of each test."""
         if report.failed and self.name is None:
             self.name = report.nodeid
 
@@ -141,7 +141,7 @@ def try_seeds(request: Request) -> str | None:
 
 
 def seed_name(seed: int) -> str:
-    """Return what a seed is called among attempts."""
+    """Return the attempt name of a seed."""
     return f"seed {seed}"
 
 
@@ -151,9 +151,9 @@ def seed_of(name: str) -> int:
 
 
 def load_hypothesis_profile() -> None:
-    """Let hypothesis stop at the first failure: a smaller example of it is of no interest.
+    """Make Hypothesis stop at the first failure without shrinking it.
 
-    To be called when `tests/conftest.py` has been imported and before tests are.
+    Call this after `tests/conftest.py` is imported, and before the tests are.
     """
     from hypothesis import Phase, settings
 
@@ -162,7 +162,7 @@ def load_hypothesis_profile() -> None:
 
 
 class _Once(FirstFailure):
-    """A pytest plugin that runs the tests of one request in place of all."""
+    """A pytest plugin that runs only the tests of one request."""
 
     def __init__(self, request: Request) -> None:
         self._request = request
@@ -173,7 +173,7 @@ class _Once(FirstFailure):
         load_hypothesis_profile()
 
     def pytest_runtestloop(self, session: "pytest.Session") -> bool:
-        """Run them."""
+        """Run the requested tests."""
         if session.testsfailed:
             self.killed_by = "collection"
         else:
