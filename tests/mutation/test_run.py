@@ -71,7 +71,7 @@ def test_an_interrupted_run_keeps_its_results_and_leaves_no_process(directory: P
     child.send_signal(end)
     _, said = child.communicate(timeout=TIMEOUT_S)
     assert child.returncode == 130, said
-    assert b"goes on from here" in said
+    assert b"run the same command to resume" in said
     assert b"Traceback" not in said
     assert results(directory)
     assert not processes_in(directory)
@@ -92,4 +92,4 @@ def test_two_runs_do_not_share_a_directory(directory: Path) -> None:
     with alone(directory):
         run = subprocess.run(command(directory), capture_output=True, text=True, timeout=TIMEOUT_S)
     assert run.returncode == 1
-    assert "another run is at work" in run.stderr
+    assert "another run is using" in run.stderr

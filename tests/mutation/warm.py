@@ -1,9 +1,9 @@
-"""A process in which tests and the simulator are imported, and which forks a trial of each mutant that it is given.
+"""A process that imports the tests and the simulator once, and forks a trial for each mutant.
 
-A pytest plugin (`-p tests.mutation.warm`): when the tests are collected it serves the socket of `CHANNEL_VARIABLE`
-instead of running them.  It says `{"ready": true}` first, and no mutant may be there before.  A request is a line,
-`trial.Request`; the answers are `{"pid": …}` when the trial has begun (`null`: this mutant has to be imported), then
-`{"code": …}`, its exit code.
+It is a pytest plugin (`-p tests.mutation.warm`). After collecting the tests it serves the socket in `CHANNEL_VARIABLE`
+instead of running them. It first sends `{"ready": true}`; no mutant may be planted before that. A request is one line
+with a `trial.Request`. The answers are `{"pid": …}` when the trial has started (`null` if this mutant needs a new
+import), and then `{"code": …}` with its exit code.
 """
 
 import gc
@@ -39,7 +39,7 @@ class WarmParent(FirstFailure):
     """The plugin."""
 
     def __init__(self, root: Path, channel: socket.socket) -> None:
-        """Read the modules as they are before anything imports them, and note what is called from now on."""
+        """Read the modules before anything imports them, and record which functions are called from now on."""
         self._root = root
         self._channel = channel
         self._sources = sources_below(root, target_modules(root))
@@ -58,7 +58,7 @@ class WarmParent(FirstFailure):
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
-        """Serve requests until the runner is gone."""
+        """Serve requests until the runner closes the socket."""
         import tests.simulation.cell.run  # noqa: F401  # for the children
 
         assert not session.testsfailed, "tests cannot be collected without any mutant"
@@ -68,7 +68,7 @@ class WarmParent(FirstFailure):
         orchard = Orchard(self._sources, self._called)
         items = {item.nodeid: item for item in session.items}
         gc.collect()
-        gc.freeze()  # or a child's collections would touch, and so copy, everything
+        gc.freeze()  # otherwise garbage collection in a child would touch, and so copy, every page
         with self._channel.makefile("rw") as stream:
             _answer(stream, ready=True)
             for line in stream:
@@ -86,7 +86,7 @@ class WarmParent(FirstFailure):
             self._child(request, graft, items)
         _answer(stream, pid=pid)
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-        _end_session(pid)  # as long as it is not waited for, its number is nobody else's
+        _end_session(pid)  # the pid cannot be reused until it is waited for
         _, status = os.waitpid(pid, 0)
         _answer(stream, code=os.waitstatus_to_exitcode(status))
 
@@ -114,7 +114,7 @@ def _answer(stream: IO[str], **answer: int | bool | None) -> None:
 
 
 def _end_session(pid: int) -> None:
-    """End what a trial left running."""
+    """Kill the processes that a trial left running."""
     try:
         os.killpg(pid, signal.SIGKILL)
     except (ProcessLookupError, PermissionError):
