@@ -110,6 +110,7 @@ class DomainFaults:
         server, name = found
         rows = server.domains[name].rows
         self._budget.note_bad(name)
+        server.history.ended.pop(name, None)  # booting it again does not repair it
         server.history.faulty[name] = "latent"
         rows[self._world.random.choice(sorted(rows) or [b"k0"])] = b"rotten"
         return True

@@ -110,10 +110,13 @@ class Run:
         domain_checkers.check_can_go_on(self.live, self.history)
         self.world.run_until(self.world.now_us + SETTLING_US, lambda: False)
         self.clients[0].nondeterministic_share = 0.0  # it sends the requests that bring the cell to rest
+        self._finish_roll_out()
         was_rolling = self._is_rolling()
         self._come_to_rest()
         if self._is_rolling() and not was_rolling and not self._is_at_rest():
-            self._come_to_rest()  # it began too late for the requests that prove its image
+            # The roll-out began after those requests, or restarting servers had not read it from their logs yet.
+            self._finish_roll_out()
+            self._come_to_rest()
         self.check()
         sent, ordered = self.history.manager_messages, len(self.history.longest_order)
         self.world.run_until(self.world.now_us + QUIET_US, lambda: False)
@@ -121,14 +124,16 @@ class Run:
             self.history.manager_messages - sent, self.history.longest_order[ordered:], self.history.faulty
         )
 
-    def _come_to_rest(self) -> None:
-        """Whoever is to be demoted waits until those who stay have voted, so now and then there is a request."""
+    def _finish_roll_out(self) -> None:
+        """Send the requests that a domain needs to prove a new image."""
         for _ in range(PROVING_US // PROVING_NUDGE_US):
             if not self._is_rolling():
                 break
-            # Whoever proves a new image needs requests.
             self.clients[0].send_one_more()
             self.world.run_until(self.world.now_us + PROVING_NUDGE_US, lambda: False)
+
+    def _come_to_rest(self) -> None:
+        """Send a request now and then, because a domain is demoted only after the remaining ones have voted."""
         for _ in range(REST_US // NUDGE_US):
             if self.world.run_until(self.world.now_us + NUDGE_US, self._is_at_rest):
                 return
