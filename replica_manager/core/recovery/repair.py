@@ -22,14 +22,8 @@ Source: design "Repair" (Deviates: the thesis waits for the next recovery), "Pro
 from collections.abc import Mapping, Sequence
 
 from exec_wrapper.protocol.wire import Pong, SetPart, StateSet
-from replica_manager.core.cell.entries import (
-    DomainReady,
-    RecoveryAborted,
-    Stopped,
-    Suspected,
-    encode_entry,
-)
-from replica_manager.core.cell.state import CellState, is_reviving
+from replica_manager.core.cell.entries import DomainReady, RecoveryAborted, Stopped, encode_entry
+from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Feed, Power
@@ -39,6 +33,7 @@ from replica_manager.core.recovery.boot import Booting
 from replica_manager.core.recovery.fresh_domain import FreshDomain
 from replica_manager.core.recovery.fresh_need import FreshNeed
 from replica_manager.core.recovery.learner_watch import LearnerWatch
+from replica_manager.core.recovery.repair_retries import ATTEMPTS_MAX, RepairRetries
 from replica_manager.core.transfer.agreed_parts import (
     EXCEEDED,
     ask_for_parts,
@@ -56,9 +51,6 @@ from replica_manager.core.voting.vote_count import Diverged, Exceeded
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Part, StateDigests
 from replica_manager.protocol.roles import Role
-
-ATTEMPTS_MAX = 3
-"""Points ordered for one fresh domain before another one is tried."""
 
 
 class Repair:
@@ -83,15 +75,12 @@ class Repair:
         self._need = need
         self._booting = booting
         self._learner = LearnerWatch(server, settings.patience_ms, cell, need, buffer)
-        self._moved: tuple[object, ...] = ()
-        self._moved_ms = 0
-        self._looked_ms = 0
-        self._disagreements = 0
+        self._retries = RepairRetries(settings.patience_ms, cell, buffer, booting)
 
     @property
     def lacks_donors(self) -> bool:
         """Whether the donors have failed to agree on a state so often in a row that more of them are needed."""
-        return self._disagreements >= ATTEMPTS_MAX
+        return self._retries.disagreements >= ATTEMPTS_MAX
 
     @property
     def fresh(self) -> DomainId | None:
@@ -107,7 +96,7 @@ class Repair:
         """A fresh domain said Hello."""
         fresh = self._need.fresh
         if fresh is not None and domain == fresh.name:
-            self._touch(now_ms)
+            self._retries.restart_timeout(now_ms)
             self._booting.put_to_use(fresh, now_ms, output)
 
     # -- the vote on the state ---------------------------------------------------------------------------------
@@ -131,7 +120,7 @@ class Repair:
         )
         fresh.is_abort_ordered = False
         self._feeds[fresh.name].await_state(point.point)
-        self._touch(now_ms)
+        self._retries.restart_timeout(now_ms)
 
     def on_point_ended(self, point: int, output: CoreOutput) -> None:
         """The states of a recovery are given no longer: what is not filled by then is not filled from them."""
@@ -172,7 +161,7 @@ class Repair:
             return  # it was given up
         outcome = vote.judge(cell.threshold, cell.f_prime, cell.is_counted, cell.is_present)
         if is_exceeded(vote, cell, output):
-            self._try_again(fresh, EXCEEDED, output)
+            self._retries.retry(fresh, EXCEEDED, output)
             return
         mark_proven_faulty(vote, cell, output)
         if fresh.failure:
@@ -185,7 +174,7 @@ class Repair:
         match outcome:
             case Diverged() | Exceeded():
                 # Whatever those who have not given theirs may still say.
-                self._try_again(fresh, "the states that were given differ, or are too few", output)
+                self._retries.retry(fresh, "the states that were given differ, or are too few", output)
             case _:
                 pass
 
@@ -197,7 +186,7 @@ class Repair:
             output.events.append(NamedEvent("filling_began", {"domain": fresh.name, "point": vote.point.point}))
         if vote.is_whole and not fresh.filling.is_whole:
             fresh.filling.is_whole = True
-            self._disagreements = 0
+            self._retries.disagreements = 0
             data = {"domain": fresh.name, "point": vote.point.point, "parts": len(vote.agreed)}
             output.events.append(NamedEvent("repair_state_agreed", data))
         self._advance(fresh, output)
@@ -227,7 +216,7 @@ class Repair:
         if part.point != filling.point or not filling.is_asked(part.index, DomainId(part.domain)):
             return
         if not take_part(filling, part, output) and filling.has_tried_all:
-            self._try_again(fresh, "no copy of the agreed state can be read", output)
+            self._retries.retry(fresh, "no copy of the agreed state can be read", output)
             return
         self._advance(fresh, output)
 
@@ -337,124 +326,47 @@ class Repair:
         """A snapshot took this learner over a part of the order."""
         self._learner.on_skipped(output)
 
-    def _try_again(self, fresh: FreshDomain, reason: str, output: CoreOutput) -> None:
-        fresh.attempt += 1
-        vote, filling = fresh.vote, fresh.filling
-        is_untouched = filling is None or filling.waits_for_votes
-        if vote is not None and (not vote.is_whole or vote.is_exceeded):
-            self._disagreements += 1
-        if vote is not None and vote.point.kind == RECOVERY and (is_untouched or vote.is_exceeded):
-            self._abort_recovery(fresh, reason, output)
-            return
-        data = {"domain": fresh.name, "attempt": fresh.attempt, "reason": reason}
-        output.events.append(NamedEvent("repair_retried", data))
-        if fresh.attempt >= ATTEMPTS_MAX or filling is not None:
-            # Part of a state may be in it already.
-            fresh.failure = reason
-            self._booting.on_failure(self._looked_ms)
-            output.proposals.append(encode_entry(Stopped(fresh.name, f"repair failed: {reason}", self._cell.sequence)))
-            return
-        self._booting.order_point(fresh, self._looked_ms, output)
-
-    def _abort_recovery(self, fresh: FreshDomain, reason: str, output: CoreOutput) -> None:
-        """No state is agreed on: the next recovery, which compares more of them, will find out who is wrong."""
-        current = self._cell.recoveries.current
-        if current is not None and not fresh.is_abort_ordered:
-            fresh.is_abort_ordered = True
-            output.proposals.append(encode_entry(RecoveryAborted(current.number, reason)))
-
     # -- time --------------------------------------------------------------------------------------------------
-
-    def _touch(self, now_ms: int) -> None:
-        self._moved_ms = now_ms
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
         """A tick: begin what is needed, and look whether what is under way moves."""
-        self._looked_ms = now_ms
+        self._retries.tick_ms = now_ms
         self._learner.on_timer(now_ms, output)
         self._booting.maybe_begin(now_ms, output)
         fresh = self._need.fresh
         if fresh is None or self._feeds[fresh.name].power is Power.STARTING:
-            self._touch(now_ms)  # the boot has its own time limit
+            self._retries.restart_timeout(now_ms)  # the boot has its own time limit
             if fresh is not None:
                 self._booting.cancel_if_unwanted(fresh, now_ms, output)
             return
         if fresh.vote is None and not fresh.is_ordered and not fresh.failure:
             self._booting.put_to_use(fresh, now_ms, output)
         self._maybe_order_ready(fresh, output)
-        if self._need.fresh is None:
-            return
-        if self._is_waiting(fresh):
-            self._touch(now_ms)
-            if fresh.pace is not None:
-                fresh.pace.wait(now_ms)
-            return
-        moved = (
-            fresh.attempt,
-            fresh.is_ordered,
-            fresh.pace.progress(fresh.vote, fresh.filling, now_ms) if fresh.vote and fresh.pace else None,
-            self._cell.open_point,
-        )
-        if moved != self._moved:
-            self._moved = moved
-            self._touch(now_ms)
-        elif now_ms - self._moved_ms >= self._settings.patience_ms:
-            self._touch(now_ms)
-            self._on_standstill(fresh, output)
+        if self._need.fresh is not None and self._retries.has_timed_out(fresh, now_ms):
+            self._on_timeout(fresh, output)
 
-    def _is_waiting(self, fresh: FreshDomain) -> bool:
-        """Whether others have to go on first: it is no fault of those who take part in this repair."""
-        if fresh.failure:
-            return False  # what gave it up may be lost
-        if fresh.vote is None:
-            # The point is on its way through agreement, or another server's is open.  Ordered once more it would come
-            # when the domain holds the state of the first one.
-            return True
-        # While an earlier number is open no sleeper can be at the point.
-        return self._buffer.prefix < fresh.vote.point.point - 1
-
-    def _on_standstill(self, fresh: FreshDomain, output: CoreOutput) -> None:
+    def _on_timeout(self, fresh: FreshDomain, output: CoreOutput) -> None:
         filling = fresh.filling
         if fresh.failure:
             # What gave it up may be lost: the message of a server in no quorum.
-            self._try_again(fresh, fresh.failure, output)
+            self._retries.retry(fresh, fresh.failure, output)
         elif filling is None:
-            self._suspect_missing(fresh, output)
-            self._try_again(fresh, "states do not come in time", output)
+            self._retries.suspect_missing(fresh, output)
+            self._retries.retry(fresh, "states do not come in time", output)
         elif filling.is_set and self._awaits_donors(fresh):
-            self._suspect_missing(fresh, output)
-            if self._awaits_only_cancelled(fresh):
-                self._try_again(fresh, "states do not come in time", output)
+            self._retries.suspect_missing(fresh, output)
+            if self._retries.awaits_only_cancelled(fresh):
+                self._retries.retry(fresh, "states do not come in time", output)
         elif filling.is_set:
             # Only the order is missing: of a server in no quorum the message to others may be lost.
             fresh.is_ready_ordered = fresh.is_ready_ordered and not self._need.is_joining
         elif filling.waits_for_votes:
-            self._suspect_missing(fresh, output)
-            self._try_again(fresh, "states do not come in time", output)
+            self._retries.suspect_missing(fresh, output)
+            self._retries.retry(fresh, "states do not come in time", output)
         elif not filling.waits_for_sender:
-            self._try_again(fresh, "the fresh domain does not take its state in", output)
+            self._retries.retry(fresh, "the fresh domain does not take its state in", output)
         elif filling.has_tried_all:
-            self._try_again(fresh, "no copy of the agreed state can be read", output)
+            self._retries.retry(fresh, "no copy of the agreed state can be read", output)
         else:
             filling.change_sender()
             self._advance(fresh, output)
-
-    def _suspect_missing(self, fresh: FreshDomain, output: CoreOutput) -> None:
-        if fresh.vote is None:
-            return
-        for domain in filter(self._cell.is_present, fresh.vote.missing):
-            if not self._may_be_cancelled(domain, fresh.vote):
-                entry = Suspected(domain, "it does not give its state in time", self._cell.sequence)
-                output.proposals.append(encode_entry(entry))
-
-    def _may_be_cancelled(self, donor: DomainId, vote: StateVote) -> bool:
-        """Whether a donor has changed its role since the point: its server cancels the transfer when it steps in."""
-        return is_reviving(self._cell) and self._cell.domains[donor].since > vote.point.point
-
-    def _awaits_only_cancelled(self, fresh: FreshDomain) -> bool:
-        """Whether no suspicion will end the wait for the missing states."""
-        vote = fresh.vote
-        if vote is None or vote.is_exceeded:
-            return False
-        awaited = [donor for donor in vote.missing if may_still_send(donor, self._cell)]
-        return bool(awaited) and all(self._may_be_cancelled(donor, vote) for donor in awaited)
