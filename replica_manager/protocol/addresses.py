@@ -7,7 +7,7 @@ from typing import NamedTuple
 from images.typed_text import hidden_character
 
 _HOST_NAME = re.compile(r"(?=.{1,253}$)\w(?:[\w-]{0,61}\w)?(?:\.[\w-]{1,63})*\.?", re.ASCII)
-"""With underscores, which container platforms put into names, and with the final dot of an absolute name."""
+"""Allows underscores, which container platforms use in names, and the final dot of an absolute name."""
 
 
 class Address(NamedTuple):
@@ -20,10 +20,10 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str) -> Address:
-    """Return the address that `text` names.
+    """Parse `host:port`.
 
     Raises:
-        ValueError: `text` is no address; the message says what is wrong with it.
+        ValueError: `text` is not a valid address; the message gives the reason.
     """
     if hidden := hidden_character(text):
         raise ValueError(f'"{text}" contains the character {hidden}')
@@ -31,7 +31,7 @@ def parse_address(text: str) -> Address:
     if not separator:
         raise ValueError(f'"{text}" has no port')
     if not port_text.isascii() or not port_text.isdigit() or not 1 <= int(port_text) <= 65535:
-        raise ValueError(f'"{port_text}" is no port from 1 to 65535')
+        raise ValueError(f'"{port_text}" is not a port from 1 to 65535')
     return Address(_host(host), int(port_text))
 
 
@@ -40,16 +40,16 @@ def _host(host: str) -> str:
         try:
             return str(ipaddress.IPv6Address(host[1:-1]))
         except ValueError as error:
-            raise ValueError(f'"{host}" is no IPv6 address in brackets') from error
+            raise ValueError(f'"{host}" is not a valid IPv6 address') from error
     if "://" in host:
         raise ValueError(f'"{host}" is a URL: leave out "{host.partition("://")[0]}://"')
     if ":" in host:
-        raise ValueError(f'an IPv6 address stands in brackets: "[{host}]:port"')
+        raise ValueError(f'an IPv6 address must be in brackets: "[{host}]:port"')
     if re.fullmatch(r"[0-9.]+", host):
         try:
             return str(ipaddress.IPv4Address(host))
         except ValueError as error:
-            raise ValueError(f'"{host}" is no IPv4 address') from error
+            raise ValueError(f'"{host}" is not a valid IPv4 address') from error
     if not _HOST_NAME.fullmatch(host):
-        raise ValueError(f'"{host}" is no host name or IP address')
+        raise ValueError(f'"{host}" is not a valid host name or IP address')
     return host.lower()

@@ -1,8 +1,8 @@
-"""Errors of the operator's side."""
+"""Errors of operator commands and of the control socket."""
 
 
 class ControlError(Exception):
-    """Root of this room's errors: one sentence with the offending value, and a hint."""
+    """Base class. The message is one sentence with the offending value; `hint` gives the next step."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -10,9 +10,9 @@ class ControlError(Exception):
 
 
 class RequestRefused(ControlError):
-    """Raised by a handler, and by the client that asked: the process answers, but not what was asked.
+    """Raised when a running process refuses a request: by its handler, and again by the client that sent it.
 
-    `code` is a word for programs: `not_found`, `bad_request`, `not_ready`, `internal`.
+    `code` is machine-readable: `not_found`, `bad_request`, `not_ready` or `internal`.
     """
 
     def __init__(self, code: str, message: str, hint: str = "") -> None:
@@ -21,27 +21,29 @@ class RequestRefused(ControlError):
 
 
 class ControlUnavailable(ControlError):
-    """Raised by the client when nobody answers on a control socket: the process does not run, or is not ours."""
+    """Raised by the client when a control socket does not answer: the process is not running, or is not ours."""
 
 
 class ControlTimeout(ControlUnavailable):
-    """Raised by the client when the process took the request and did not answer in time: it hangs or is overloaded."""
+    """Raised by the client when the process accepted a request but did not answer in time: it hangs or is
+    overloaded.
+    """
 
 
 class AlreadyRuns(ControlError):
-    """Raised when a second process of the same member is started: the operator's mistake; the first one goes on."""
+    """Raised when an operator starts a second process for the same member. The first process keeps running."""
 
 
 class ProcessError(ControlError):
-    """Raised when a process of the cell cannot be started or ends before it serves: an operating error."""
+    """Raised when a process of the cell cannot be started, or exits before it serves."""
 
 
 class ForeignDirectory(ControlError):
-    """Raised when a directory in the configuration holds what is not this cell's: the operator's mistake.
+    """Raised when a configured directory contains files that do not belong to this cell.
 
-    Nothing in it was touched.  A directory that cannot be made is a `ProcessError`.
+    Nothing in it was changed. A directory that cannot be created raises `ProcessError` instead.
     """
 
 
 class RefusedByOperator(ControlError):
-    """Raised when the operator answers no, or when there is nobody to ask: nothing was changed."""
+    """Raised when the operator declines a confirmation, or there is no terminal to ask on. Nothing was changed."""

@@ -1,8 +1,8 @@
-"""One line of JSON per message on a control socket.
+"""The control socket protocol: one line of JSON per message.
 
 Request: `{"id": 1, "method": "status", "params": {}}`.
-Answers: `{"id": 1, "result": …}`, or `{"id": 1, "error": {"code", "message", "hint"}}`; a stream is any number of
-`{"id": 1, "item": …}` and then `{"id": 1, "end": true}` or an error.
+Response: `{"id": 1, "result": …}`, or `{"id": 1, "error": {"code", "message", "hint"}}`.
+Stream: any number of `{"id": 1, "item": …}`, followed by `{"id": 1, "end": true}` or an error.
 """
 
 from typing import Any
@@ -10,22 +10,22 @@ from typing import Any
 import msgspec
 
 REQUEST_BYTES_MAX = 64 * 1024
-"""Requests are a few numbers and names."""
+"""Size limit of a request, which contains only a few numbers and names."""
 RESPONSE_BYTES_MAX = 16 * 1024 * 1024
-"""Both sides refuse more: neither may be made to buffer without bound by the other."""
+"""Size limit of a response. Both sides enforce the limits, so that neither can make the other buffer without bound."""
 
 
 class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What an operator's command asks."""
+    """A request from an operator's command."""
 
     id: int
-    """Chosen by the client; repeated in every answer."""
+    """Chosen by the client; repeated in every response."""
     method: str
     params: dict[str, Any] = {}
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """Why there is no result."""
+    """The error in a response."""
 
     code: str
     message: str
@@ -33,10 +33,10 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 class Response(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One answer; exactly one of `result`, `error`, `item`, `end` is set."""
+    """One response; exactly one of `result`, `error`, `item` and `end` is set."""
 
     id: int
-    """0: the request could not be read."""
+    """The id of the request; 0 if the request could not be parsed."""
     result: Any | msgspec.UnsetType = msgspec.UNSET
     error: Failure | msgspec.UnsetType = msgspec.UNSET
     item: Any | msgspec.UnsetType = msgspec.UNSET
@@ -44,14 +44,14 @@ class Response(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class GarbageRequest(Exception):
-    """Raised when a line is no request: the client's fault; the connection ends."""
+    """Raised when a client sends a line that is not a valid request. The connection is closed."""
 
 
 def decode_request(line: bytes) -> Request:
-    """Return the request in `line`.
+    """Parse the request in `line`.
 
     Raises:
-        GarbageRequest: it is none.
+        GarbageRequest: the line is not a valid request.
     """
     try:
         return _decoder.decode(line)
@@ -60,7 +60,7 @@ def decode_request(line: bytes) -> Request:
 
 
 def encode(message: Request | Response) -> bytes:
-    """Return the line of `message`; values that JSON does not have are given as text."""
+    """Encode `message` as one line. Values that JSON cannot represent are converted to strings."""
     return msgspec.json.encode(message, enc_hook=str) + b"\n"
 
 

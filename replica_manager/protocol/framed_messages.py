@@ -1,7 +1,7 @@
-"""The framed client protocol: a 4-byte big-endian length, then one msgpack array, tag first.
+"""The framed client protocol: a 4-byte big-endian length, then one msgpack array that starts with a tag.
 
-A connection may carry many clients.  Each client numbers its requests from 1 and has one open at a time; a request
-that is repeated with the same number and payload, also to another server, is answered and not executed again.
+A connection may carry many clients. Each client numbers its requests from 1 and has at most one outstanding. A request
+that is repeated with the same number and payload, even to another server, is answered without being executed again.
 """
 
 import msgspec
@@ -18,22 +18,22 @@ from replica_manager.protocol.large_values import (
 
 LENGTH_BYTES = 4
 HEADER_BYTES_MAX = 256
-"""Room for the fields around a payload."""
+"""Space reserved for the fields around a payload."""
 
 
 class _FramedMessage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Common shape: a tagged msgpack array."""
+    """Base class: every message is encoded as a tagged msgpack array."""
 
 
 class OpenClient(_FramedMessage, frozen=True, tag=1):
-    """Client → server: issue a client id."""
+    """Client → server: request a client id."""
 
     token: int
     """Returned in `ClientOpened`."""
 
 
 class Request(_FramedMessage, frozen=True, tag=2):
-    """Client → server: execute this, or answer it if it was executed already."""
+    """Client → server: execute a request, or repeat its reply if it was already executed."""
 
     client: bytes
     number: int
@@ -41,19 +41,19 @@ class Request(_FramedMessage, frozen=True, tag=2):
 
 
 class ClientOpened(_FramedMessage, frozen=True, tag=3):
-    """Server → client: the id; empty if the cell cannot issue one now."""
+    """Server → client: the new client id; empty if the cell cannot issue one now."""
 
     token: int
     client: bytes
 
 
 class Reply(_FramedMessage, frozen=True, tag=4):
-    """Server → client: what became of a request."""
+    """Server → client: the outcome of a request, and its reply."""
 
     client: bytes
     number: int
     outcome: int
-    """`intake.port.Outcome`."""
+    """A value of `replica_manager.protocol.requests.Outcome`."""
     payload: bytes
 
 
@@ -67,10 +67,10 @@ _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class FramedError(Exception):
-    """Raised when bytes are no frame of this protocol: the other side's fault; the connection ends."""
+    """Raised when the other side sends bytes that are not a valid frame. The connection must be closed."""
 
     bodies: tuple[bytes, ...] = ()
-    """Complete frames before the offending bytes that no earlier call has returned."""
+    """The complete frames before the invalid bytes that no earlier call has returned."""
 
 
 def encode(message: ToServer | ToClient) -> bytes:
@@ -88,7 +88,7 @@ def frame_parts(message: ToServer | ToClient) -> list[bytes]:
 
 
 class FrameSplitter:
-    """Cuts a byte stream into the bodies of length-prefixed frames."""
+    """Splits a byte stream into the bodies of length-prefixed frames."""
 
     def __init__(self, frame_bytes_max: int, new_buffer: NewBuffer = MemoryBuffer) -> None:
         """Accept frames of at most `frame_bytes_max` bytes; `new_buffer` collects a large one while it arrives."""
@@ -100,19 +100,19 @@ class FrameSplitter:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of the frame that is not complete."""
+        """Number of bytes received of the incomplete frame."""
         return len(self._buffer) if self._large is None else LENGTH_BYTES + len(self._large)
 
     @property
     def spooled_bytes(self) -> int:
-        """Those of them that occupy no memory."""
+        """Number of pending bytes that are on disk instead of in memory."""
         return 0 if self._large is None else len(self._large) - self._large.memory_bytes
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take bytes; return the bodies that are complete.
+        """Add received bytes; return the bodies of the frames that are now complete.
 
         Raises:
-            FramedError: a frame over the limit, behind its `bodies`.
+            FramedError: a frame exceeds the limit. The error's `bodies` are the complete frames before it.
         """
         bodies: list[bytes] = []
         if self._large is not None:
@@ -128,7 +128,7 @@ class FrameSplitter:
         while end - position >= LENGTH_BYTES:
             size = int.from_bytes(buffer[position : position + LENGTH_BYTES])
             if size > self._frame_bytes_max:
-                error = FramedError(f"a frame of {size} bytes, at most {self._frame_bytes_max} are allowed")
+                error = FramedError(f"a frame of {size} bytes exceeds the limit of {self._frame_bytes_max} bytes")
                 error.bodies = tuple(bodies)
                 raise error
             stop = position + LENGTH_BYTES + size

@@ -1,4 +1,4 @@
-"""The health of one server, and the words for it.  Imports nothing of the server, so commands can use it."""
+"""The types that describe a server's health. They import no server code, so that commands can use them."""
 
 import enum
 from collections.abc import Mapping
@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 SERVES = ("serving", "degraded")
-"""States in which clients are answered."""
+"""The states in which the server answers clients."""
 
 
 class Effect(enum.StrEnum):
-    """What a condition does to clients."""
+    """How a condition affects clients."""
 
     NOT_SERVING = "not_serving"
     DEGRADED = "degraded"
@@ -18,7 +18,7 @@ class Effect(enum.StrEnum):
 
 
 class Kind(enum.StrEnum):
-    """What is wrong.  The values appear in JSON, metrics and alarms."""
+    """The kind of a condition. The values appear in JSON, metrics and alarms."""
 
     LEFT_CELL = "left_cell"
     NO_QUORUM = "no_quorum"
@@ -41,26 +41,26 @@ class Kind(enum.StrEnum):
 
 
 _CLIENTS_ONLY = frozenset((Kind.REQUEST_HELD, Kind.REQUESTS_STALLED, Kind.INTAKE_FULL, Kind.INTAKE_PAUSED))
-"""With these the cell still orders entries, so an operator's command can take effect."""
+"""Under these conditions the cell still orders entries, so an operator's command can take effect."""
 
 
 class Condition(NamedTuple):
-    """One thing that is wrong."""
+    """One problem that affects a server's health."""
 
     effect: Effect
     kind: Kind
     text: str
-    """A sentence for the operator.  Every server uses the same one for the same fault of the cell."""
+    """A sentence for the operator. All servers use the same text for the same fault of the cell."""
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The verdict on one server."""
+    """The health of one server."""
 
     state: str
     """`starting`, `serving`, `degraded`, `not_serving`, or the value of another `MemberState`."""
     faults_tolerated_now: int = 0
-    """A lower bound for the further faults, of any kind and at once, after which clients are still answered."""
+    """A lower bound on the number of further simultaneous faults, of any kind, that the cell tolerates."""
     conditions: tuple[Condition, ...] = ()
 
     def with_effect(self, effect: Effect) -> list[Condition]:
@@ -74,7 +74,7 @@ class Health:
         return self.state in SERVES or (self.state == "not_serving" and stops <= _CLIENTS_ONLY)
 
     def report(self) -> dict[str, Any]:
-        """Return the keys that it adds to a server's status."""
+        """Return the health fields of the server's status report."""
         return {
             "state": self.state,
             "faults_tolerated_now": self.faults_tolerated_now,

@@ -1,4 +1,4 @@
-"""Names of things that replica managers talk about."""
+"""Identifiers of domains, clients and log positions."""
 
 from functools import lru_cache
 from typing import NewType
@@ -9,18 +9,18 @@ DomainId = NewType("DomainId", str)
 """`s<server>.g<generation>`; never reused."""
 
 Sequence = NewType("Sequence", int)
-"""1-based, dense position of an entry in the agreed order."""
+"""The position of an entry in the agreed log; starts at 1 and has no gaps."""
 
 ClientId = NewType("ClientId", bytes)
 """24 bytes: sequence number of the `OpenClient` entry (big-endian u64), then 128 random bits."""
 
 CLIENT_ID_BYTES = 24
 NAMES_KEPT = 1024
-"""Names of domains that are read once; every tick asks for the servers of all of them."""
+"""Size of the cache of parsed domain names. Every tick looks up the server of each domain."""
 
 
 def issued_at(client: ClientId) -> int:
-    """Return the position of the entry that has issued `client`, as the id claims."""
+    """Return the position of the entry that issued `client`, as encoded in the id. The id is not validated."""
     return int.from_bytes(client[:8])
 
 

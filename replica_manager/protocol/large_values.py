@@ -1,10 +1,11 @@
-"""Byte strings that are too large to be copied freely: uploads, their updates, large replies.  Pure.
+"""Byte strings that are too large to be copied freely: uploads, their updates, and large replies. Pure.
 
-A large value is collected in a `ValueBuffer`.  In a running server that is a file (`value_spool`), and the value is a
-read-only `memoryview` of its mapping, which is passed on wherever `bytes` are.  A view supports `len`, slices, `==`,
-hashing, `join` and msgspec; code that needs a method of `bytes` copies the part that it reads: `bytes(value[:n])`.
+A large value is collected in a `ValueBuffer`. In a running server the buffer is a file (`intake.value_spool`), and the
+value is a read-only `memoryview` of its mapping, which is passed wherever `bytes` are expected. A view supports `len`,
+slices, `==`, hashing, `join` and msgspec. Code that needs a method of `bytes` copies the part that it reads:
+`bytes(value[:n])`.
 
-Source: `docs/decisions/0031-front-door.md`.
+See docs/decisions.md, 0031.
 """
 
 from collections.abc import Callable, Iterator
@@ -36,7 +37,7 @@ class ValueBuffer(Protocol):
 
     @property
     def memory_bytes(self) -> int:
-        """How many of them occupy memory."""
+        """The number of collected bytes that are held in memory."""
         ...
 
     def append(self, data: bytes) -> None:
@@ -80,12 +81,12 @@ def is_view(value: object) -> bool:
 
 
 def view_of(value: bytes) -> bytes:
-    """Return `value` as a view, whose slices are no copies."""
+    """Return `value` as a view, so that slicing it does not copy."""
     return cast(bytes, memoryview(value))
 
 
 def compact(value: bytes) -> bytes:
-    """Return a slice of a large value as `bytes` if it is small, so that it does not keep the whole alive."""
+    """Copy a small slice of a large value to `bytes`, so that it does not keep the whole value alive."""
     return value if len(value) > LARGE_BYTES else bytes(value)
 
 
@@ -119,7 +120,7 @@ def decode_in_place(decode: Callable[[bytes], StructT], data: bytes) -> StructT:
         msgspec.DecodeError: as `decode` does.
     """
     if not data or data[0] & _FIXARRAY_MASK != _FIXARRAY:
-        return decode(data)  # a longer array is none of ours, and may have millions of items
+        return decode(data)  # no message of ours is a longer array, and one could have millions of items
     raws = _fields_decoder.decode(data)
     views = {
         index: memoryview(raw)[_BIN_32_HEADER_BYTES:]
@@ -145,8 +146,8 @@ def encode_in_parts(message: msgspec.Struct) -> list[bytes]:
 
 
 ENTRY_BYTES_MAX = 1000 * 1024
-"""Bytes of an agreement entry, so that every message fits 1 MiB."""
+"""Maximum size of an agreement entry, so that every agreement message fits into 1 MiB."""
 ENTRY_OVERHEAD_BYTES = 1024
-"""What an entry adds to a client's request: ids, numbers, random bytes."""
+"""Space reserved in an entry for the fields around a client's request: ids, numbers and random bytes."""
 UNFRAGMENTED_BYTES_MAX = ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES
-"""The largest request of a cell below protocol version 3."""
+"""The largest request that a cell below protocol version 3 accepts."""

@@ -1,19 +1,19 @@
-"""What a server is to the cell."""
+"""The membership state of a server."""
 
 import enum
 
 
 class MemberState(enum.Enum):
-    """How a server takes part.
+    """How a server currently takes part in the cell.
 
-    Managers tell it each other whenever a link is new or it has changed, and again and again while they do not serve.
+    Servers exchange it in a `StatusMessage` on every new link, after every change, and repeatedly while not serving.
     """
 
     SERVING = "serving"
-    """It orders, executes and answers."""
+    """It orders and executes requests, and answers clients."""
     RETURNING = "returning"
-    """It has started again with its memory, and finds out whether the cell went on without it or starts again too."""
+    """It has restarted with its persistent state, and is finding out whether the cell continued or restarts too."""
     RESTARTING = "restarting"
-    """All servers have started again: it brings back its domains from their disks."""
+    """All live servers have restarted; it is booting its domains from their disks."""
     LEARNING = "learning"
-    """It is in no quorum: it follows the order and fills fresh domains, until `ServerJoined` names it."""
+    """It is in no quorum. It follows the agreed log and loads fresh domains until `ServerJoined` adds it."""

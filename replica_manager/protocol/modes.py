@@ -1,17 +1,17 @@
-"""The ways in which a cell replicates: SPARE, and the two baselines that it is measured against.
+"""The replication modes of a cell: SPARE, and the two baselines that it is measured against.
 
 | | `spare` | `crash` | `appbft` |
 | --- | --- | --- | --- |
 | servers | f + 1 | f + 1 | 2f + 1 |
-| domains per server | an active and a passive one | an active one | an active one |
-| equal votes wanted | `T` | 1, the local one | f + 1 |
-| updates | made, voted on, kept for the passive one | none | none |
+| domains per server | one active, one passive | one active | one active |
+| equal votes needed | `T` | 1, the local one | f + 1 |
+| updates | produced, voted on, buffered for the passive replica | none | none |
 | faults tolerated | f of any kind | f crashes | f of any kind |
 
-A mode is a value that is made once from the configuration.  What differs is asked of it by what it is called for
-(`is_voting`, `has_passive_replicas`, …); nobody else compares names of modes.
+A `Mode` is created once from the configuration. Other code asks for the property that it depends on (`is_voting`,
+`has_passive_replicas`, ...) and never compares mode names.
 
-Source: SPARE §4.11.1; design "Baselines in the same code base".
+Source: SPARE §4.11.1.
 """
 
 from dataclasses import dataclass
@@ -33,30 +33,30 @@ class Mode:
     """Faults tolerated."""
     server_count: int
     first_roles: tuple[Role, ...]
-    """Of the domains with which a server begins, and with which it joins."""
+    """The roles of the domains with which a server starts or joins."""
     is_voting: bool
-    """Whether servers compare what their domains say.  Else each believes its own one."""
+    """Whether servers compare their domains' results. Otherwise each uses the result of its own domain."""
     fixed_threshold: int | None = None
-    """Equal votes wanted, whoever has left; None: `T` follows from who has left."""
+    """Number of equal votes needed regardless of departures; None if `T` depends on the servers that have left."""
     is_best_effort: bool = False
-    """Whether correct domains may differ on a request (`docs/best-effort.md`).  Only in the mode `spare`."""
+    """Whether correct domains may differ on a request (docs/best-effort.md). Only in the mode `spare`."""
 
     @property
     def has_passive_replicas(self) -> bool:
-        """Whether there are passive domains: for them alone updates are made, voted on and kept.
+        """Whether the cell has passive replicas. Only then are updates produced, voted on and buffered.
 
-        Without them there is nobody to step in, and so no rounds, no repair in place and no proactive recovery.
+        Without them no domain can be activated, so there are no rounds, no in-place repair and no proactive recovery.
         """
         return Role.PASSIVE in self.first_roles
 
     @property
     def determinism(self) -> Determinism:
-        """As the configuration names it."""
+        """The value of the `determinism` setting that selects this mode."""
         return "best-effort" if self.is_best_effort else "strict"
 
     @property
     def is_baseline(self) -> bool:
-        """Whether it is there to be measured against."""
+        """Whether this mode exists only for comparison in benchmarks."""
         return self.name in BASELINES
 
     def threshold(self, f_prime: int, *, has_unfenced_departure: bool) -> int:
@@ -66,9 +66,9 @@ class Mode:
         return stability_threshold(f_prime, has_unfenced_departure=has_unfenced_departure)
 
     def extra_active(self, configured: int) -> int:
-        """Return how many domains are wanted active beyond the threshold.
+        """Return how many domains should be active beyond the threshold.
 
-        A baseline has nobody that could be sent to sleep: all are.
+        In a baseline mode all domains are active, whatever is configured.
         """
         return configured if self.fixed_threshold is None else self.server_count - self.fixed_threshold
 

@@ -1,7 +1,7 @@
-"""What replica managers say to each other: agreement's messages and their own, one union with tags.
+"""The messages between replica managers. They share one tagged union with the agreement stage's messages.
 
-Agreement has the tags 1 to 39.  Managers are trusted and fail only by crashing, so a message that does not decode is
-a broken peer: the connection ends.
+The agreement stage uses tags 1 to 39. Replica managers are trusted and fail only by crashing, so a message that cannot
+be decoded indicates a broken peer, and the connection is closed. A `point` is a snapshot position.
 """
 
 import msgspec
@@ -14,15 +14,15 @@ NOT_SYNCED = "the log is not synced"
 """A value of `LogReport.loss`: the log exists, but its end may be missing."""
 DIGEST_BYTES = 32
 LINKS_SINCE = 3
-"""The version of a link from which `Links` is sent on it."""
+"""The first link version on which `Links` is sent."""
 
 
 class _PeerMessage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Common shape: a tagged msgpack array; tags below 40 are agreement's."""
+    """Base class: every message is encoded as a tagged msgpack array."""
 
 
 class Votes(_PeerMessage, frozen=True, tag=40):
-    """Votes of one domain, batched with whatever else is ready."""
+    """A batch of votes from one domain."""
 
     domain: str
     sequences: list[int]
@@ -31,31 +31,31 @@ class Votes(_PeerMessage, frozen=True, tag=40):
     """32 bytes for each sequence number; 64 with best-effort determinism."""
 
     def __post_init__(self) -> None:
-        """Refuse what does not fit together; a decoder reports it like any malformed message."""
+        """Check the length of `digests`. A decoder reports a mismatch like any other malformed message."""
         _require_digests(self.sequences, self.digests)
 
 
 class StableNotice(_PeerMessage, frozen=True, tag=41):
-    """These numbers are stable at the sender; managers are trusted, so this ends the vote at the receiver."""
+    """These requests are stable at the sender. Replica managers are trusted, so the receiver needs no votes."""
 
     sequences: list[int]
     digests: bytes
     """32 bytes for each sequence number; 64 with best-effort determinism."""
 
     def __post_init__(self) -> None:
-        """As in `Votes`."""
+        """Check the length of `digests`, as `Votes` does."""
         _require_digests(self.sequences, self.digests)
 
 
 class FetchResult(_PeerMessage, frozen=True, tag=42):
-    """Asks for the value of a stable digest."""
+    """Requests the value (reply and update) that has this digest."""
 
     sequence: int
     digest: bytes
 
 
 class Result(_PeerMessage, frozen=True, tag=43):
-    """The value of a stable digest; the receiver checks it against the digest."""
+    """The value of a request. The receiver checks it against the stable digest."""
 
     sequence: int
     reply: bytes
@@ -63,7 +63,7 @@ class Result(_PeerMessage, frozen=True, tag=43):
 
 
 class StateDigests(_PeerMessage, frozen=True, tag=44):
-    """What state a domain of the sender gives at a point: some of its parts, while others may still come."""
+    """Digests of consecutive parts of the snapshot that one of the sender's domains is sending; more may follow."""
 
     domain: str
     point: int
@@ -72,23 +72,24 @@ class StateDigests(_PeerMessage, frozen=True, tag=44):
     part_digests: list[bytes]
     """SHA-256(point ‖ index ‖ end flag ‖ bytes) of each part from there on."""
     is_complete: bool
-    """Whether the last of them is the last part of the state."""
+    """Whether this message includes the last part of the snapshot."""
     content_digest: bytes
-    """With the last part, SHA-256 over the parts' bytes with their lengths: equal for equal states at different
-    points."""
+    """Set with the last part: SHA-256 over the length and bytes of every part. It does not depend on the position, so
+    equal states at different positions have equal content digests.
+    """
 
 
 class Position(_PeerMessage, frozen=True, tag=45):
-    """How far the sender is; before its other messages whenever it has changed."""
+    """The sender's progress. Sent ahead of its other messages whenever it has changed."""
 
     delivered: int
-    """Last sequence number that its agreement has delivered."""
+    """The last sequence number that the sender's agreement stage has delivered."""
     stable: int
-    """Its contiguous stable prefix."""
+    """The sender's stable prefix: every sequence number up to this one is stable there."""
 
 
 class FetchPart(_PeerMessage, frozen=True, tag=46):
-    """Asks for a part of the state that a domain of the receiver gave at a point."""
+    """Requests a part of the snapshot that one of the receiver's domains has sent."""
 
     point: int
     domain: str
@@ -96,7 +97,7 @@ class FetchPart(_PeerMessage, frozen=True, tag=46):
 
 
 class Part(_PeerMessage, frozen=True, tag=47):
-    """Here it is; the receiver checks it against the digest that was voted on."""
+    """The reply to `FetchPart`. The receiver checks it against the agreed digest."""
 
     point: int
     domain: str
@@ -105,27 +106,27 @@ class Part(_PeerMessage, frozen=True, tag=47):
 
 
 class StatusMessage(_PeerMessage, frozen=True, tag=48):
-    """What the sender is to the cell; with every new link, and whenever it has changed."""
+    """The sender's member state. Sent on every new link, after every change, and every second while not serving."""
 
     standing: str
     """The value of a `MemberState`."""
     delivered: int
-    """Last sequence number that its agreement had delivered when it was that."""
+    """The last sequence number that the sender had delivered when it sent this message."""
 
 
 class Relay(_PeerMessage, frozen=True, tag=49):
-    """An entry of a server that is in no configuration, to be ordered by the receiver."""
+    """An entry from a learner, which cannot propose it itself. The receiver proposes it."""
 
     payload: bytes
 
 
 class Returned(_PeerMessage, frozen=True, tag=50):
-    """How the sender's domains come back from their disks while the cell restarts; from version 2 on."""
+    """How many of the sender's domains have booted from their disks in a cell restart; from version 2 on."""
 
     back: int
-    """How many are there."""
+    """Number of domains that are back."""
     lost: int
-    """How many do not come."""
+    """Number of domains that have failed to come back."""
 
 
 class ResultPart(_PeerMessage, frozen=True, tag=60):
@@ -141,11 +142,11 @@ class ResultPart(_PeerMessage, frozen=True, tag=60):
 
 
 class ResultReceived(_PeerMessage, frozen=True, tag=61):
-    """Answers a `ResultPart`."""
+    """Acknowledges a `ResultPart`."""
 
     transfer: int
     byte_count: int
-    """What the sender of this has; the whole size if it does not need the result."""
+    """Number of bytes received so far; the full size if the result is not needed."""
 
 
 class Overloaded(_PeerMessage, frozen=True, tag=70):
@@ -153,27 +154,27 @@ class Overloaded(_PeerMessage, frozen=True, tag=70):
 
 
 class Links(_PeerMessage, frozen=True, tag=71):
-    """Whom the sender hears; only for `health`.  A server sends it every second, and a witness answers with its own."""
+    """The members that the sender hears; used only for health. A server sends it every second; a witness replies."""
 
     incarnation: int
-    """With which the sender votes; 0: it is a server that does not serve."""
+    """The incarnation with which the sender votes; 0 for a server that is not serving."""
     heard: list[MemberId]
     is_booting: bool = False
-    """Whether the first domains of the sender still boot: in a new cell they have their roles before that."""
+    """Whether the sender's first domains are still booting. In a new cell they have roles before they are up."""
 
 
 LOG_REPORT_SINCE = 3
-"""The version of a link from which `LogReport` is sent on it."""
+"""The first link version on which `LogReport` is sent."""
 
 
 class LogReport(_PeerMessage, frozen=True, tag=75):
-    """What a server or a witness says of its agreement log; only for `progress_exchange`."""
+    """A server's or witness's report on its agreement log; used only by `server.ordering.progress_exchange`."""
 
     progress: Progress
     loss: str = ""
-    """Why the sender began without the log that it had; empty: it did not, or it is a server that serves again."""
+    """Why the sender started without its previous log; empty if it did not, or if it is a server that serves again."""
     has_former_log: bool = False
-    """Whether `--accept-loss` could take that log up again."""
+    """Whether `--accept-loss` could restore that log."""
     seen: Seen | None = None
     """What the sender remembers of the receiver's log."""
 

@@ -1,4 +1,4 @@
-"""TODO."""
+"""A client request as a listener submits it, its possible outcomes, and the interface that receives the reply."""
 
 import enum
 from typing import NamedTuple, Protocol
@@ -7,33 +7,33 @@ from replica_manager.protocol.identifiers import ClientId
 
 
 class Outcome(enum.IntEnum):
-    """What became of a request.
+    """The outcome of a request.
 
-    `UNKNOWN_CLIENT`, `UNAVAILABLE`, `SKIPPED`, `TOO_LARGE` and `MALFORMED` mean that this submission was surely not
-    executed; the same number may have been executed for an earlier submission of it, which sending it again will tell.
+    `UNKNOWN_CLIENT`, `UNAVAILABLE`, `SKIPPED`, `TOO_LARGE` and `MALFORMED` guarantee that this submission was not
+    executed. An earlier submission with the same request number may have been; sending it again will show that.
     """
 
     ANSWERED = 0
-    """`reply` is stable: enough domains agreed on it."""
+    """The request was executed and its reply is stable: enough domains agreed on it."""
     UNKNOWN_CLIENT = 1
     """The client id was never issued or was evicted."""
     SUPERSEDED = 2
     """A later number of this client is already recorded, or this number was used for another payload."""
     UNAVAILABLE = 3
-    """A queue is full or the cell does not answer; not executed, try again later."""
+    """A queue is full or the cell is not serving. The request was not executed; retry it later."""
     SKIPPED = 4
-    """An operator resolved the request by skipping it; it changed nothing."""
+    """The request was skipped, by an operator or automatically. It changed nothing."""
     TOO_LARGE = 5
     """The request exceeds the configured limit."""
     REPLY_LOST = 6
-    """A repetition of a request that was executed, but its reply is no longer kept."""
+    """The request was executed earlier, but its reply is no longer stored."""
     MALFORMED = 7
-    """The payload is no request of the protocol that the service speaks."""
+    """The payload is not a valid request in the service's protocol."""
     UNDECIDED = 8
-    """No server has told what became of the request: it was executed, or is executed yet, or never.
+    """The outcome is unknown: the request may have been executed, may still be executed, or may never be.
 
-    A client says this that has given up asking (`replica_manager.client`).  A server says it only under best-effort
-    determinism, to a repetition of a request whose outcome it no longer knows.
+    The client library (`replica_manager.client`) returns this when it stops retrying. A server returns it only under
+    best-effort determinism, for a repeated request whose outcome it no longer knows.
     """
     VOID = 9
     """The replicas disagreed on the request's update, or the cell restarted: it changed nothing."""
@@ -46,17 +46,17 @@ class Submission(NamedTuple):
 
     client: ClientId
     number: int
-    """Per client, ascending from 1."""
+    """The request number; each client counts up from 1."""
     payload: bytes
 
 
 class ReplySink(Protocol):
-    """What a listener's connection offers; called in the event loop, must not block or raise."""
+    """The connection that receives the results. Methods are called in the event loop and must not block or raise."""
 
     def client_opened(self, token: int, client: ClientId | None) -> None:
-        """`OpenClient` of `token` is ordered and the id is valid; None: unavailable."""
+        """Receive the client id that was requested with `token`; None if the cell could not issue one."""
         ...
 
     def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
-        """The request is decided; `reply` is empty unless `ANSWERED`."""
+        """Receive the outcome of a request. `reply` is empty unless the outcome is `ANSWERED`."""
         ...

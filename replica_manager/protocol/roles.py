@@ -1,4 +1,4 @@
-"""Roles of domains and the thresholds that follow from membership."""
+"""The roles of domains, and the stability threshold `T`."""
 
 import enum
 from typing import NamedTuple
@@ -7,34 +7,36 @@ from replica_manager.protocol.identifiers import DomainId, server_of
 
 
 class Role(enum.Enum):
-    """What a domain is for.  Source: design "Words"."""
+    """The role of a domain in the cell."""
 
     STARTING = "starting"
-    """Booted from a clean image; to be filled with agreed state."""
+    """Booted from a clean image, and waiting for an agreed snapshot or for its first role."""
     PASSIVE = "passive"
     ACTIVE = "active"
     RETIRED = "retired"
 
 
 class DomainRecord(NamedTuple):
-    """What the cell knows of a domain."""
+    """The cell state's record of one domain."""
 
     domain: DomainId
     role: Role
     is_counted: bool
-    """Whether its votes count: it is not convicted and its server has not left."""
+    """Whether its votes count: it is not proven faulty, and its server has not left."""
     reason: str
-    """Why it has its role, for the operator."""
+    """Why it has its role. The text is hashed into the cell state, and code matches the prefix `convicted`."""
     since: int = 0
-    """Position from which it has its role."""
+    """The log position at which it got its role."""
     suspicion: str = ""
-    """Why it is suspected; empty: it is not."""
+    """Why it is suspected; empty if it is not."""
     was_active: bool = False
-    """Whether it was ever active, or executed requests at a restart: its state is then not only what was voted on."""
+    """Whether it was ever active or replayed requests in a restart. Its state then does not stem only from
+    voted data.
+    """
     image: str = ""
-    """What it was booted from, as its server says; empty: not told, or a command without image."""
+    """The image that it booted, as reported by its server; empty if not reported, or if it runs without an image."""
     state_format: int = 0
-    """The newest format in which it gives and takes states, as it says; 0: not told."""
+    """The newest snapshot format that it claims to read and write; 0 if not reported."""
 
     @property
     def server(self) -> int:
@@ -43,17 +45,22 @@ class DomainRecord(NamedTuple):
 
     @property
     def is_clean_passive(self) -> bool:
-        """Whether it can be relied on to step in."""
+        """Whether it is passive and not suspected, so that the cell can rely on activating it."""
         return self.role is Role.PASSIVE and not self.suspicion
 
 
 def stability_threshold(f_prime: int, *, has_unfenced_departure: bool) -> int:
-    """Return `T`, the number of equal votes that make a sequence number stable.
+    """Return `T`, the number of equal votes that make a request stable.
 
-    While no server has left `f' = f`, so `f'+1 = f+1`.  A server that left without being fenced may in truth run
-    on behind a broken network, so one more vote is asked for: with `f'+1` one slow server and one bad domain would
-    be a wrong answer.
+    `f'` is `f` minus the servers that have left. Each crashed server has used up one of the `f` faults, so at most `f'`
+    of the remaining domains are faulty, and `f'+1` equal votes include a correct one.
 
-    Source: design "Words"; SPARE §4.4.4 (Deviates: there always `f'+1`).
+    A server that left without being fenced may only have been slow or cut off. It has then used up no fault, and `f'+1`
+    of the remaining domains may be faulty, so `T` is `f'+2`. This covers one such server. The `f'+1` live servers have
+    `2f'+2` domains, so with `f'` faults there are still `f'+2` correct ones to reach `T`.
+
+    See docs/protocol.md, S2: unfenced departures.
+    Source: SPARE §4.4.4.
+    Deviates: the thesis always uses `f'+1`, which one slow server and one faulty domain turn into a wrong reply.
     """
     return f_prime + (2 if has_unfenced_departure else 1)

@@ -1,68 +1,71 @@
-"""The version of everything that members say to each other, order and write down: one number.  Pure.
+"""The protocol version: one number that covers peer messages, agreed entries and stored state. Pure.
 
-In:     what a link's two ends can speak; what the agreed order says the cell speaks.
-Out:    the version of a link; whether this program can take part.
-Owns:   the list of versions.
-Never:  guesses what a newer version means.
-Source: `docs/decisions/0026-manager-upgrade.md`.
+In: the versions that the two ends of a link support; the cell's agreed version.
+Out: the version of a link; whether this release can take part.
+Owns: the list of versions.
+Never: guesses the meaning of a newer version.
 
 | version | since | what is new |
 | --- | --- | --- |
 | 1 | before 0.1.0 | everything |
-| 2 | 0.1.0 | `Hello` on links; the entry `VersionRaised`; the cell state and the log say their version |
-| 2 | 0.1.0 | the entry `SkipConsent`; domains that end together at one request are one fault; a skip leaves `T` |
-| 2 | 0.1.0 | after a restart no vote needs a server that may end; a halted roll-out waits for who joins |
+| 2 | 0.1.0 | `Hello` on links; the entry `VersionRaised`; the cell state and the log record their version |
+| 2 | 0.1.0 | the entry `SkipConsent`; simultaneous crashes at one request are one fault; a skip leaves `T` domains |
+| 2 | 0.1.0 | after a restart no vote depends on a server that may crash; a halted roll-out waits for joining servers |
 | 3 | unreleased | the entries with tags from 29 on, and the sections that they add to the cell state |
 
-What is not released yet may still change version 3; what is released never changes, and is recorded in
+Version 3 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
+
+See docs/decisions.md, 0026.
 """
 
 from typing import NamedTuple
 
 OLDEST_VERSION = 1
-"""The oldest that this program speaks, and reads."""
+"""The oldest version that this release can use and read."""
 NEWEST_VERSION = 3
-"""The newest that it knows."""
+"""The newest version that this release supports."""
 
 
 class VersionRange(NamedTuple):
-    """What one end of a link can speak, both ends included."""
+    """The versions that one end of a link supports; both bounds are inclusive."""
 
     oldest: int
     newest: int
 
     def common_with(self, other: "VersionRange") -> int | None:
-        """Return the version that both speak, the newest one; None: there is none."""
+        """Return the newest version that both ends support; None if there is none."""
         version = min(self.newest, other.newest)
         return version if version >= max(self.oldest, other.oldest) else None
 
     def __str__(self) -> str:
-        """For operators."""
+        """Format the range for an operator."""
         return f"version {self.newest}" if self.oldest == self.newest else f"versions {self.oldest} to {self.newest}"
 
 
 class ReleaseTooOld(Exception):
-    """Raised when the order, a peer's cell state or the own disk is of a version that this program does not know.
+    """Raised when the agreed log, a peer's cell state or the local disk has a version that this release cannot use.
 
-    The operator's mistake: an older program was started where a newer one has been.  Nothing is changed by it; the
-    process ends, which is a crash like any other.  The near case, a peer that is too old or too new, is `LinkRefused`
-    with the reason `version`.
+    An operator has started an older release where a newer one had run. Nothing is changed. The process exits, which the
+    cell treats like any other crash. A peer with an incompatible version causes `LinkRefused` with the reason `version`
+    instead.
     """
 
-    hint = "start the newer program again; there is no way back to an older one once the cell's version was raised"
+    hint = "start the newer release again; a downgrade is impossible once the cell's protocol version has been raised"
 
     def __init__(self, what: str, version: int, newest: int) -> None:
-        """`what` is of `version`; this program knows, or may use, `newest`."""
-        super().__init__(f"{what} is of version {version}, and this program goes up to version {newest}")
+        """`what` has protocol version `version`; this release supports, or is limited to, `newest`."""
+        super().__init__(
+            f"{what} has protocol version {version}, but this process supports only up to version {newest}"
+        )
         self.version = version
 
 
 def require_known(what: str, version: int, newest: int) -> None:
-    """Do nothing if this program may go on.
+    """Check that this release can use data of protocol version `version`.
 
     Raises:
-        ProgramTooOld: it may not.
+        ReleaseTooOld: `version` is above `newest`.
     """
     if version > newest:
         raise ReleaseTooOld(what, version, newest)

@@ -1,6 +1,6 @@
-"""The wall clock, as far as a server asks it: a border, so that a clock can be wrong on order.
+"""The wall clock behind an interface, so that fault injection can make it wrong.
 
-Order and time-outs never depend on it: they use the monotonic clock, which nobody sets.
+Ordering and timeouts never depend on it. Timeouts use the monotonic clock, which cannot be set.
 """
 
 import time
@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """What time it is."""
+    """A source of wall-clock time."""
 
     def wall_us(self) -> int:
         """Return microseconds since 1970-01-01 UTC; may jump in either direction."""
@@ -24,10 +24,10 @@ class SystemClock:
 
 
 class OffsetClock:
-    """Another clock, wrong by as much as it is told.  Implements `Clock`; only with `fault_injection`."""
+    """A `Clock` that adds `offset_us` to another clock. Used only with `fault_injection`."""
 
     def __init__(self, clock: Clock) -> None:
-        """Begin with the right time."""
+        """Start with no offset."""
         self._clock = clock
         self.offset_us = 0
 

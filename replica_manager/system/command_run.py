@@ -1,4 +1,4 @@
-"""Runs an operator's command beside the event loop: with a time limit, and without anything of it left behind."""
+"""Runs an operator's command without blocking the event loop, with a timeout, and kills what it leaves behind."""
 
 import asyncio
 import contextlib
@@ -10,21 +10,21 @@ from typing import BinaryIO
 from replica_manager.system.system_calls import memfd_create
 
 DYING_S = 10.0
-"""For what was killed to be gone; what has left the command's session keeps the pipe open longer."""
+"""How long to wait for killed processes to close the pipe. One that left the command's session may keep it open."""
 OUTPUT_BYTES_SHOWN = 300
-"""Of what a command wrote before it failed; the rest is dropped."""
+"""Only this many of the last output bytes of a failed command are reported."""
 
 
 async def run_command(words: Sequence[str], environment: Mapping[str, str], stdin: bytes, limit_s: float) -> str:
-    """Run a command to its end; return why it failed, or an empty text.
+    """Run a command; return why it failed, or an empty string if it succeeded.
 
-    A command that takes longer than `limit_s` is killed, with what it has started.
+    A command that takes longer than `limit_s` is killed together with its process group.
 
     Args:
-        words: program and arguments.
-        environment: added to that of this process.
-        stdin: what the command can read.
-        limit_s: time for all of it.
+        words: the program and its arguments.
+        environment: variables that are added to this process's environment.
+        stdin: the command's standard input.
+        limit_s: the timeout for the whole command.
     """
     try:
         with _file_of(stdin) as file:
@@ -39,29 +39,29 @@ async def run_command(words: Sequence[str], environment: Mapping[str, str], stdi
     except (OSError, ValueError) as error:
         return f"{words[0]} cannot be run: {error}"
     try:
-        said = await asyncio.wait_for(_finish(process), limit_s)
+        output = await asyncio.wait_for(_finish(process), limit_s)
     except TimeoutError:
-        return f"{words[0]} did not end within {limit_s:g} s and was killed"
+        return f"{words[0]} timed out after {limit_s:g} s and was killed"
     finally:
         if process.returncode is None or process.stdout is None or not process.stdout.at_eof():
             _kill_group(process.pid)
             await process.wait()
-            # Its children die when the system comes to it; until then the pipe is open, and this loop may end before.
+            # Killed children exit asynchronously. Wait until they close the pipe, or the event loop may end first.
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(_finish(process), DYING_S)
     code = process.returncode
-    assert code is not None, "it has ended"
+    assert code is not None, "the process has been waited for"
     if code == 0:
         return ""
-    how = f"by signal {-code}" if code < 0 else f"with exit code {code}"
-    return f"{words[0]} ended {how}" + (f": {said}" if said else "")
+    how = f"was killed by signal {-code}" if code < 0 else f"failed with exit code {code}"
+    return f"{words[0]} {how}" + (f": {output}" if output else "")
 
 
 def _file_of(content: bytes) -> BinaryIO:
-    """Return an open file in memory with this content.
+    """Return an open in-memory file with this content.
 
-    Not a pipe: a command need not read its input, and uvloop raises "unable to perform operation on
-    <WriteUnixTransport closed=True …>; the handler is closed" when the other end has gone.
+    A pipe would not do: a command need not read its input, and uvloop raises "unable to perform operation on
+    <WriteUnixTransport closed=True …>; the handler is closed" when the reader has exited.
     """
     file = os.fdopen(memfd_create("input"), "r+b")
     file.write(content)
@@ -70,16 +70,16 @@ def _file_of(content: bytes) -> BinaryIO:
 
 
 async def _finish(process: asyncio.subprocess.Process) -> str:
-    """Read to the end of the output, wait for the end; return the last of what was said."""
+    """Read all output and wait for the process to exit; return the end of the output."""
     assert process.stdout is not None
-    said = b""
+    output = b""
     while chunk := await process.stdout.read(4096):
-        said = (said + chunk)[-OUTPUT_BYTES_SHOWN:]
+        output = (output + chunk)[-OUTPUT_BYTES_SHOWN:]
     await process.wait()
-    return said.decode(errors="replace").strip()
+    return output.decode(errors="replace").strip()
 
 
 def _kill_group(leader: int) -> None:
-    """A command's children hold its pipe open, and may do later what it was killed for not having done in time."""
+    """Kill the process group. Children hold the pipe open, and could complete the command after its timeout."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(leader, signal.SIGKILL)

@@ -1,7 +1,7 @@
-"""Small files that are there, whole, after a power cut: marks, keys, and what a state directory says of itself.
+"""Writes small files so that they survive a power failure intact: markers, keys and state directory metadata.
 
-A name is durable when its directory is synced, a content when the file is; what is written without either may come back
-as an empty file.
+A file's name is durable once its directory is synced, and its content once the file is synced. Without both, the file
+may be missing or empty after a power failure.
 """
 
 import os
@@ -11,10 +11,10 @@ PRIVATE = 0o600
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names in a directory durable, and that others are gone.
+    """Make the creation, renaming and removal of files in a directory durable.
 
     Raises:
-        OSError: the disk does not take it.
+        OSError: the directory cannot be opened or synced.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -24,20 +24,20 @@ def sync_directory(directory: Path) -> None:
 
 
 def make_mark(path: Path) -> None:
-    """Make an empty file that is there for good; one that is there already stays as it is.
+    """Durably create an empty marker file. An existing file is left unchanged.
 
     Raises:
-        OSError: the disk does not take it.
+        OSError: the file cannot be created or synced.
     """
     os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE))
     sync_directory(path.parent)
 
 
 def remove_mark(path: Path) -> None:
-    """Remove an empty file for good; nothing happens if there is none.
+    """Durably remove a marker file, if it exists.
 
     Raises:
-        OSError: it cannot be removed.
+        OSError: the file cannot be removed.
     """
     if path.exists():
         path.unlink()
@@ -45,10 +45,10 @@ def remove_mark(path: Path) -> None:
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Give a file another content, or make it: with mode 0600, and the former or the new content whatever happens.
+    """Atomically and durably create or replace a file, with mode 0600.
 
     Raises:
-        OSError: the disk does not take it; the former content stays.
+        OSError: the file cannot be written, and keeps its previous content; or its directory cannot be synced.
     """
     unfinished = path.with_name(f".{path.name}.{os.getpid()}")
     try:

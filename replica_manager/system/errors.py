@@ -1,46 +1,46 @@
-"""Errors of the replica manager that an operator sees; the rooms have their own."""
+"""Errors that a server reports to its operator. Other packages define their own errors."""
 
 from collections.abc import Sequence
 from pathlib import Path
 
 
 class ManagerError(Exception):
-    """Root of these errors; the message is one sentence, `hint` says what to do."""
+    """Base class. The message is one sentence, and `hint` gives the next step."""
 
     hint = ""
 
 
 class CellHasServed(ManagerError):
-    """Raised when a member is started as a new one over a log that is not empty: the operator's mistake.
+    """Raised when an operator bootstraps a member whose log is not empty.
 
-    Nothing is changed.  A start without `--born` goes on with that log.
+    Nothing is changed. A start without `--bootstrap` continues with that log.
     """
 
     hint = (
-        "start it without --born; or discard the cell's state with 'spare cell up --fresh', on hosts as operations.md"
-        " says under 'To begin anew'"
+        "start it without --bootstrap; or discard the cell's state with 'spare cell up --fresh' (for a cell on "
+        "several hosts, see docs/operations.md)"
     )
 
     def __init__(self, state_dir: Path) -> None:
-        """`state_dir` holds the state."""
-        super().__init__(f"{state_dir} holds the state of a cell that has served")
+        """`state_dir` is the member's state directory."""
+        super().__init__(f"{state_dir} already contains the state of a cell")
 
 
 class ImportUnfinished(ManagerError):
-    """Raised when a cell is to be begun again after a first start that ended before its import: an operating error.
+    """Raised when a cell is bootstrapped again after a first start that ended before its state import was complete.
 
     Nothing is changed.
     """
 
-    hint = "if no server serves, discard what is there on every host, as operations.md says under 'To begin anew'"
+    hint = "if no server is serving, discard the cell's state on every host and bootstrap again; see docs/operations.md"
 
     def __init__(self, state_dir: Path) -> None:
-        """`state_dir` holds the state."""
-        super().__init__(f"{state_dir} holds the begin of a cell whose import was not finished")
+        """`state_dir` is the member's state directory."""
+        super().__init__(f"{state_dir} contains an incomplete state import")
 
 
 class CertificateUnusable(ManagerError):
-    """Raised when the files for HTTPS cannot be used: the operator's mistake.  Nothing is changed."""
+    """Raised when the configured certificate or key for HTTPS cannot be used. Nothing is changed."""
 
     hint = "HTTPS needs a certificate chain and its unencrypted key, both in PEM format"
 
@@ -51,57 +51,61 @@ class CertificateUnusable(ManagerError):
 
 
 class OtherSettings(ManagerError):
-    """Raised when a cell that has served is started with other values than it was begun with: the operator's mistake.
+    """Raised when an existing cell is started with settings that differ from those it was bootstrapped with.
 
-    Nothing is changed.  Its log and its domains are those of the former values.
-    """
-
-    hint = "put them back into the configuration; or discard the cell's state with 'spare cell up --fresh'"
-
-    def __init__(self, directory: Path, former: str) -> None:
-        """`former` names what the cell of the state in `directory` was begun with."""
-        super().__init__(f"{directory} holds the state of a cell with {former}")
-
-
-class LogsIncomplete(ManagerError):
-    """Raised at the restart of a whole cell whose logs may miss what clients were told: an operating error.
-
-    Nothing is changed.  A single server in this state comes back as a learner; if all are, nobody can teach them.
-    Source: design "Agreement stage", Identity (`S4`).
+    Nothing is changed. The log and the domains are valid only with the original settings.
     """
 
     hint = (
-        "'spare cell up --accept-loss' goes on with what is there, 'spare cell up --fresh' begins a new cell;"
-        ' what is written with durability = "sync" is never missed'
+        "restore the original settings in the configuration; or discard the cell's state with 'spare cell up --fresh'"
+    )
+
+    def __init__(self, directory: Path, former: str) -> None:
+        """`former` describes the original settings of the cell whose state is in `directory`."""
+        super().__init__(f"{directory} contains the state of a cell with {former}")
+
+
+class LogsIncomplete(ManagerError):
+    """Raised when a whole cell restarts from logs that may lack acknowledged requests.
+
+    Nothing is changed. A single server with such a log rejoins as a learner. If all servers have one, there is no
+    complete log to learn from.
+
+    See docs/protocol.md, S4: lost persistent state.
+    """
+
+    hint = (
+        "'spare cell up --accept-loss' continues with these logs, 'spare cell up --fresh' starts a new cell;"
+        ' durability = "sync" prevents this loss'
     )
 
     def __init__(self, servers: Sequence[int]) -> None:
-        """`servers` ended without syncing their logs."""
+        """`servers` stopped without syncing their logs."""
         names = ", ".join(f"server {server}" for server in servers)
         super().__init__(
-            f"the logs of {names} may miss the last requests that clients were told of: they were written without"
-            " syncs, and there was no clean stop"
+            f"the logs of {names} may lack the last acknowledged requests: they were written without syncing, and "
+            "the shutdown was not clean"
         )
 
 
 class CheckpointUnderWay(ManagerError):
-    """Raised when a checkpoint is asked for while domains give their state for another point, or gives way to a repair.
+    """Raised when a checkpoint is requested while another snapshot is in progress, or is preempted by a repair.
 
-    Our misuse, or bad luck: try later.
+    The caller can retry later.
     """
 
-    hint = "wait until it is complete, see 'spare events'"
+    hint = "retry when it is complete; see 'spare events'"
 
     def __init__(self, open_point: int) -> None:
-        """`open_point` is the position of the open one."""
-        super().__init__(f"a checkpoint or repair at {open_point} is under way")
+        """`open_point` is the position of the snapshot in progress."""
+        super().__init__(f"a checkpoint or repair at {open_point} is in progress")
 
 
 class CannotRecord(ManagerError):
-    """Raised at a start when the recording that `[service] record` asks for cannot be made: an operating error."""
+    """Raised at startup when the recording that `[service] record` configures cannot be created."""
 
-    hint = "see [service] record; leave it out to run without a recording"
+    hint = "check [service] record, or remove it to run without a recording"
 
     def __init__(self, path: Path, reason: str) -> None:
-        """`path` is the recording's file; `reason` the operating system's words."""
-        super().__init__(f"the recording {path} cannot be made: {reason}")
+        """`path` is the recording's file; `reason` is the operating system's error message."""
+        super().__init__(f"the recording {path} cannot be created: {reason}")

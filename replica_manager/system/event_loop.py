@@ -1,4 +1,4 @@
-"""The event loop of every process: uvloop where it is installed, asyncio's own elsewhere; nothing depends on which."""
+"""The event loop of every process: uvloop if it is installed, otherwise asyncio's. No code depends on which."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -8,7 +8,7 @@ ResultT = TypeVar("ResultT")
 
 
 def run(main: Coroutine[Any, Any, ResultT]) -> ResultT:
-    """Run `main` to its end in a new event loop."""
+    """Run `main` to completion in a new event loop."""
     try:
         import uvloop
     except ImportError:

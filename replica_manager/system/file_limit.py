@@ -1,20 +1,21 @@
-"""Room for client connections among this process's open files.
+"""Fits the number of client connections to this process's limit on open files.
 
-Every connection is an open file.  Without this, clients could use up all that the process may have, and the next to
-fail would be the hypervisor or the log.
+Every connection is an open file. Without a reserve, clients could use up all descriptors, and the hypervisor driver or
+the agreement log would fail next.
 """
 
 import resource
 
 FILES_RESERVED = 512 + 2 * 1024
-"""For everything but clients: log, keys, links to peers and domains, the ports of operators, what libraries open; and
-for connections that the event loop has accepted, up to a backlog on either listening socket, before it refuses them."""
+"""Descriptors reserved for the log, keys, links to peers and domains, operator ports and libraries; and for up to one
+backlog of connections on each listening socket, which the event loop accepts before it can refuse them.
+"""
 
 
 def admit_connections(connections_max: int) -> int:
-    """Raise the process's limit of open files as far as it may; return how many client connections that allows.
+    """Raise the limit on open files as far as needed and allowed; return how many client connections fit.
 
-    Source: getrlimit(2).  Login sessions and services begin with a soft limit of 1024 and a much higher hard one.
+    Source: getrlimit(2). Login sessions and services start with a soft limit of 1024 and a much higher hard limit.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = connections_max + FILES_RESERVED

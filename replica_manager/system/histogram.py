@@ -1,15 +1,15 @@
-"""A histogram of durations with doubling buckets, cheap enough for every sync."""
+"""A histogram of durations with doubling buckets, cheap enough to record every disk sync."""
 
 BUCKET_FIRST_MS = 0.0625
 BUCKET_COUNT = 18
 
 
 class DurationHistogram:
-    """Counts durations in buckets whose upper bounds double from 1/16 ms to about 8 s; the last one is open."""
+    """Counts durations in buckets whose upper bounds double from 1/16 ms to about 4 s; the last one is unbounded."""
 
     def __init__(self) -> None:
         self.counts = [0] * BUCKET_COUNT
-        """Observations per bucket; bucket `i` holds durations ≤ `bound_ms(i)` and above the bound before."""
+        """Observations per bucket. Bucket `i` counts durations above `bound_ms(i - 1)` and up to `bound_ms(i)`."""
         self.count = 0
         self.sum_ms = 0.0
 
@@ -20,7 +20,7 @@ class DurationHistogram:
 
     def observe(self, duration_ms: float) -> None:
         """Count one duration ≥ 0."""
-        # Bit length of the duration in units of the first bound is the bucket: no search, no float logarithm.
+        # The bucket is the bit length of the duration in units of the first bound; this avoids a search or logarithm.
         index = (int(duration_ms / BUCKET_FIRST_MS - 1e-9)).bit_length() if duration_ms > BUCKET_FIRST_MS else 0
         self.counts[min(index, BUCKET_COUNT - 1)] += 1
         self.count += 1

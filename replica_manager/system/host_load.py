@@ -1,6 +1,6 @@
-"""How much slower than usual programs run on this host, and timeouts that allow for it.
+"""Measures how overloaded this host is, and provides timeouts that stretch accordingly.
 
-Source: proc(5), `/proc/loadavg`: the average counts tasks that wait for a processor or a disk.
+Source: proc(5), `/proc/loadavg`: the average counts tasks that are running or waiting for a CPU or a disk.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ CHECK_S = 1.0
 
 
 def slowdown() -> float:
-    """Return the load average per processor: from 1, for a host that keeps up, to `SLOWDOWN_MAX`."""
+    """Return the load average per CPU, limited to the range from 1 (not overloaded) to `SLOWDOWN_MAX`."""
     try:
         load = os.getloadavg()[0]
     except OSError:
@@ -27,18 +27,18 @@ class LoadTimer:
     """A timeout that runs slower while the host is overloaded."""
 
     def __init__(self, limit_s: float, *, is_fixed: bool = False) -> None:
-        """Start now.  `is_fixed`: the user has asked for this limit, so neither load nor progress extends it."""
+        """Start the timer. Set `is_fixed` for a limit that the user chose: neither load nor progress extends it."""
         self._limit_s = limit_s
         self._is_fixed = is_fixed
         self._used_s, self._checked_s = 0.0, time.monotonic()
 
     def restart(self) -> None:
-        """Start again, because there was progress."""
+        """Restart the timer after progress, unless it is fixed."""
         if not self._is_fixed:
             self._used_s, self._checked_s = 0.0, time.monotonic()
 
     def left_s(self) -> float:
-        """Return the time that is left on a host that keeps up; 0: expired.  Call it at least every few seconds."""
+        """Return the remaining time at normal load; 0 if the timer has expired. Call it at least every few seconds."""
         now_s = time.monotonic()
         self._used_s += (now_s - self._checked_s) / (1.0 if self._is_fixed else slowdown())
         self._checked_s = now_s

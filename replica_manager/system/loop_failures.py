@@ -1,9 +1,9 @@
-"""What becomes of an exception that nobody caught: it ends the process, and is a named event.
+"""Makes an uncaught exception in the event loop terminate the process, and reports it as an event.
 
-An event loop writes such an exception to a log and goes on, with whatever state the failed callback left behind.
-A replica manager must not: the crash of a server is inside the fault model, a wrong vote is not.
+By default, an event loop logs such an exception and continues with whatever state the failed callback left behind. A
+replica manager must not do that: the fault model covers the crash of a server, but not a wrong vote.
 
-Source: design "Fault model and promises"; Python's `loop.set_exception_handler`.
+See docs/threat-model.md, and Python's `loop.set_exception_handler`.
 """
 
 import asyncio
@@ -14,19 +14,19 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 _OURS: Final = ("handle", "task", "future")
-"""Keys of a context in which our own code raised; a failed socket has `transport`, `protocol` or `socket` instead."""
+"""Context keys that show that our own code raised. A socket failure has `transport`, `protocol` or `socket`."""
 
 Report = Callable[[str, Mapping[str, Any]], None]
-"""Takes a named event with its data."""
+"""Receives the kind and the data of an event."""
 
 
 def end_on_failure(loop: asyncio.AbstractEventLoop, report: Report, fail: Callable[[str], None]) -> None:
-    """Have `loop` end the process when a callback or task of it raises.
+    """Install an exception handler that terminates the process when a callback or task of `loop` raises.
 
     Args:
-        loop: the loop of the process.
-        report: hears of `internal_error`, `connection_failed` and `loop_warning`.
-        fail: ends the process with a reason; called for `internal_error` alone, once.
+        loop: the event loop of the process.
+        report: receives the events `internal_error`, `connection_failed` and `loop_warning`.
+        fail: terminates the process with a reason; called at most once, and only for `internal_error`.
     """
     has_failed = False
 
@@ -41,27 +41,27 @@ def end_on_failure(loop: asyncio.AbstractEventLoop, report: Report, fail: Callab
         elif not has_failed:
             has_failed = True
             reason = f"{type(error).__name__}: {error}"
-            # In this order: no word about the failure may be what keeps the process from ending.
+            # Call `fail` first, so that an error while reporting cannot keep the process running.
             fail(f"internal error: {reason}")
             report("internal_error", {"reason": reason, "where": message})
-            with contextlib.suppress(OSError):  # the disk of the log may be full
+            with contextlib.suppress(OSError):  # the disk that holds the log may be full
                 traceback.print_exception(error, file=sys.stderr)
 
     loop.set_exception_handler(handle)
 
 
 def _is_of_one_socket(error: BaseException, context: Mapping[str, Any]) -> bool:
-    """Whether the operating system failed one connection: no state of ours is in doubt.
+    """Whether this is an operating system error on one connection, which leaves the process's state intact.
 
-    uvloop reports time-outs and resets this way, and both loops a want of file descriptors at `accept`.
+    uvloop reports timeouts and resets this way, and both event loops report a lack of descriptors in `accept` too.
     """
     return isinstance(error, OSError) and not any(key in context for key in _OURS)
 
 
 def raise_failure(task: asyncio.Future[Any]) -> None:
-    """Done callback for tasks that nobody awaits: hands their exception to the loop at once.
+    """Done callback for tasks that are never awaited: pass their exception to the event loop immediately.
 
-    Otherwise it is reported when the task is collected, that is never for one that is kept in a set.
+    Otherwise it is reported only when the task is garbage-collected, which never happens while a set holds the task.
     """
     if not task.cancelled() and (error := task.exception()) is not None:
         raise error

@@ -1,4 +1,4 @@
-"""Processes by identity: a process id alone may be another process tomorrow.
+"""Identifies and signals processes safely, although the kernel reuses process ids.
 
 Source: proc(5), `stat` field 22 and `sys/kernel/random/boot_id`; pidfd_open(2).
 """
@@ -18,27 +18,27 @@ POLL_S = 0.05
 
 
 class ProcessIdentity(msgspec.Struct, frozen=True):
-    """One process, for as long as the machine runs and after."""
+    """Identifies one process uniquely, even across reboots."""
 
     pid: int
     started_ticks: int
-    """Clock ticks between the start of the machine and that of the process."""
+    """Clock ticks from the boot of the machine to the start of the process."""
     boot_id: str
-    """Which start of the machine."""
+    """Identifies the boot of the machine."""
 
 
 def identify(pid: int) -> ProcessIdentity | None:
-    """Return the identity of the process that has `pid` now; `None` if none has, or it has ended already.
+    """Return the identity of the process that has `pid` now; None if there is none or it has exited.
 
-    It has ended with its last thread.  The first may be gone long before: what the others hold, the lock of a domain's
-    disk for example, is held on.
+    A process has exited only when its last thread has. The main thread may be a zombie long before that, while other
+    threads still hold resources such as the lock on a domain's disk.
     """
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    # The name, in parentheses, may hold blanks and parentheses; the state follows it, 17 fields on the number of
-    # threads, 19 fields on the start.  Source: proc(5).
+    # The command name, in parentheses, may contain spaces and parentheses. The state follows it; the thread count is 17
+    # fields later, and the start time 19. Source: proc(5).
     fields = stat.rpartition(b")")[2].split()
     if fields[0] in (b"Z", b"X") and int(fields[17]) <= 1:
         return None
@@ -46,23 +46,23 @@ def identify(pid: int) -> ProcessIdentity | None:
 
 
 def boot_id() -> str:
-    """Return the id of this start of the machine."""
+    """Return the id of the current boot of the machine."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
 def is_alive(identity: ProcessIdentity) -> bool:
-    """Say whether exactly this process still runs; an ended one that nobody has reaped does not."""
+    """Return whether exactly this process is still running. A zombie is not."""
     return identify(identity.pid) == identity
 
 
 def send(identity: ProcessIdentity, number: signal.Signals) -> bool:
-    """Send a signal to exactly this process; tell whether it was there to take it."""
+    """Send a signal to exactly this process; return whether it was still running."""
     try:
         descriptor = pidfd_open(identity.pid)
     except ProcessLookupError:
         return False
     try:
-        # The descriptor pins the process: if it is the right one now, the signal reaches no other.
+        # The descriptor pins the process: if the identity matches now, the signal cannot reach another process.
         if not is_alive(identity):
             return False
         pidfd_send_signal(descriptor, number)
@@ -74,12 +74,12 @@ def send(identity: ProcessIdentity, number: signal.Signals) -> bool:
 
 
 def end_all(identities: Iterable[ProcessIdentity], patience_s: float, on_kill: Callable[[int], None]) -> None:
-    """Ask processes to end, and kill those that have not after `patience_s`; return when none is left.
+    """Send SIGTERM to processes, then SIGKILL to those that remain; wait up to 60 s more for them to exit.
 
     Args:
-        identities: whom.
-        patience_s: time between asking and killing; 0 kills at once.
-        on_kill: told the process id of each that had to be killed after it was asked.
+        identities: the processes.
+        patience_s: the grace period between SIGTERM and SIGKILL; 0 sends only SIGKILL.
+        on_kill: called with the id of each process that is killed after its grace period.
     """
     asked = [identity for identity in identities if is_alive(identity)]
     if patience_s > 0:
@@ -91,12 +91,12 @@ def end_all(identities: Iterable[ProcessIdentity], patience_s: float, on_kill: C
         if patience_s > 0:
             on_kill(identity.pid)
         send(identity, signal.SIGKILL)
-        # A stopped process takes SIGKILL too; nothing else is needed.
+        # SIGKILL also terminates a stopped process, so no SIGCONT is needed.
     wait_until_ended(remaining, patience_s=60.0)
 
 
 def wait_until_ended(identities: Iterable[ProcessIdentity], patience_s: float) -> None:
-    """Wait until all of `identities` have ended, at most `patience_s`."""
+    """Wait until all these processes have exited, but at most `patience_s`."""
     deadline_s = time.monotonic() + patience_s
     waiting = list(identities)
     while waiting and time.monotonic() < deadline_s:
@@ -108,7 +108,7 @@ def wait_until_ended(identities: Iterable[ProcessIdentity], patience_s: float) -
 
 
 def reap(pid: int) -> int | None:
-    """Collect the exit status of `pid` if it is an ended child of ours: minus the signal, or the exit code."""
+    """Reap `pid` if it is an exited child; return its exit code, or the negated signal number. Otherwise None."""
     with suppress(ChildProcessError):
         ended, status = os.waitpid(pid, os.WNOHANG)
         if ended:
@@ -117,7 +117,7 @@ def reap(pid: int) -> int | None:
 
 
 def variable_of(pid: int, name: str) -> str | None:
-    """Return an environment variable with which process `pid` was started; `None` if it has none or is gone."""
+    """Return an environment variable with which process `pid` was started; None if it is unset or unreadable."""
     prefix = f"{name}=".encode()
     try:
         environment = Path(f"/proc/{pid}/environ").read_bytes()
@@ -127,13 +127,13 @@ def variable_of(pid: int, name: str) -> str | None:
 
 
 def find_processes(is_wanted: Callable[[Path], bool]) -> Iterator[ProcessIdentity]:
-    """Yield the processes whose directory in /proc satisfies `is_wanted`, never this one."""
+    """Yield the processes, other than this one, whose directory in /proc satisfies `is_wanted`."""
     for directory in Path("/proc").iterdir():
         if not directory.name.isdigit() or int(directory.name) == os.getpid():
             continue
         try:
             wanted = is_wanted(directory)
         except OSError:
-            continue  # it ended meanwhile, or is not ours to look at
+            continue  # the process has exited, or belongs to another user
         if wanted and (identity := identify(int(directory.name))) is not None:
             yield identity

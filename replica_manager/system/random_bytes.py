@@ -1,6 +1,6 @@
-"""The operating system's random bytes, drawn in blocks.
+"""Random bytes from the operating system, read in blocks.
 
-Every request needs 16.  A system call for each also gives the interpreter away, to the thread that writes the log.
+Every request needs 16 bytes. A system call for each would also release the GIL to the thread that writes the log.
 """
 
 import os
@@ -9,15 +9,15 @@ BLOCK_BYTES = 4096
 
 
 class RandomBytes:
-    """Hands every byte out once; belongs to one thread of one process."""
+    """Returns each random byte only once. Not safe to share between threads or across a fork."""
 
     def __init__(self) -> None:
-        """Draw nothing yet."""
+        """The first block is read on first use."""
         self._block = b""
         self._used = 0
 
     def take(self, count: int) -> bytes:
-        """Return `count` bytes."""
+        """Return `count` random bytes."""
         if self._used + count > len(self._block):
             self._block, self._used = os.urandom(max(count, BLOCK_BYTES)), 0
         self._used += count

@@ -25,7 +25,7 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def pidfd_open(pid: int) -> int:
-    """Return a descriptor of process `pid`; it is closed on exec.
+    """Return a pidfd for process `pid`; it is closed on exec.
 
     Raises:
         ProcessLookupError: there is no such process.
@@ -34,16 +34,16 @@ def pidfd_open(pid: int) -> int:
 
 
 def pidfd_send_signal(descriptor: int, number: signal.Signals) -> None:
-    """Send a signal to the process of a descriptor.
+    """Send a signal to the process that a pidfd refers to.
 
     Raises:
-        ProcessLookupError: it has ended.
+        ProcessLookupError: the process has exited.
     """
     _system_call(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
 
 
 def memfd_create(name: str) -> int:
-    """Return the descriptor of a new file in memory; it is closed on exec."""
+    """Return the descriptor of a new in-memory file; it is closed on exec."""
     return _checked(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
 
 
@@ -63,7 +63,7 @@ def spawn_in_session(command: Sequence[str], environment: Mapping[str, str], fil
         if shutil.which(command[0]) is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), command[0]) from None
     pid = spawn("setsid", ["setsid", "--", *command], environment)
-    # Until then the child is in our process group, and what the caller does to its group would miss it.
+    # Until the child has called setsid it is in our process group, and a signal to its own group would miss it.
     while os.getsid(pid) != pid and os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
         time.sleep(0.001)
     return pid

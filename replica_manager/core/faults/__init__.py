@@ -1,9 +1,10 @@
-"""When equal votes do not come: notice it, find more voters, name who is at fault, return to normal.
+"""Fault handling: detects missing or differing votes, activates passive replicas, and returns roles to normal.
 
-In:     what voting finds, rounds and role changes of the cell state, the time.
-Out:    entries (`Stalled`, `Offer`, `Convicted`, `Suspected`, `Promote`, `Demote`), votes and notices sent again;
-        servers that are to leave because too much is kept for them.
-Owns:   stall clocks, the decision to stall, offers, the plan of roles; whom this server fences, and when.
-Never:  changes a role itself: only an ordered entry does; destroys a domain on suspicion alone.
-Source: SPARE §4.4; design "Fault handling".
+In: findings of the voter; rounds and role changes from the cell state; the host's load; the time.
+Out: entries (`Stalled`, `Offer`, `Convicted`, `Suspected`, `Promote`, `Demote`, `SkipConsent`, `AutoResolve`); resent
+     votes and stable notices; local domains that must be stopped.
+Owns: the stall timeout, offers, the role planner, timeouts of local domains, and quarantined (held) requests.
+Never: changes a role itself (only an agreed entry does), or destroys a domain that is merely suspected.
+
+Source: SPARE §4.4.
 """

@@ -1,9 +1,10 @@
-"""Decides about held requests without an operator.  Pure.
+"""Skips or retries quarantined (held) requests without an operator. Pure.
 
-A held request is skipped if no client can have been answered; every server confirms that with its consent.  Otherwise
-it is tried again with backoff, which loses nothing: the domains that it ends can be booted again.
+A held request is skipped if no client can have seen its effect; every live server confirms this with its consent.
+Otherwise it is retried with backoff. A retry loses no state, because the domains that it crashes can be booted again
+from their disks.
 
-Source: `docs/decisions/0030-keeping-state.md`.
+See docs/decisions.md, 0030.
 """
 
 from itertools import islice
@@ -18,35 +19,35 @@ from replica_manager.core.faults.resolution import Resolving, held_data
 from replica_manager.core.output import CoreOutput, NamedEvent
 
 TURN_MS = 500
-"""Each live server waits so much longer than the one before it, so that usually only the first one orders."""
+"""Each live server waits this much longer than the previous one, so that usually only the first one proposes."""
 SKIP_ATTEMPTS = 2
-"""A refusal may have a passing cause, such as a server that joins."""
+"""Skips that are proposed before a retry. A refusal may have a temporary cause, such as a joining server."""
 RETRY_MS_MIN, RETRY_MS_MAX = 1_000, 60_000
 BATCH_MAX = 256
-"""Requests decided at once; a domain is never handed more."""
+"""Maximum number of requests that are resolved together. A domain never has more requests outstanding."""
 
 
 class AutoResolving:
-    """One server's decisions."""
+    """One server's automatic decisions about held requests."""
 
     def __init__(
         self, server: int, cell: CellState, requests: RequestLog, buffer: UpdateBuffer, resolving: Resolving
     ) -> None:
-        """Nothing is held."""
+        """Start with no held request."""
         self._server = server
         self._cell = cell
         self._requests = requests
         self._buffer = buffer
         self._resolving = resolving
         self._sequence = 0
-        """The held request that the counts are about."""
+        """The held request to which the attempt counters refer."""
         self._skip_count = self._retry_count = 0
         self._since_ms: int | None = None
         self._tokens: dict[int, int] = {}
-        """Number → token of the newest skip that this server has ordered for it."""
+        """Sequence number → token of the latest skip that this server has proposed for it."""
 
     def on_timer(self, now_ms: int, failed_restarts: int, output: CoreOutput) -> None:
-        """A tick of a server that serves; `failed_restarts` in a row have not helped."""
+        """Propose a skip or retry when it is due. `failed_restarts` counts consecutive restarts that did not help."""
         cell = self._cell
         record = self._held() if is_reviving(cell) and not cell.mode.is_best_effort else None
         if record is None or record.is_frozen or len(copies(cell)) < cell.threshold or cell.revival.wanted_at:
@@ -70,12 +71,12 @@ class AutoResolving:
         turn_ms = TURN_MS * sum(server < self._server for server in self._cell.live_servers)
         if is_skip:
             return turn_ms + self._skip_count * RETRY_MS_MIN
-        # A retry that ends the last domains restarts this process, so the cell counts those attempts.
+        # A retry that crashes the last domains restarts this process, so the cell state counts those attempts.
         attempts = self._retry_count + failed_restarts
         return turn_ms + min(RETRY_MS_MAX, RETRY_MS_MIN << min(attempts, 16))
 
     def _order(self, first: RequestRecord, action: str, output: CoreOutput) -> None:
-        """Decide alike about all that may be the cause, the last one first: until then no domain meets any of them."""
+        """Resolve all requests that may be the cause, last one first, so that none executes until all are resolved."""
         through = held_data(self._requests, first.sequence)["through"]
         records = islice(self._requests.records(first.sequence), BATCH_MAX)
         numbers = [one.sequence for one in records if one.sequence <= through and one.stable_digest is None]
@@ -88,6 +89,6 @@ class AutoResolving:
             self._skip_count, self._retry_count = 0, self._retry_count + 1
 
     def on_resolved(self, effect: RequestResolved, output: CoreOutput) -> None:
-        """The cell has decided; the server that ordered a skip raises the alarm."""
+        """Raise the alarm for a completed skip, if this server proposed it."""
         if effect.action == "skip" and not effect.objection and self._tokens.get(effect.sequence) == effect.token:
             output.events.append(NamedEvent("request_skipped", {"sequence": effect.sequence}))

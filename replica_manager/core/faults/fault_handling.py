@@ -1,6 +1,10 @@
-"""Stalls, rounds, offers, convictions and suspicions of one server.
+"""One server's response to votes that are wrong, late or too few.
 
-Source: SPARE §4.4.2, §4.4.3; design "Noticing", "Stalled verification", "More rounds, and more than f faults".
+A domain is proven faulty only by a contradiction (`on_contradiction`). A late domain is merely suspected. If the lowest
+open request cannot reach `T` equal votes, the server proposes `Stalled`, which opens a round. In a round, servers
+resend their votes and offer their passive replicas; an accepted `Offer` makes the replica active.
+
+Source: SPARE §4.4.2, §4.4.3.
 """
 
 from collections import Counter
@@ -26,28 +30,29 @@ from replica_manager.protocol.peer_messages import StableNotice, Votes
 from replica_manager.protocol.roles import Role
 
 ALERT_SHARE = 0.5
-"""Share of the stall limit after which sleepers are woken ahead: resuming them runs in parallel with ordering."""
+"""Fraction of the stall timeout after which passive replicas are resumed, so that this overlaps with ordering."""
 
 
 @dataclass(frozen=True, slots=True)
 class FaultSettings:
-    """Times of fault handling."""
+    """Timeouts and delays of fault handling."""
 
     stall_start_ms: int
     stall_max_ms: int
     offer_delay_ms: int = 3
-    """A server whose active domain has contributed lets others offer first."""
+    """A server whose active domain has voted waits this long, so that other servers offer first."""
     activation_ms: int = 2_000
-    """Nobody is late for so long after a domain was activated: it has to wake, and to catch up, before it can vote.
-    An emulated machine takes a second for that; without this it would be suspected, replaced, and the next one too."""
+    """Grace period after an activation, in which no vote is late. The domain must resume and catch up, which takes an
+    emulated VM about a second. Without it, each activated domain would be suspected and replaced in turn.
+    """
     plan_delay_ms: int = 500
-    """Roles must have been quiet for so long before the planner acts."""
+    """The planner acts only after roles have been unchanged for this long."""
     extra_active: int = 0
-    """Active domains wanted beyond `T`, for services whose replicas are slow at times."""
+    """Number of active domains wanted beyond `T`, for services whose replicas are sometimes slow."""
 
 
 class FaultHandling:
-    """What one server does when votes do not end."""
+    """Detects stalled votes, offers passive replicas, and runs the role planner."""
 
     def __init__(
         self,
@@ -60,7 +65,7 @@ class FaultHandling:
         voter: Voter,
         rest: StateRest,
     ) -> None:
-        """Watch these; nothing is wrong yet."""
+        """Start with no stall and no offer."""
         self._server = server
         self._settings = settings
         self._cell = cell
@@ -71,10 +76,10 @@ class FaultHandling:
         self._rest = rest
         self.clock = StallClock(settings.stall_start_ms, settings.stall_max_ms)
         self.overload = Overload(server, cell)
-        self._deserted = 0
-        """The number that is held because nobody is left to live through it."""
+        self._quarantined = 0
+        """The request that this server has quarantined because no further domain can be risked on it; 0: none."""
         self._looked_ms = 0
-        self._patient_until_ms = 0
+        self._grace_until_ms = 0
         self._stalls: dict[int, _Stall] = {}
         self._convicting: set[DomainId] = set()
         self._offer_due_ms: dict[DomainId, int] = {}
@@ -83,10 +88,14 @@ class FaultHandling:
         self._roles_seen = (0, 0)
         self._planned_at = -1
 
-    # -- what voting finds -------------------------------------------------------------------------------------
+    # -- findings of the voter ---------------------------------------------------------------------------------
 
     def on_contradiction(self, finding: Contradiction, output: CoreOutput) -> None:
-        """A vote differs from the stable one, or a domain voted twice: that is proof."""
+        """Propose `Convicted` for a domain that contradicted the stable digest or its own earlier vote.
+
+        Both prove a fault. A correct domain also cast the stable digest, correct domains agree, and each votes once. No
+        signature is needed, because only trusted replica managers forward votes.
+        """
         if finding.domain in self._convicting or not self._cell.is_counted(finding.domain):
             return
         self._convicting.add(finding.domain)
@@ -95,7 +104,7 @@ class FaultHandling:
         output.proposals.append(encode_entry(entry))
 
     def lowest_open(self) -> RequestRecord | None:
-        """Return the lowest number that is not stable here."""
+        """Return the lowest request that is not stable on this server."""
         for record in self._requests.records(self._buffer.prefix + 1):
             if record.stable_digest is None:
                 return record
@@ -104,9 +113,9 @@ class FaultHandling:
     # -- stalls ------------------------------------------------------------------------------------------------
 
     def look(self, now_ms: int, output: CoreOutput) -> None:
-        """Look at the lowest open number; after every input that may have changed it, and on every tick.
+        """Check the lowest open request for a stall. Call it on every tick and after every input that may affect it.
 
-        Where nobody votes nobody is waited for: a domain that is too slow is found by its own server (`watch`).
+        In a mode without voting nothing stalls; a slow domain is detected by its own server (`watch`).
         """
         if not self._cell.mode.is_voting:
             return
@@ -117,23 +126,23 @@ class FaultHandling:
             self._set_alert(self._lacks_voters(), output)
             return
         if record.stalled_ms == 0:
-            record.stalled_ms = now_ms  # it was read from the log before the first tick
+            record.stalled_ms = now_ms  # the request was read from the log before the first tick
         self.clock.watch(record.sequence, now_ms, has_vote=bool(record.votes))
         outcome = self._voter.outcome_of(record)
         if isinstance(outcome, Stable) and self._cell.mode.is_best_effort:
-            self.clock.restart(now_ms)  # it waits for the order or for its value, not for a domain
+            self.clock.restart(now_ms)  # the request waits for its entry or its value, not for a domain
             self._set_alert(self._lacks_voters(), output)
             return
         is_deadly = self._is_deadly(record, now_ms, output)
         if isinstance(outcome, Exceeded) or record.is_held or record.is_frozen or is_deadly:
-            # More than f' faults, perhaps: activating more domains can only lose their state.
+            # There may be more than f' faults. Activating more domains would only risk their state too.
             self._set_alert(False, output)
             return
         if self._rest.is_blocking and self._rest.is_resting(record.sequence, self._awaited(record), now_ms):
             self.clock.restart(now_ms)
         result_bytes = max((len(reply) + len(update) for reply, update in record.values.values()), default=0)
         share = self.clock.share(now_ms, record.payload_bytes + result_bytes)
-        is_late = share >= 1 and now_ms >= self._patient_until_ms
+        is_late = share >= 1 and now_ms >= self._grace_until_ms
         has_diverged = isinstance(outcome, Diverged)
         self._set_alert(has_diverged or share >= ALERT_SHARE or self._lacks_voters(), output)
         if has_diverged or is_late:
@@ -141,17 +150,17 @@ class FaultHandling:
             self._maybe_stall(record, now_ms, is_late, has_diverged, output)
 
     def _is_deadly(self, record: RequestRecord, now_ms: int, output: CoreOutput) -> bool:
-        """Whether a domain died of a number, as it seems, and nobody has lived through it yet.
+        """Whether the request seems to have crashed a domain, and no domain has voted on it yet.
 
-        Once nobody is left who was active before, nobody ever will: those who came later wait for a survivor.  It is
-        held then, also if each of the dead had come to another number when their answers were lost.  But if they
-        were on no more servers than the cell could bear to lose, whatever ended these may have been one of its faults:
-        a single domain elsewhere is fed the number, and the others wait for its vote.  It may be faulty too: if it says
-        nothing, the next one is fed the number, as long as one more would remain if all these ended of it.
+        Newly activated domains wait for a vote from a domain that was active before the crash. If none of those is
+        left, the request is quarantined, even if the crashes were attributed to different requests because replies were
+        lost. The exception is crashes on at most `f'` servers, which ordinary faults can explain. One domain on another
+        server (a scout) then executes the request, and the others wait for its vote. The scout may be faulty too. If it
+        stays silent another is added, as long as at most `f'+1` servers would have lost a domain.
         """
         if record.votes:
-            if self._deserted == record.sequence:  # a vote was on its way
-                self._deserted, record.is_held = 0, False
+            if self._quarantined == record.sequence:  # a vote was still in flight
+                self._quarantined, record.is_held = 0, False
                 output.events.append(NamedEvent("request_released", {"sequence": record.sequence}))
             return False
         if not record.deadly_at:
@@ -159,35 +168,35 @@ class FaultHandling:
         active = self._cell.domains_in(Role.ACTIVE)
         if record.is_held or any(one.since < record.deadly_at for one in active):
             return True
-        # One of each server, for the bound counts servers, and a hypervisor that ends may take both its domains along.
+        # One per server: the bound counts servers here, since a hypervisor crash may stop both domains of a server.
         able = list({one.server: one.domain for one in active if one.server not in record.dead_on}.values())
         allowed = record.crashes_tolerated + 1 - len(record.dead_on)
         if allowed > 0 and (able or not active):
             if record.scouted_ms is None and able:
                 record.scouted_ms = now_ms
             waited_ms = 0 if record.scouted_ms is None else now_ms - record.scouted_ms
-            patience_ms = self._settings.activation_ms + self.clock.limit_ms
-            record.scouts = frozenset(able[: min(allowed, 1 + waited_ms // patience_ms)])
+            wait_ms = self._settings.activation_ms + self.clock.limit_ms
+            record.scouts = frozenset(able[: min(allowed, 1 + waited_ms // wait_ms)])
         else:
-            self._deserted, record.is_held = record.sequence, True
+            self._quarantined, record.is_held = record.sequence, True
             output.events.append(NamedEvent("request_held", held_data(self._requests, record.sequence)))
         return True
 
     def _awaited(self, record: RequestRecord) -> list[DomainId]:
-        """Return whose votes on a number are still to come; of who is suspected nothing is expected."""
+        """Return the active domains whose vote on a request is outstanding, except suspected ones."""
         active = self._cell.domains_in(Role.ACTIVE)
         return [one.domain for one in active if one.domain not in record.votes and not one.suspicion]
 
     def on_activated(self, now_ms: int) -> None:
-        """A domain is active from now on; it cannot vote at once."""
-        self._patient_until_ms = now_ms + self._settings.activation_ms
+        """Start the grace period for a newly activated domain, which cannot vote immediately."""
+        self._grace_until_ms = now_ms + self._settings.activation_ms
         self.clock.forgive()
 
     def _lacks_voters(self) -> bool:
-        """Whether too few domains are active.
+        """Whether fewer than `T` domains are active according to the agreed log.
 
-        Asked of the order alone: a sleeper that is woken as soon as a local domain has died would be activated by a
-        request that kills, before the ends that reveal it are ordered.
+        Local knowledge of a crash is ignored on purpose. A passive replica that was resumed at once could execute the
+        request that caused the crash, before the entries that identify this request are delivered.
         """
         return len(self._cell.domains_in(Role.ACTIVE)) < self._cell.threshold
 
@@ -208,7 +217,7 @@ class FaultHandling:
     ) -> None:
         stall = self._stalls.get(record.sequence)
         if stall is None:
-            self._stalls = {record.sequence: _Stall()}  # one `Stalled` stands for all higher numbers too
+            self._stalls = {record.sequence: _Stall()}  # one `Stalled` also covers all later requests
             stall = self._stalls[record.sequence]
         current = self._cell.round
         is_answered = current is not None and current.is_complete and current.opened_at >= stall.round_from
@@ -220,12 +229,14 @@ class FaultHandling:
         self._order_stalled(record, is_late, output)
 
     def _order_stalled(self, record: RequestRecord, is_late: bool, output: CoreOutput) -> None:
-        """Ask for as many domains as are needed: if votes only diverge, those that are still to come may agree."""
+        """Propose `Stalled` with the number of domains needed. Outstanding votes may still match, unless they
+        are late.
+        """
         votes = self._voter.counted_votes(record)
         matching = max(Counter(votes.values()).values(), default=0)
         silent = sum(1 for active in self._cell.domains_in(Role.ACTIVE) if active.domain not in votes)
         count = max(1, self._cell.threshold - matching - (0 if is_late else silent))
-        # A correct domain is late if a client makes it rewind, or its host is overloaded.  Its own server judges it.
+        # A correct domain is late if a client makes it rewind or its host is overloaded. Only its server judges that.
         is_excused = self._cell.mode.is_best_effort or self.overload.excuses(self._awaited(record), self._voter.now_ms)
         suspects = is_late and not is_excused
         stalled = Stalled(record.sequence, self._cell.sequence, sorted(votes), count, suspects)
@@ -239,15 +250,15 @@ class FaultHandling:
     # -- rounds ------------------------------------------------------------------------------------------------
 
     def on_round_opened(self, effect: RoundOpened, now_ms: int, output: CoreOutput) -> None:
-        """Help to end the stall: votes again, what is stable here, or a domain."""
+        """Help to end the stall: resend votes and the stable digest, and offer passive replicas."""
         for stall in self._stalls.values():
-            # Whoever ordered it: this round has its time.
+            # Give this round a full timeout, whichever server proposed it.
             stall.due_ms = max(stall.due_ms, now_ms + self.clock.limit_ms)
         record = self._requests.get(effect.sequence) if effect.sequence else self.lowest_open()
         if record is not None and record.stable_digest is None:
             self._note_stall(record, now_ms, False, output)
         if self._lacks_voters() and not (record is not None and record.is_held):
-            self._set_alert(True, output)  # waking them runs in parallel with ordering their offers
+            self._set_alert(True, output)  # resume the passive replicas while their offers are being ordered
         self._send_again(effect, output)
         own_active = [feed.domain for feed in self._feeds.values() if feed.role is Role.ACTIVE]
         has_contributed = any(domain in effect.contributed for domain in own_active)
@@ -255,7 +266,7 @@ class FaultHandling:
         delay_ms = self._settings.offer_delay_ms if may_wait else 0
         self._offer_due_ms = dict.fromkeys(self._feeds, now_ms + delay_ms)
         if self._ahead[0] == effect.round_number:
-            # Only if the one that was ordered ahead is lost, and before the next round may be due.
+            # Repeat an early offer only in case it was lost, but before the next round may be due.
             self._offer_due_ms |= dict.fromkeys(self._ahead[1], now_ms + self.clock.limit_ms // 2)
         self.offer(now_ms, output)
 
@@ -263,7 +274,7 @@ class FaultHandling:
         record = self._requests.get(effect.sequence)
         if record is None:
             return
-        # A skip is no result: who has not delivered it yet would answer its client with it.
+        # Never announce a skip as stable: a peer that has not delivered it would send it to a client as a reply.
         if record.stable_digest is not None and not record.is_skipped:
             output.broadcasts.append(StableNotice([record.sequence], record.stable_digest))
         for domain in self._feeds:
@@ -276,24 +287,24 @@ class FaultHandling:
         if current is None or current.is_complete:
             return False
         if len(self._cell.domains_in(Role.ACTIVE)) < self._cell.threshold:
-            return True  # also in a round for a number that is stable by now: no other one is opened while it is open
+            return True  # even if the round's request is stable by now: no other round opens while this one is open
         if current.sequence == 0:
             return False
         record = self._requests.get(current.sequence)
         return record is not None and record.stable_digest is None and not record.is_held
 
     def _offer_ahead(self, output: CoreOutput) -> None:
-        """Offer this server's clean sleepers in the round that was just asked for, before it is opened.
+        """Offer the clean local passive replicas for the round that was just proposed, before it opens.
 
-        Both entries are ordered in one go, which saves the time that ordering takes, once.  Only if all have voted, so
-        that nobody is to be let offer first.  If another entry opens the round of this number, the offer holds for that
-        one; if none does or the offer is ordered first, it is void, and made again when the round is there.  Not done
-        for a domain that died: the request may kill others too, and sleepers must not meet it in haste.
+        Both entries are then ordered together, which saves one round of agreement. This is done only if all active
+        domains have voted, so that no other server should offer first. If another entry opens a round with this number,
+        the offer applies to it. If none does, or the offer is delivered first, it is ignored and repeated once the
+        round is open. It is not done after a crash, because the request may crash the passive replicas too.
         """
         number = self._cell.rounds.opened_count + 1
         if self._ahead[0] == number:
             return
-        clean = [domain for domain in self._able_sleepers() if not self._cell.domains[domain].suspicion]
+        clean = [domain for domain in self._available_passives() if not self._cell.domains[domain].suspicion]
         self._ahead = (number, set(clean))
         for domain in clean:
             self._order_offer(domain, number, output)
@@ -302,7 +313,7 @@ class FaultHandling:
         output.proposals.append(encode_entry(Offer(domain, round_number, self._cell.sequence)))
         output.events.append(NamedEvent("offer_ordered", {"domain": domain, "round": round_number}))
 
-    def _able_sleepers(self) -> list[DomainId]:
+    def _available_passives(self) -> list[DomainId]:
         return [
             feed.domain
             for feed in self._feeds.values()
@@ -313,7 +324,7 @@ class FaultHandling:
         ]
 
     def offer(self, now_ms: int, output: CoreOutput) -> None:
-        """Offer this server's sleepers in the current round, each once, when it is their time."""
+        """Offer each local passive replica once in the current round, when its delay has passed."""
         current = self._cell.round
         if current is None or not self._wants_offers():
             return
@@ -327,18 +338,18 @@ class FaultHandling:
     def _offers_due(self, now_ms: int) -> list[tuple[DomainId, int]]:
         due = []
         has_clean = any(record.is_clean_passive for record in self._cell.domains_in(Role.PASSIVE))
-        for domain in self._able_sleepers():
+        for domain in self._available_passives():
             if domain in self._offered[1]:
                 continue
-            # A suspected one is better than none, but only when no other came forward; and it must come before the
-            # next round, which may be due after `limit_ms` and would have it wait again.
+            # A suspected replica is offered only if no clean one was. It waits half a timeout, because the next round
+            # may open after `limit_ms` and would restart its delay.
             is_second_choice = bool(self._cell.domains[domain].suspicion) and has_clean
-            patience_ms = self.clock.limit_ms // 2 if is_second_choice else 0
-            due.append((domain, self._offer_due_ms.get(domain, now_ms) + patience_ms))
+            wait_ms = self.clock.limit_ms // 2 if is_second_choice else 0
+            due.append((domain, self._offer_due_ms.get(domain, now_ms) + wait_ms))
         return due
 
     def next_due_ms(self, now_ms: int) -> int | None:
-        """Return when `on_timer` has something to do that cannot wait for the next tick."""
+        """Return when the next offer is due, so that it need not wait for a tick; None if there is none."""
         if not self._wants_offers():
             return None
         return min((due_ms for _, due_ms in self._offers_due(now_ms)), default=None)
@@ -346,7 +357,7 @@ class FaultHandling:
     # -- time --------------------------------------------------------------------------------------------------
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
-        """A tick."""
+        """Check for stalls, due offers and role changes. If this process was paused, restart the stall clock first."""
         if self._looked_ms and now_ms - self._looked_ms > self.clock.limit_ms // 2:
             self.clock.restart(now_ms)
         self._looked_ms = now_ms
@@ -355,7 +366,7 @@ class FaultHandling:
         self._plan(now_ms, output)
 
     def _plan(self, now_ms: int, output: CoreOutput) -> None:
-        """On the lowest live server, order the next step back to normal when roles have been quiet for a while."""
+        """On the lowest live server, propose the next step towards normal roles once roles have stopped changing."""
         changed_at = self._cell.roles_changed_at
         if self._roles_seen[0] != changed_at:
             self._roles_seen = (changed_at, now_ms)
@@ -376,16 +387,16 @@ class FaultHandling:
         output.events.append(NamedEvent("role_planned", data))
 
     def _is_stalled(self) -> bool:
-        """Whether a number waits for votes: who was activated for it must not go before it could vote on it.
+        """Whether a request is stalled. A domain that was activated for it must not be demoted before it can vote.
 
-        A machine may take longer to wake and to execute than roles are quiet before the next step: without this it is
-        demoted, offered in the next round, and demoted again.
+        A VM may need longer than `plan_delay_ms` to resume and execute. Without this check it would be demoted, offered
+        in the next round, and demoted again.
         """
         record = self.lowest_open()
         return record is not None and record.stalled_ms is not None and not record.is_held
 
     def _newest_voters(self) -> set[DomainId] | None:
-        """Return who has voted on the newest stable number that is kept; None: none is."""
+        """Return the domains that voted on the newest stable request in memory; None if there is no such request."""
         for sequence in range(self._requests.last, self._requests.first - 1, -1):
             record = self._requests.get(sequence)
             if record is not None and record.stable_digest is not None:
@@ -396,7 +407,7 @@ class FaultHandling:
         return None
 
     def _newest_dissenters(self) -> set[DomainId]:
-        """Return the domains that were outvoted on the number that `_newest_voters` looks at."""
+        """Return the domains that were outvoted on the request that `_newest_voters` uses."""
         if not self._cell.mode.is_best_effort:
             return set()
         records = (self._requests.get(number) for number in range(self._requests.last, self._requests.first - 1, -1))
@@ -406,10 +417,10 @@ class FaultHandling:
 
 @dataclass(slots=True)
 class _Stall:
-    """What was ordered about the lowest open number."""
+    """The `Stalled` entries that this server has proposed for the lowest open request."""
 
     attempts: int = 0
     due_ms: int = 0
-    """When the next `Stalled` may be ordered, unless the round was answered and votes still diverge."""
+    """When the next `Stalled` may be proposed. It is proposed earlier if the round is complete and votes diverge."""
     round_from: int = 0
-    """A round opened from this position on answers the newest attempt."""
+    """A round that opens at or after this position is the response to the latest attempt."""

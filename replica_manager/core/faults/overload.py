@@ -1,8 +1,8 @@
-"""Which hosts of the cell are overloaded, so that their domains are slow without being at fault.  Pure.
+"""Tracks which hosts are overloaded, so that their domains are not blamed for being slow. Pure.
 
-A late vote still activates a passive replica, which keeps the service going.  But on an overloaded host only the
-domain's own server suspects it (`watch`), and gives it more time if it is using a processor.  A replacement would only
-add a boot to the load.  The measurements are the host's; all that a faulty domain can gain is a later replacement.
+A late vote still activates a passive replica, which keeps the service running. But a domain on an overloaded host is
+suspected only by its own server (`watch`), which extends its timeouts while it uses CPU time. Replacing it would only
+add a boot to the load. The host takes the measurements, so a faulty domain can at most delay its own replacement.
 """
 
 from collections.abc import Iterable, Mapping
@@ -14,26 +14,26 @@ from replica_manager.protocol.peer_messages import Overloaded
 
 FIRST_VERSION_THAT_TELLS = 3
 SLOWDOWN_MIN = 3.0
-"""Load average per processor from which a host is overloaded.  It stays so until the load is a third lower."""
+"""Load average per CPU at which a host becomes overloaded. It stays so until the load is a third below this value."""
 VALID_MS = 10_000
-"""How long a peer's report holds, and how long a domain that has used a processor counts as working."""
+"""How long a peer's report is valid, and how long a domain that has used CPU time counts as working."""
 
 
 class Overload:
-    """What one server knows of the load of all hosts."""
+    """One server's view of the load on all hosts."""
 
     def __init__(self, server: int, cell: CellState) -> None:
-        """No host is overloaded."""
+        """Start with no overloaded host."""
         self._server = server
         self._cell = cell
         self.slowdown = 1.0
-        """Of this host if it is overloaded, else 1."""
+        """This host's load per CPU while it is overloaded; otherwise 1."""
         self._until_ms: dict[int, int] = {}
         self._cpu_s: Mapping[DomainId, float] = {}
         self._working_until_ms: dict[DomainId, int] = {}
 
     def on_measured(self, slowdown: float, cpu_s: Mapping[DomainId, float], now_ms: int, output: CoreOutput) -> None:
-        """Take this host's load and the processor time of its domains; about once a second."""
+        """Record this host's load and the cumulative CPU time of its domains. Called about once a second."""
         was_overloaded = self.slowdown > 1
         is_overloaded = slowdown >= (SLOWDOWN_MIN * 2 / 3 if was_overloaded else SLOWDOWN_MIN)
         self.slowdown = slowdown if is_overloaded else 1.0
@@ -51,7 +51,7 @@ class Overload:
         self._cpu_s = cpu_s
 
     def on_report(self, server: int, now_ms: int) -> None:
-        """A server says that its host is overloaded."""
+        """Record a server's report that its host is overloaded."""
         self._until_ms[server] = now_ms + VALID_MS
 
     def excuses(self, domains: Iterable[DomainId], now_ms: int) -> bool:
@@ -59,5 +59,5 @@ class Overload:
         return any(now_ms < self._until_ms.get(int(server_of(domain)), 0) for domain in domains)
 
     def factor(self, domain: DomainId, now_ms: int) -> float:
-        """Return by how much the time limits of a local domain are extended."""
+        """Return the factor by which the timeouts of a local domain are extended."""
         return self.slowdown if now_ms < self._working_until_ms.get(domain, 0) else 1.0

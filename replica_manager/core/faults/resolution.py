@@ -1,6 +1,13 @@
-"""Requests that stay open because more than the bound allows went wrong, until an operator decides.
+"""Quarantines requests that crash domains, and skips or retries requests that the cell cannot answer.
 
-Source: design "More rounds, and more than f faults" (`L13` of its list of traps).
+A request that crashed more than `f'` domains is quarantined ("held"): no further domain executes it, so that the
+remaining ones keep their state. It stays open until an operator, or `auto_resolution`, retries or skips it.
+
+A skip is safe only if no client has seen the request's effect. Stability is local knowledge, so every live server must
+consent. A server that consents freezes the request: neither it nor a later request can become stable there until the
+cell has decided. Domains that have executed a skipped request are retired, since their state may reflect it.
+
+See docs/protocol.md, L13: poison requests.
 """
 
 from collections.abc import Mapping
@@ -19,7 +26,7 @@ from replica_manager.protocol.reasons import NOT_OPEN
 
 
 def held_data(requests: RequestLog, sequence: int) -> dict[str, int]:
-    """Return what an operator is told of a number that is held: it, and up to which one the true cause may be."""
+    """Return the event data for a held request: its sequence number, and the last request that may be the cause."""
     through = sequence
     for record in requests.records(sequence):
         if record.votes or not record.deadly_at:
@@ -29,26 +36,26 @@ def held_data(requests: RequestLog, sequence: int) -> dict[str, int]:
 
 
 class Resolving:
-    """One server's part in deciding about open requests."""
+    """One server's part in quarantining, skipping and retrying requests."""
 
     def __init__(
         self, server: int, cell: CellState, requests: RequestLog, feeds: Mapping[DomainId, Feed], voter: Voter
     ) -> None:
-        """Nothing is held."""
+        """Start with no quarantined request."""
         self._server = server
         self._cell = cell
         self._requests = requests
         self._feeds = feeds
         self._voter = voter
         self._left_at = 0
-        """Position at which the last server left: nobody knows what it had told its clients."""
+        """Position of the latest departure. The remaining servers do not know which replies that server had sent."""
 
     def on_killed(self, effect: RequestKilled | RequestHeld) -> None:
-        """A domain stopped at this number: another one that takes its place waits until somebody lives through it.
+        """Mark the requests that may have crashed a domain. Its replacement waits until another domain survives them.
 
-        It may as well have died of one behind it, up to `through`: a wrapper collects its answers for a moment, and
-        those that had not left it are lost.  Not of what some domain had lived through before the cell restarted:
-        perhaps nobody is left who could vote on that.  Where nobody votes nobody could show that it is harmless.
+        The cause may be any request up to `through`, because a wrapper batches its replies and unsent ones are lost.
+        Requests that a domain had survived before a cell restart are not marked: there may be no domain left that could
+        vote on them. Nothing is marked in a mode without voting, where no vote could clear the mark.
         """
         if not self._cell.mode.is_voting:
             return
@@ -57,24 +64,24 @@ class Resolving:
                 break
             record.dead_on |= {effect.server}
             if not record.deadly_at:
-                # Who took the place of the first one to die must not meet it because a second one died.
+                # Set only by the first crash, so that a second crash does not release the request to a replacement.
                 record.deadly_at, record.crashes_tolerated = self._cell.sequence, self._cell.f_prime
 
     def objection_to(self, sequence: int, action: str) -> str:
-        """Return why an operator's order would have no effect, as far as this server knows; or an empty text."""
+        """Return why an operator's command would have no effect, as far as this server knows; or an empty string."""
         if not self._requests.first <= sequence <= self._requests.last:
-            return ""  # dropped, or still to come: the cell says so
+            return ""  # already dropped or not yet delivered: the cell decides when it applies the entry
         record = self._requests.get(sequence)
         if record is None or record.stable_digest is not None or (record.is_settled and not record.is_held):
             return NOT_OPEN
         if record.is_settled and action == "skip":
-            return "a domain had executed it before the cell restarted, so it can only be tried again"
+            return "a domain executed it before the cell restarted, so it can be retried but not skipped"
         return ""
 
     def may_be_answered(self, record: RequestRecord) -> bool:
         """Whether a client may have seen the effect of a request, as far as this server knows.
 
-        A later reply counts too: it may show what this request did.
+        A stable reply to a later request counts too, because it may reflect this request.
         """
         if record.is_settled or record.sequence <= self._cell.revival.doubtful_through:
             return True
@@ -82,7 +89,7 @@ class Resolving:
         return any(one.stable_digest is not None and not one.is_skipped for one in later)
 
     def held_by_restart(self) -> RequestRecord | None:
-        """Return the first number that domains have yet to execute after a restart, and may not."""
+        """Return the first held request that domains must replay after a cell restart; None if there is none."""
         for record in self._requests.records(self._cell.durable_all + 1):
             if record.sequence > self._requests.survived_through:
                 break
@@ -91,7 +98,7 @@ class Resolving:
         return None
 
     def on_held(self, effect: RequestHeld, output: CoreOutput) -> None:
-        """More than `f'` domains stopped at this number: no further one is fed it."""
+        """Quarantine a request at which more than `f'` domains have stopped."""
         self.on_killed(effect)
         record = self._requests.get(effect.sequence)
         if record is not None:
@@ -99,7 +106,7 @@ class Resolving:
         output.events.append(NamedEvent("request_held", held_data(self._requests, effect.sequence)))
 
     def on_consent_wanted(self, sequence: int, token: int, output: CoreOutput, *, is_automatic: bool = False) -> None:
-        """A number is to be skipped: say whether that is possible here, and let no vote end it meanwhile."""
+        """Answer a proposed skip with this server's consent or refusal. Consent freezes the vote on the request."""
         record = self._requests.get(sequence)
         is_open = record is not None and (
             not self.may_be_answered(record) if is_automatic else self._is_surely_open(record)
@@ -110,24 +117,28 @@ class Resolving:
         if self._cell.version < FIRST_VERSION_OF_CONSENTS:
             output.proposals.append(encode_entry(Consent(sequence, is_open, has_fresh)))
             return
-        executed: set[str] = {feed.domain for feed in self._who_executed(sequence)}
-        if record is not None:  # who has ended since may have voted on later numbers too
+        executed: set[str] = {feed.domain for feed in self._executors(sequence)}
+        if record is not None:  # a domain that has stopped since may also have voted on later requests
             executed |= {domain for domain in record.votes if int(server_of(domain)) == self._server}
         output.proposals.append(encode_entry(SkipConsent(sequence, token, is_open, sorted(executed), has_fresh)))
 
     def on_server_left(self) -> None:
-        """A server left the cell."""
+        """Record the position at which a server left the cell."""
         self._left_at = self._cell.sequence
 
     def _is_surely_open(self, record: RequestRecord) -> bool:
-        """Whether no client can have been told what came of a number, not even by a server that is gone."""
+        """Whether no client can have received the request's result, not even from a server that has left.
+
+        A request from before the last departure or restart may have been stable in a process that no longer exists. It
+        counts as open only if it is held or its votes cannot yield a stable digest.
+        """
         if record.stable_digest is not None:
             return False
         is_hopeless = record.is_held or isinstance(self._voter.outcome_of(record), Exceeded)
         return is_hopeless or record.sequence > max(self._left_at, self._cell.restarted_at)
 
     def on_resolved(self, effect: RequestResolved, output: CoreOutput) -> None:
-        """The cell has decided."""
+        """Apply the cell's decision to skip or retry a request, or its refusal to do so."""
         output.resolved.append(effect)
         output.events.append(NamedEvent("request_resolved", effect._asdict()))
         self._requests.thaw(effect.sequence)
@@ -139,21 +150,21 @@ class Resolving:
         elif effect.action == "retry":
             record.forget_deaths()
         elif record.stable_digest is not None and not record.is_skipped:
-            # Only who was to join was not asked: its fresh domains may have been handed the update.
+            # Only a learner is not asked for consent. Its fresh domains may have applied the update, so it rejoins.
             output.must_rejoin = True
         elif record.stable_digest is None:
             if self._cell.version < FIRST_VERSION_OF_CONSENTS:
-                self._give_up_who_executed(effect.sequence, output)
+                self._retire_executors(effect.sequence, output)
             self._voter.set_aside(effect.set_aside)
             self._voter.record_skip(record)
             self._voter.recount()
 
-    def _give_up_who_executed(self, sequence: int, output: CoreOutput) -> None:
-        for feed in self._who_executed(sequence):
+    def _retire_executors(self, sequence: int, output: CoreOutput) -> None:
+        for feed in self._executors(sequence):
             reason = f"it was handed request {sequence}, which was skipped"
             output.proposals.append(encode_entry(Stopped(feed.domain, reason, self._cell.sequence)))
 
-    def _who_executed(self, sequence: int) -> list[Feed]:
-        """Return who was handed the number: it may have something of it in its state, which the others have not."""
+    def _executors(self, sequence: int) -> list[Feed]:
+        """Return the local domains that were sent the request. Their state may contain its effects."""
         feeds = self._feeds.values()
         return [feed for feed in feeds if feed.power is not Power.GONE and feed.is_filled and feed.cursor > sequence]

@@ -1,12 +1,14 @@
-"""From the roles that domains have to the next step towards those that they should have.
+"""Plans the next role change that brings the domains closer to their normal roles.
 
-Wanted: `T` active domains and `extra` more, one on each live server where possible, never-suspected ones first.  One
-step at a time: every ordered step changes what is observed, and planning again gives the rest.
+The goal is `T + extra` active domains, one on each live server where possible, preferring unsuspected ones. The planner
+returns one step at a time; after that step is delivered, planning again yields the next.
 
-Safety: a step is an entry that carries what its proposer had seen, and is void if roles changed since; a demotion is
-void if fewer than `T` domains would stay.  So two planners, or a planner and a fault, cannot shift each other's count.
+A stale plan cannot leave too few active domains. Each entry carries the log position that its proposer had seen, and is
+ignored if roles have changed since. A demotion is also ignored if fewer than `T` domains would stay active. Two
+planners, or a planner and a fault, therefore cannot both remove a domain based on the same count.
 
-Source: SPARE §4.4.5, §4.12.3; design "Back to normal" (`L5` of its list of traps).
+See docs/protocol.md, L5: stale role changes.
+Source: SPARE §4.4.5, §4.12.3.
 """
 
 from collections import Counter
@@ -18,11 +20,11 @@ from replica_manager.protocol.roles import DomainRecord
 
 
 class Step(NamedTuple):
-    """What to order."""
+    """A role change to propose."""
 
     domain: DomainId
     is_promotion: bool
-    """Else a demotion."""
+    """True for a promotion to active, False for a demotion to passive."""
     reason: str
 
 
@@ -35,16 +37,16 @@ def plan_roles(
     kept: str = "",
     dissenters: Collection[DomainId] = (),
 ) -> Step | None:
-    """Return the next step; None: roles are as wanted, or nothing can be done now.
+    """Return the next step; None if the roles are as wanted or no step is possible now.
 
     Args:
         active: all active domains.
         passive: all passive domains.
         threshold: `T`.
-        extra: active domains wanted beyond `T`.
-        voted: domains that have voted on the newest stable number; None: there is none to vote on.
-        kept: a domain that proves a new image, and stays active for it as long as it is not suspected.
-        dissenters: domains that were outvoted on that number, under best-effort determinism.
+        extra: number of active domains wanted beyond `T`.
+        voted: the domains that voted on the newest stable request; None if there is no such request.
+        kept: a domain that is proving a new image. It stays active unless it is suspected.
+        dissenters: the domains that were outvoted on that request, under best-effort determinism.
     """
     clean = [record for record in passive if record.is_clean_passive]
     healthy = sum(1 for record in active if not record.suspicion)
@@ -75,8 +77,8 @@ def _maybe_demote(
 
     chosen = max(active, key=rank)
     staying = [record for record in active if record is not chosen]
-    # `T` of those who stay must be able to answer alone: else the next request would stall for want of the one demoted.
-    # Not all of them: two silent ones would keep each other active for ever.
+    # `T` of the remaining domains must be responsive, or the next request would stall without the demoted one.
+    # Requiring this of all of them would let two silent domains keep each other active forever.
     able = [record for record in staying if voted is None or record.domain in voted]
     if len(able) < threshold:
         return None
@@ -91,7 +93,7 @@ def _maybe_demote_dissenter(
     kept: str,
     dissenters: Collection[DomainId],
 ) -> Step | None:
-    """Only one dissenter is suspected at a time; a second one would keep a correct domain active in its place."""
+    """Demote a dissenter. Only one is suspected at a time, and a second would keep an extra domain active."""
     names = [record.domain for record in active]
     chosen = next((name for name in names if name in dissenters and name != kept), None)
     if chosen is None or voted is None or sum(name in voted for name in names) < threshold:
@@ -100,7 +102,7 @@ def _maybe_demote_dissenter(
 
 
 def _maybe_move(active: Sequence[DomainRecord], clean: Sequence[DomainRecord]) -> Step | None:
-    """If a server has two active domains and another one with a clean sleeper has none, begin to move one."""
+    """If one server has two active domains and another has none, promote a clean passive replica on the latter."""
     load = Counter(record.server for record in active)
     idle = [record for record in clean if not load[record.server]]
     if not idle or max(load.values(), default=0) < 2:

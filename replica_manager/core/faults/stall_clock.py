@@ -1,45 +1,45 @@
-"""How long to wait for a vote.
+"""The adaptive timeout for a missing vote.
 
-Counted from a request's delivery, one pause of a loaded machine would make every number in flight look stalled; so
-the clock of a number runs only while it is the lowest open one and some domain has voted on it.  The limit follows
-what domains really need: twice the longest lag behind the first vote of late.
+The clock runs only for the lowest open request, and only once some domain has voted on it. If it ran from delivery, one
+pause of a loaded host would make every request in flight look stalled. The timeout is twice the longest recent delay of
+a vote after the first vote, within the configured bounds.
 
-A domain that answers ever more slowly would set its own limit so, and the pace of the whole cell.  Hence patience ends:
-if the cell has waited for votes for long of late, and far longer than domains here had to work in that time, the limit
-is the lowest again.
+A faulty domain could exploit this by answering more and more slowly, raising its own timeout and slowing the whole
+cell. The timeout therefore drops to its minimum if the cell has recently spent a long time waiting for votes, and far
+longer than the local domains spent executing.
 
-Source: design "Noticing" (`M1` of its list of traps).
+See docs/protocol.md, M1: stall clock.
 """
 
 from replica_manager.protocol.identifiers import DomainId
 
 LAG_FACTOR = 2
 HALVING_MS = 300_000
-"""An observed lag counts half after this time: a service that was slow for a while is not waited for for ever.
+"""Half-life of an observed delay, so that a slow phase of the service does not raise the timeout forever.
 
-Long, for a domain that is suspected without being at fault has another one woken and then booted, which slows all
-others down, so that the next one is suspected.
+It is long because a false suspicion resumes one domain and boots another. That slows the rest down, which can cause the
+next false suspicion.
 """
 WAIT_HALVING_MS = 30_000
-"""The time that the cell has waited for votes, and that domains have worked, count half after this."""
+"""Half-life of the accumulated waiting time and execution time."""
 TIMEOUT_MS = 10_000
-"""The cell may have waited for so long of late, as `WAIT_HALVING_MS` has it: a quarter of the time, if it goes on."""
+"""Accumulated waiting time at which the timeout may drop; reached by waiting about a quarter of the time."""
 MS_PER_MIB = 200
 """Added to the limit for each full MiB of a request and its result."""
 SLOWNESS_MAX = 10
-"""Patience ends only if it waited so many times longer than a domain here worked: service and load may be heavy."""
+"""The timeout drops only if waiting exceeds local execution time by this factor; the service may simply be slow."""
 
 
 class StallClock:
-    """The clock of the lowest open number, and the limit that it runs against."""
+    """The clock of the lowest open request, and its timeout."""
 
     def __init__(self, start_ms: int, max_ms: int) -> None:
-        """Begin with the limit `start_ms`, which is also its lower bound; `max_ms` is the upper one."""
+        """`start_ms` is the initial and minimum timeout; `max_ms` is the maximum."""
         self._start_ms = start_ms
         self._max_ms = max_ms
         self._longest_lags_ms: dict[DomainId, float] = {}
         self._former_lag_ms = 0.0
-        """The longest one of domains that were replaced without being at fault."""
+        """The longest delay among domains that were replaced without being at fault."""
         self._waited_ms = 0.0
         self._worked_ms = 0.0
         self._decayed_at_ms = 0
@@ -47,23 +47,23 @@ class StallClock:
         self._voted_ms: int | None = None
 
     def note_lag(self, domain: DomainId, lag_ms: int, now_ms: int) -> None:
-        """A domain voted `lag_ms` after the first one."""
+        """Record that a domain voted `lag_ms` after the first vote."""
         self._decay(now_ms)
         if lag_ms > self._longest_lags_ms.get(domain, 0.0):
             self._longest_lags_ms[domain] = lag_ms
 
     def on_retired(self, domain: DomainId, *, is_at_fault: bool) -> None:
-        """A domain is gone: if it was at fault, how slow it was says nothing of those that are left."""
+        """Forget the delay of a retired domain if it was at fault. Otherwise it still indicates the service's speed."""
         lag_ms = self._longest_lags_ms.pop(domain, 0.0)
         if not is_at_fault:
             self._former_lag_ms = max(self._former_lag_ms, lag_ms)
 
     def note_work(self, worked_ms: int) -> None:
-        """A domain here worked so long for an answer."""
+        """Record the time that a local domain took to produce a reply."""
         self._worked_ms += worked_ms
 
     def forgive(self) -> None:
-        """Others vote from now on: what was waited for is not their fault."""
+        """Reset the accumulated waiting time, because a newly activated domain did not cause it."""
         self._waited_ms = 0.0
 
     def _decay(self, now_ms: int) -> None:
@@ -80,7 +80,7 @@ class StallClock:
 
     @property
     def limit_ms(self) -> int:
-        """How long a vote may stay out after another domain's."""
+        """The current timeout for a vote, measured from the first vote on the request."""
         return self._limit_ms(self._waited_ms)
 
     def _limit_ms(self, waited_ms: float) -> int:
@@ -90,7 +90,7 @@ class StallClock:
         return int(min(self._max_ms, max(self._start_ms, LAG_FACTOR * longest_ms)))
 
     def watch(self, sequence: int, now_ms: int, *, has_vote: bool) -> None:
-        """`sequence` is the lowest open number now; 0: none is open."""
+        """Track `sequence` as the lowest open request; 0 if none is open."""
         self._decay(now_ms)
         if sequence != self._sequence:
             if self._voted_ms is not None:
@@ -101,18 +101,18 @@ class StallClock:
             self._voted_ms = now_ms
 
     def restart(self, now_ms: int) -> None:
-        """This process was paused: what came meanwhile was not late."""
+        """Restart the clock because the delay was not a domain's fault, for example after a pause of this process."""
         if self._voted_ms is not None:
             self._voted_ms = now_ms
 
     def share(self, now_ms: int, byte_count: int = 0) -> float:
-        """Return how much of its time the watched number has used; from 1 on it stalls.
+        """Return the fraction of the timeout that the tracked request has used. At 1 or more it is stalled.
 
-        `byte_count` is the size of its request and result: replicas that move megabytes differ by seconds.
+        `byte_count` is the size of the request and its result. Replicas that process megabytes differ by seconds.
         """
         if self._sequence == 0:
             return 0.0
-        # A request on which nobody has voted may be one that hangs whoever executes it: more domains would hang too.
+        # A request without any vote may hang every domain that executes it. Activating more would hang them too.
         if self._voted_ms is None:
             return 0.0
         waiting_ms = now_ms - self._voted_ms

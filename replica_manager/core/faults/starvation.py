@@ -1,6 +1,6 @@
-"""Finds background domains that other work on an overloaded host keeps from making progress.  Pure.
+"""Detects background domains that get almost no CPU time on an overloaded host. Pure.
 
-A low CPU weight is meant to protect the serving domains, but it also yields to every other process of the host.
+The low CPU weight of a background domain protects the serving domains, but it also yields to every other process.
 """
 
 from collections.abc import Mapping
@@ -10,19 +10,19 @@ from replica_manager.protocol.identifiers import DomainId
 
 WINDOW_S = 10.0
 SHARE_MIN = 0.05
-"""Of one processor, over a window."""
+"""A domain is starved if it gets less than this fraction of one CPU during a window."""
 
 
 class Starvation:
-    """Watches the processor time of the running domains that have a background weight."""
+    """Monitors the CPU time of the running domains that have the background weight."""
 
     def __init__(self) -> None:
-        """No domain is watched."""
+        """Start with no monitored domain."""
         self._windows: dict[DomainId, tuple[float, float]] = {}
-        """When each domain's window began, and its processor time then."""
+        """The start of each domain's current window, and its CPU time at that moment."""
 
     def starved(self, cpu_s: Mapping[DomainId, float], slowdown: float, now_s: float) -> list[DomainId]:
-        """Take the processor time of these domains; return those that need a full weight."""
+        """Record the domains' cumulative CPU times; return the domains that need the full CPU weight."""
         watched = cpu_s if slowdown >= SLOWDOWN_MIN else {}
         self._windows = {domain: self._windows.get(domain, (now_s, used_s)) for domain, used_s in watched.items()}
         found = []

@@ -1,11 +1,14 @@
-"""What a server knows alone of its own domains: which of them does not do in time what it was handed.
+"""Timeouts for a server's own domains.
 
-A silent voter of an open number is found by the stall clock, whoever hosts it.  Here are the cases that no vote shows:
-a sleeper that does not apply, a domain that does not give its state, an extra active domain that is silent while others
-suffice, a domain that never makes its state durable, a fresh one that falls silent before it has a role, and a request
-that takes longer than any may.
+The stall clock detects a missing vote on an open request, on any server. This module covers the delays that no vote
+reveals:
 
-Source: design "Noticing", "Passive replicas" (a passive domain that does not confirm in time), "More rounds".
+- a passive replica that does not apply its updates;
+- a donor that does not send its snapshot;
+- an extra active domain that is silent while the others suffice;
+- a domain that does not sync its state to disk;
+- a fresh domain that stops responding before it has a role;
+- a request that exceeds the execution limit.
 """
 
 from collections.abc import Mapping
@@ -21,31 +24,31 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
 EXTRA_FACTOR = 4
-"""An active domain whose vote nobody waits for may be this many times later than one that is waited for."""
+"""An active domain whose vote is not needed may be late by this multiple of the stall timeout."""
 
 
 @dataclass(frozen=True, slots=True)
 class WatchSettings:
-    """Time limits of a domain's answers."""
+    """Timeouts for a domain's responses."""
 
     applied_timeout_ms: int
-    """For one batch of updates, or a sync."""
+    """Timeout for one batch of updates, or for a sync."""
     state_timeout_ms: int
-    """For the next part of its state."""
+    """Timeout for the next part of a snapshot."""
     execution_limit_ms: int
-    """For one request; a domain that exceeds it is stopped."""
+    """Timeout for one request; a domain that exceeds it is stopped."""
 
 
 @dataclass(slots=True)
 class _Waiting:
-    """What a domain owes, and since when."""
+    """The response that is awaited from a domain, and since when."""
 
     owed: tuple[int, int, bool, int, int, bool] = (0, 0, False, 0, 0, False)
     since_ms: int = 0
 
 
 class DomainWatch:
-    """Watches the feeds of one server."""
+    """Checks the timeouts of one server's domains."""
 
     def __init__(
         self,
@@ -55,7 +58,7 @@ class DomainWatch:
         feeds: Mapping[DomainId, Feed],
         overload: Overload | None = None,
     ) -> None:
-        """No domain is late; `overload` extends the time limits."""
+        """If `overload` is given, it extends the timeouts while the host is overloaded."""
         self._overload = overload
         self._settings = settings
         self._cell = cell
@@ -66,16 +69,16 @@ class DomainWatch:
         self._looked_ms = 0
 
     def on_timer(self, now_ms: int, stall_limit_ms: int, output: CoreOutput) -> list[tuple[DomainId, str]]:
-        """Order suspicions; return `(domain, reason)` of domains that are to be stopped."""
+        """Propose `Suspected` for late domains; return `(domain, reason)` for the domains that must be stopped."""
         is_late = self._looked_ms > 0 and now_ms - self._looked_ms > stall_limit_ms // 2
         self._looked_ms = now_ms
         stopped = []
         for feed in self._feeds.values():
             waited_ms = self._waited_ms(feed, now_ms, is_late)
             if feed.role is Role.STARTING:
-                # Suspicion would have another one boot beside it, and slow it down further: it gets its time, and goes.
+                # Suspecting it would boot another domain and slow it down further. Stop it after the long timeout.
                 if waited_ms >= self._settings.state_timeout_ms:
-                    stopped.append((feed.domain, "it was filled, and answers nothing any more"))
+                    stopped.append((feed.domain, "it stopped responding after it had loaded its snapshot"))
                 continue
             reason = self._complaint(feed, waited_ms, stall_limit_ms)
             if reason:
@@ -86,15 +89,15 @@ class DomainWatch:
         return stopped
 
     def _waited_ms(self, feed: Feed, now_ms: int, is_late: bool) -> int:
-        """Return how long the domain owes the very same answer while it has CPU time."""
+        """Return how long the same response has been awaited from the domain while it was running."""
         waiting = self._waiting.setdefault(feed.domain, _Waiting())
         executing = feed.executing[0] if feed.executing else 0
-        # Who is waited for has a time of its own, which begins when the others have agreed: they may need long too.
+        # The timeout for a late vote starts only when the others have agreed, since the request itself may be slow.
         is_late_vote = executing > 0 and self._is_agreed(executing)
         changing = feed.applying_up_to or feed.rewinding_to
         owed = (executing, changing, feed.is_syncing, feed.state_point, feed.state_part_count, is_late_vote)
         is_idle = owed[:4] == (0, 0, False, 0) or feed.power is not Power.RUNNING
-        # After a pause of this process: what came meanwhile was not late.
+        # `is_late` means that this process was paused. Responses that arrived meanwhile were not late.
         if is_idle or is_late or owed != waiting.owed:
             waiting.owed, waiting.since_ms = owed, now_ms
         if self._overload is None or self._overload.slowdown == 1:
@@ -111,16 +114,16 @@ class DomainWatch:
             if self._cell.mode.is_best_effort:  # it may have to restart its service, which any client can cause
                 limit_ms = max(limit_ms, self._settings.applied_timeout_ms)
             is_late = self._is_agreed(feed.executing[0]) and waited_ms >= limit_ms
-            return f"no vote on {feed.executing[0]}, which others have agreed on" if is_late else ""
+            return f"no vote on {feed.executing[0]} in time, although the other domains have agreed" if is_late else ""
         if feed.state_point and waited_ms >= self._settings.state_timeout_ms:
-            return f"its state at {feed.state_point} does not come in time"
+            return f"it did not send its snapshot at {feed.state_point} in time"
         if feed.is_held_up or waited_ms < self._settings.applied_timeout_ms:
             return ""
         if feed.rewinding_to:
             return f"rewinding to {feed.rewinding_to} not confirmed in time"
         if feed.applying_up_to:
             return f"updates up to {feed.applying_up_to} not confirmed in time"
-        return "its state is not on its disk in time" if feed.is_syncing else ""
+        return "it did not sync its state to disk in time" if feed.is_syncing else ""
 
     def _suspect(self, domain: DomainId, reason: str, output: CoreOutput) -> None:
         record = self._cell.domains.get(domain)

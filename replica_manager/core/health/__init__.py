@@ -1,6 +1,6 @@
-"""Whether a server answers its clients, and how many faults its cell tolerates at this moment.  Pure.
+"""Determines whether a server can answer clients, and how many more faults its cell tolerates right now. Pure.
 
-In:     the manager's core, the agreement node, and which members each member hears.
-Out:    one `Health`, which `/healthz`, `/metrics`, `spare status` and the alarms all show.
-Never:  changes what the cell does.
+In: facts from the core and the agreement node; which members each member hears; reports about agreement logs.
+Out: one `Health` for `/healthz`, `/metrics`, `spare status` and the alarms; the cause and remedy of an outage.
+Never: changes what the cell does.
 """

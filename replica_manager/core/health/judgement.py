@@ -1,4 +1,4 @@
-"""The one function that decides a server's health from plain facts."""
+"""Derives a server's `Health` from a record of plain facts. `judge` is the only place that decides it."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -18,22 +18,22 @@ VERSION_1_DEFECTS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """What one server knows at one moment.  The defaults say that nothing is wrong."""
+    """What one server knows at one moment. The defaults describe a healthy server."""
 
     own: MemberId
     mode: Mode
     standing: MemberState = MemberState.SERVING
     is_starting: bool = False
-    """Whether its first domains boot, its ports are not open yet, or it has never known a leader."""
+    """Whether its first domains are booting, its ports are not open yet, or it has never known a leader."""
     has_left: bool = False
 
     servers: tuple[int, ...]
-    """Those that have not left the cell."""
+    """The servers that have not left the cell."""
     witness_count: int
     hears: Mapping[MemberId, frozenset[MemberId]]
-    """Whom each member hears; known for this server and for the members that report it."""
+    """Member → the members that it hears. Known for this server and for the members that report their links."""
     unable: frozenset[MemberId] = frozenset()
-    """Members that are heard but cannot vote: they are coming back, or have lost their log."""
+    """Members that are reachable but cannot vote, because they are rejoining or have lost their log."""
     leader: MemberId | None
     is_cut_off: bool = False
     """See `Node.is_cut_off`."""
@@ -41,27 +41,27 @@ class Facts:
     threshold: int
     active_count: int
     clean_domains: Mapping[int, int]
-    """Active and passive domains that are not suspected, by server."""
+    """Number of unsuspected active and passive domains on each server."""
     lacking: tuple[int, ...] = ()
-    """Servers without a clean passive domain; in a baseline, without a clean active one."""
+    """Servers without a clean passive domain; in a baseline mode, without a clean active one."""
     is_reboot_pending: bool = False
 
     held_request: int = 0
-    """The request that no domain is fed, and that all later ones wait for; 0: none."""
+    """The quarantined request for which all later ones wait; 0: none."""
     undecided_request: int = 0
     """The oldest open request, if the votes on it differ; 0: none."""
     is_stalled: bool = False
-    """Whether requests have waited, or the intake has been full, for `unanswered_ms` without any answer."""
+    """Whether requests have waited, or the intake has been full, for `unanswered_ms` without any reply."""
     is_intake_full: bool = False
     is_intake_paused: bool = False
 
     version: int = NEWEST_VERSION
     version_max: int = NEWEST_VERSION
-    """`speak_at_most` of this server."""
+    """This server's `max_protocol_version`."""
     emulation_reason: str = ""
-    """Why guests are emulated although KVM was preferred; empty: they are not."""
+    """Why guests are emulated although KVM was preferred; empty if they are not."""
     host_warnings: tuple[str, ...] = ()
-    """What the hypervisor says that this host does not do for its domains."""
+    """The hypervisor driver's warnings about features that this host does not provide for its domains."""
 
 
 def judge(facts: Facts) -> Health:
@@ -81,7 +81,7 @@ def judge(facts: Facts) -> Health:
 
 
 class _Network:
-    """Which members are there, and which of them have links."""
+    """Which members are reachable, and which pairs of them have a working link."""
 
     def __init__(self, facts: Facts) -> None:
         self._facts = facts
@@ -92,7 +92,7 @@ class _Network:
         self.present = [one for one in self.servers + self.witnesses if one in heard and one not in facts.unable]
 
     def is_linked(self, one: MemberId, other: MemberId) -> bool:
-        """Believe the end whose word is the newest; a link on which neither end reports counts as working."""
+        """Use the report of this server if it is one end, else that of either end. With no report, assume a link."""
         for end in sorted((one, other), key=lambda member: (member != self._facts.own, member)):
             if end in self._facts.hears:
                 return (other if end == one else one) in self._facts.hears[end]
@@ -109,21 +109,24 @@ def _stops(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
     if leader is not None and leader != facts.own and not network.is_linked(facts.own, leader):
         leader = None
     if facts.has_left:
-        yield Kind.LEFT_CELL, f"the cell went on without {own}"
+        yield Kind.LEFT_CELL, f"{own} has been removed from the cell"
     elif facts.is_cut_off or network.spare_votes(leader or facts.own) < 0:
-        yield Kind.NO_QUORUM, f"{own} reaches no quorum of servers and witnesses"
+        yield Kind.NO_QUORUM, f"{own} cannot reach a quorum of servers and witnesses"
     elif leader is None:
-        yield Kind.NO_LEADER, f"{own} reaches no leader"
+        yield Kind.NO_LEADER, f"{own} cannot reach a leader"
     if facts.active_count < facts.threshold:
         yield Kind.TOO_FEW_DOMAINS, f"a reply needs {facts.threshold} active domains, the cell has {facts.active_count}"
     if facts.is_reboot_pending:
-        yield Kind.REBOOT_PENDING, "the cell is about to restart, to boot the domains that have ended"
+        yield Kind.REBOOT_PENDING, "the cell is about to restart in order to boot its stopped domains from their disks"
     if facts.held_request:
-        yield Kind.REQUEST_HELD, f"request {facts.held_request} is held, and all later requests wait for it"
+        yield (
+            Kind.REQUEST_HELD,
+            f"request {facts.held_request} is held (quarantined), and all later requests wait for it",
+        )
     elif facts.is_stalled and facts.is_intake_full:
-        yield Kind.INTAKE_FULL, f"{own} refuses requests: a limit on what may wait is reached"
+        yield Kind.INTAKE_FULL, f"{own} refuses requests: a limit on queued requests or updates has been reached"
     elif facts.is_stalled:
-        yield Kind.REQUESTS_STALLED, f"requests wait at {own}, and none was answered within unanswered_ms"
+        yield Kind.REQUESTS_STALLED, f"requests are waiting at {own}, and none was answered within unanswered_ms"
     if facts.is_intake_paused:
         yield Kind.INTAKE_PAUSED, f"{own} refuses requests: a command has paused its intake"
 
@@ -149,14 +152,16 @@ def _gaps(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
 def _absence(facts: Facts, member: MemberId) -> str:
     if member.is_server and member.number not in facts.servers:
         return "has left the cell"
-    return "is coming back, and cannot vote yet" if member in facts.unable else "does not answer"
+    return "is rejoining or has lost its log, and cannot vote yet" if member in facts.unable else "does not answer"
 
 
 def _warnings(facts: Facts) -> Iterator[tuple[Kind, str]]:
     if facts.version < NEWEST_VERSION:
         is_configured = facts.version_max <= facts.version
-        cause = "speak_at_most holds it back" if is_configured else "not every member is known to speak a newer one"
-        yield Kind.VERSION_HELD_BACK, f"the cell speaks version {facts.version}, not {NEWEST_VERSION}: {cause}"
+        cause = (
+            "max_protocol_version limits it" if is_configured else "not every member is known to support a newer one"
+        )
+        yield Kind.VERSION_HELD_BACK, f"the cell uses protocol version {facts.version}, not {NEWEST_VERSION}: {cause}"
     if facts.version == 1:
         yield Kind.VERSION_DEFECTS, VERSION_1_DEFECTS
     if facts.emulation_reason:
@@ -166,7 +171,10 @@ def _warnings(facts: Facts) -> Iterator[tuple[Kind, str]]:
 
 
 def _tolerated_by_agreement(facts: Facts, network: _Network) -> int:
-    """Any server may have to lead, so the one with the fewest links counts.  Fencing needs only one server."""
+    """Return how many more members may fail before agreement stops.
+
+    Any server may have to lead, so the one with the fewest links counts. With fencing, one server is enough.
+    """
     servers = [one for one in network.present if one.is_server]
     if not facts.witness_count:
         return max(0, len(servers) - 1)
@@ -174,12 +182,12 @@ def _tolerated_by_agreement(facts: Facts, network: _Network) -> int:
 
 
 def _tolerated_by_domains(facts: Facts, network: _Network) -> int:
-    """Return how many faults leave enough clean domains for a vote, however they divide into servers and domains."""
+    """Return how many faults, in any mix of server crashes and domain faults, leave enough clean domains to vote."""
     mode = facts.mode
     counts = sorted((facts.clean_domains.get(one.number, 0) for one in network.present if one.is_server), reverse=True)
     f_prime = mode.f - (mode.server_count - len(facts.servers))
     silent = len(facts.servers) - len(counts)
-    # With witnesses a crashed server leaves without being fenced, after which a vote needs one more domain.
+    # With witnesses, a crashed server leaves without being fenced, which raises the threshold by one.
     is_unfenced = facts.witness_count > 0 or facts.threshold > f_prime + 1
 
     def survives(crashes: int, domain_faults: int) -> bool:

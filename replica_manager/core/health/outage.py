@@ -1,7 +1,7 @@
-"""Why a server cannot serve although it runs, and which command helps.  Pure.
+"""Explains why a running server cannot serve, and which command resolves it. Pure.
 
-In:     what this server and the members that it has links to say of their logs.
-Out:    one sentence with the cause, and one with the command; `docs/runbook.md`, "Recovery", has the rest.
+In: the reports of this server and its connected peers about their agreement logs.
+Out: one sentence with the cause and one with the command. docs/runbook.md, "Recovery", has the procedures.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -16,41 +16,41 @@ _RUNBOOK = "see 'Recovery' in docs/runbook.md"
 
 
 class Outage(NamedTuple):
-    """What keeps a server from serving."""
+    """The reason why a server cannot serve, with a hint for the operator."""
 
     reason: str
     hint: str
     is_final: bool
-    """Whether only an operator's decision ends it; otherwise members that start may."""
+    """Whether only an operator's decision can end the outage. Otherwise starting the missing members may end it."""
 
 
 class Diagnosis:
-    """For one server of one cell."""
+    """Diagnoses outages from the viewpoint of one server."""
 
     def __init__(
         self, own: MemberId, servers: Iterable[MemberId], vouched: Collection[int], *, has_hosts: bool
     ) -> None:
-        """`servers`: all of the cell; `vouched`: those that the operator has declared lost."""
+        """`servers` are all servers of the cell; `vouched` are those that the operator has declared lost."""
         self._own = own
         self._servers = sorted(servers)
         self._vouched = {MemberId.server(number) for number in vouched}
         self._has_hosts = has_hosts
 
     def without_log(self, own: LogReport, peers: Mapping[MemberId, LogReport | None]) -> Outage | None:
-        """This server has no usable log, and waits for one that has."""
+        """Diagnose a server that has no usable log and is waiting for a peer that has one."""
         wanted = [server for server in self._servers if server not in self._vouched]
         reports = {server: own if server == self._own else peers.get(server) for server in wanted}
         lost = {server: report for server, report in reports.items() if report is not None and report.loss}
         if any(server in peers and server not in lost for server in wanted):
-            return None  # that one serves, or says itself why not
+            return None  # that peer has a log: it either serves or reports its own outage
         hint = self._accepting_loss(lost)
         if absent := [server for server in wanted if server not in lost]:
             reason = f"{_causes(lost)}; no link to {_names(absent)}"
-            return Outage(reason, f"start {_names(absent)}; if lost for good: {hint}", is_final=False)
+            return Outage(reason, f"start {_names(absent)}; if permanently lost: {hint}", is_final=False)
         return Outage(f"no server has a usable log: {_causes(lost)}", hint, is_final=True)
 
     def without_quorum(self, members: Configuration, peers: Mapping[MemberId, LogReport | None]) -> Outage | None:
-        """This server has its log, and nothing is ordered."""
+        """Diagnose a server that has its log while the cell cannot order any entry."""
         others = [member for member in members.incarnations if member != self._own and member not in self._vouched]
         lost = {
             member: report
@@ -65,18 +65,18 @@ class Diagnosis:
         if not gone or len(lost) + len(absent) <= spare:
             return None
         command = self._command(self._own.number, {*gone, *self._vouched})
-        hint = f"{command} goes on with the log of {member_name(self._own)}, without writes that it has missed"
+        hint = f"{command} continues with the log of {member_name(self._own)} and loses any writes that this log lacks"
         hint += f"; {_RUNBOOK}"
         causes = [*([_causes(lost)] if lost else []), *([f"no link to {_names(absent)}"] if absent else [])]
         reason = f"too few members with a log are left: {'; '.join(causes)}"
         if len(lost) > spare and any(member.is_server for member in lost):
             return Outage(reason, hint, is_final=True)
-        return Outage(reason, f"start {_names(absent)}; if lost for good: {hint}", is_final=False)
+        return Outage(reason, f"start {_names(absent)}; if permanently lost: {hint}", is_final=False)
 
     def _accepting_loss(self, lost: Mapping[MemberId, LogReport]) -> str:
         if len(lost) + len(self._vouched) == len(self._servers) and {one.loss for one in lost.values()} == {NOT_SYNCED}:
             command = self._command("N", self._vouched, "--accept-loss")
-            return f"{command} goes on with these logs, which may lack the last writes; {_RUNBOOK}"
+            return f"{command} continues with these logs, which may lack the last writes; {_RUNBOOK}"
         commands = [
             self._command(server.number, set(self._servers) - {server}, "--accept-loss")
             for server, report in lost.items()
@@ -84,7 +84,7 @@ class Diagnosis:
         ]
         if not commands:
             return f"restore a directory from a backup, or import a state file into a new cell; {_RUNBOOK}"
-        return f"{' or '.join(commands)} goes on from the log that was set aside, without later writes; {_RUNBOOK}"
+        return f"{' or '.join(commands)} continues from the log that was set aside and loses later writes; {_RUNBOOK}"
 
     def _command(self, server_id: int | str, without: Iterable[MemberId], *more: str) -> str:
         flags = " ".join([*(f"--without {server.number}" for server in sorted(without)), *more])

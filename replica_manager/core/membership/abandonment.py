@@ -1,10 +1,8 @@
-"""Gives up what a vanished server was to join with: its point keeps every other one from being opened, and a roll-out
-that goes back waits for it.
+"""Retires the fresh domains of a joining server that has disappeared.
 
-A live server that vanishes leaves the cell, and its point ends with that.  One that was about to join is in no
-configuration, so nobody declares it crashed; the lowest live server gives up its fresh domains.
-
-Source: design "Repair", "Server crash, leave, join".
+Their open snapshot position would block every other snapshot, and a roll-out that is being rolled back would wait for
+them. When a live server disappears, it is removed from the cell, which closes its position. A joining server is in no
+configuration and is never declared crashed, so the lowest live server retires its domains after a timeout.
 """
 
 from collections.abc import Collection
@@ -18,34 +16,34 @@ from replica_manager.protocol.roles import Role
 
 
 class Abandonment:
-    """Watches the open point of one cell."""
+    """Monitors the joining servers for which the cell is waiting."""
 
     def __init__(self, server: int, patience_ms: int, cell: CellState, learners: Collection[int]) -> None:
-        """Watch for servers that are neither live nor among `learners` for `patience_ms`."""
+        """A server has disappeared if it has been neither live nor in `learners` for `patience_ms`."""
         self._server = server
-        self._patience_ms = patience_ms
+        self._timeout_ms = patience_ms
         self._cell = cell
         self._learners = learners
         self._absent_since_ms: dict[int, int] = {}
-        """By server."""
+        """Server → since when it has been absent."""
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
-        """A tick."""
+        """On the lowest live server, propose `Stopped` for the fresh domains of servers that have disappeared."""
         live = self._cell.live_servers
         present = {*live, *self._learners}
         vanished = [(host, domain) for host, domain in self._awaited() if host not in present]
         self._absent_since_ms = {host: self._absent_since_ms.get(host, now_ms) for host, _ in vanished}
         if self._server != min(live, default=-1):
             return
-        given_up = {host for host, since_ms in self._absent_since_ms.items() if now_ms - since_ms >= self._patience_ms}
+        timed_out = {host for host, since_ms in self._absent_since_ms.items() if now_ms - since_ms >= self._timeout_ms}
         for host, domain in vanished:
-            if host in given_up:
+            if host in timed_out:
                 self._absent_since_ms[host] = now_ms
-                reason = f"server {host}, which was to join, has vanished"
+                reason = f"server {host} disappeared while it was joining"
                 output.proposals.append(encode_entry(Stopped(domain, reason, self._cell.sequence)))
 
     def _awaited(self) -> list[tuple[int, DomainId]]:
-        """Return fresh domains on which the others wait, for the end of a point or of a roll-out, with their hosts."""
+        """Return `(server, domain)` for each fresh domain that blocks the end of a snapshot or of a roll-out."""
         point = self._cell.state_point
         if point is not None:
             return [(point.host, domain) for domain in point.domains] if point.kind == REPAIR else []

@@ -1,52 +1,57 @@
-"""Who fences whom, and when, in a cell without witnesses.  Pure; time is an argument.
+"""Decides when a server fences a silent peer, in a cell without witnesses. Pure.
 
-Without witnesses a server that is silent blocks the cell until it has surely stopped.  Of servers that suspect each
-other the lowest begins at once and the others later, one after the other: two that switch each other off at the same
-moment leave nobody.
+Without witnesses, a crashed server cannot be told from one that is cut off and still running. If both sides continued
+alone, the cell would have two histories. A silent server therefore blocks the cell until the fencing command has
+confirmed that it is stopped. Two rules keep fencing itself safe:
 
-Source: design section 3, `witnesses = 0` (`S5` of its list of traps).
+1. Only a serving member fences. A server that has just started may have been fenced itself. If it fenced the survivor
+   and continued from its old log, acknowledged requests would be lost.
+2. Servers that suspect each other act in order of their ids: the lowest at once, each further one a delay later. Two
+   servers that powered each other off at the same moment would leave none.
+
+See docs/protocol.md, S5: fencing after a restart.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 RETRY_MS_MIN, RETRY_MS_MAX = 2_000, 60_000
-"""Between a fencing that failed and the next attempt."""
+"""Bounds of the backoff after a failed fencing attempt."""
 STANDSTILL_MS = 1_000
-"""Whoever has not looked for so long stood still, and has heard nobody meanwhile."""
+"""A gap this long between two checks means that this process was paused and could not receive messages."""
 
 
 @dataclass(slots=True)
 class Suspicion:
-    """One silent server."""
+    """The fencing state of one silent server."""
 
     server: int
     since_ms: int
-    """When it was suspected first."""
+    """When it was first suspected."""
     renewed_ms: int
-    """When agreement said so last; it does so again and again while the silence lasts."""
+    """When the agreement stage last reported it; the report is repeated while the server is silent."""
     failures: int = 0
-    """Attempts to fence it that failed."""
+    """Number of failed attempts to fence it."""
     last_failure: str = ""
     is_running: bool = False
-    """Whether an attempt is under way."""
+    """Whether an attempt is in progress."""
     is_fenced: bool = False
-    """Whether it has surely stopped; its departure is ordered."""
+    """Whether it is confirmed to be stopped, so that its removal is proposed."""
     not_before_ms: int = 0
     doubted_ms: int = 0
-    """Only if agreement has said so since: it may have answered during a standstill, or while an attempt failed."""
+    """It is fenced only if reported again since this time: it may have answered during a pause or a failed attempt."""
 
 
 class Fencing:
-    """One server's suspicions and what it does about them."""
+    """Tracks the peers that one server suspects, and schedules their fencing."""
 
     def __init__(self, server: int, delay_ms: int, stale_ms: int) -> None:
-        """Nobody is suspected.
+        """Start with no suspicion.
 
         Args:
-            server: this one.
-            delay_ms: a server waits so long for each live server with a lower id.
-            stale_ms: a suspicion that was not renewed for so long is over.
+            server: this server's id.
+            delay_ms: the delay before fencing, for each live server with a lower id.
+            stale_ms: a suspicion expires if it is not renewed within this time.
         """
         self._server = server
         self._delay_ms = delay_ms
@@ -56,11 +61,11 @@ class Fencing:
 
     @property
     def suspicions(self) -> Sequence[Suspicion]:
-        """Who is suspected now."""
+        """The current suspicions."""
         return list(self._suspicions.values())
 
     def on_suspected(self, server: int, now_ms: int) -> None:
-        """The agreement stage cannot go on for want of this server's answers."""
+        """Record that the agreement stage is blocked because `server` does not answer."""
         known = self._suspicions.get(server)
         if known is None:
             self._suspicions[server] = Suspicion(server, now_ms, now_ms)
@@ -68,20 +73,20 @@ class Fencing:
             known.renewed_ms = now_ms
 
     def on_leader(self) -> None:
-        """Somebody leads: without witnesses every server that was not fenced has answered."""
+        """Drop pending suspicions once there is a leader: without witnesses, every unfenced server has answered it."""
         for server, suspicion in list(self._suspicions.items()):
             if not (suspicion.is_running or suspicion.is_fenced):
                 del self._suspicions[server]
 
     def take_due(self, now_ms: int, live_servers: Sequence[int], *, may_fence: bool) -> list[int]:
-        """Return whom to fence now; each is answered by `on_result`.
+        """Return the servers to fence now. The caller must report each attempt to `on_result`.
 
         Args:
             now_ms: monotonic time.
-            live_servers: members of the cell.
-            may_fence: whether this server serves.  One that starts is nobody: the cell may have gone on without it.
+            live_servers: the members of the cell.
+            may_fence: whether this server is serving. One that is starting may already have been removed.
         """
-        self._discount_standstill(now_ms)
+        self._discount_pause(now_ms)
         self._forget(now_ms, live_servers)
         if not may_fence or self._server not in live_servers:
             return []
@@ -96,8 +101,8 @@ class Fencing:
                 due.append(suspicion.server)
         return due
 
-    def _discount_standstill(self, now_ms: int) -> None:
-        """Wait anew for as long as was missed: the suspected server may have answered, and be unheard so far."""
+    def _discount_pause(self, now_ms: int) -> None:
+        """Do not count a pause of this process as silence: the peer's answer may be waiting to be read."""
         looked_ms, self._looked_ms = self._looked_ms, now_ms
         if looked_ms is None or now_ms - looked_ms < STANDSTILL_MS:
             return
@@ -112,7 +117,7 @@ class Fencing:
                 del self._suspicions[server]
 
     def on_result(self, server: int, failure: str, now_ms: int) -> None:
-        """An attempt has ended; an empty `failure` means that the server has surely stopped."""
+        """Record the end of an attempt. An empty `failure` means that the server is confirmed to be stopped."""
         suspicion = self._suspicions[server]
         suspicion.is_running = False
         if not failure:

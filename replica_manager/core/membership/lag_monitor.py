@@ -1,14 +1,15 @@
-"""A live server that stands still: what the others keep for it is bounded.  Pure.
+"""Evicts a lagging server, so that the data that the others keep for it stays bounded. Pure.
 
-Votes, requests and values are dropped when every live server has them stable.  Who is silent leaves the cell soon; but
-a server whose agreement stage answers, and whose stable prefix does not advance, would have the others keep everything
-until their memory is full.  It is given up like one that crashed, and comes back with agreed state.
+Votes, requests and values are dropped once they are stable on every live server. A silent server is soon removed from
+the cell. But if a server's agreement stage answers while its stable prefix does not advance, the others would keep
+everything until they run out of memory. Such a server is evicted as if it had crashed, and rejoins from a snapshot.
 
-In:     what this server keeps, and what each live one reported in `Progress`.
-Out:    servers that are to leave.
-Never:  gives up a server without which the rest could not answer, or whose departure could make a wrong answer
-        stable: then the others take no requests at twice the bound (`intake/gate.py`).
-Source: design 8.1 ("a server more than `max_lag` behind is declared crashed"; `L12`, `S2` of its list of traps).
+In: the amount of data that this server keeps, and each live server's `Progress` entries.
+Out: servers to evict.
+Never: evicts a server if the rest could not answer without it, or if a wrong reply could then become stable. In that
+       case the servers refuse new requests at twice the limit (`core.admission.gate`).
+
+See docs/protocol.md, L12: retention and catching up, and S2: unfenced departures.
 """
 
 from dataclasses import dataclass
@@ -21,33 +22,33 @@ from replica_manager.protocol.roles import Role
 
 @dataclass(frozen=True, slots=True)
 class LagSettings:
-    """How far a live server may be behind."""
+    """How far a live server may lag."""
 
     requests_max: int = 20_000
-    """Requests with their values that are kept because not every live server has them stable."""
+    """Limit on the requests that are kept, with their values, because they are not stable on every live server."""
     bytes_max: int = 512 * 1024 * 1024
-    """Bytes of these."""
+    """Limit on the size of those requests and values."""
     patience_ms: int = 10_000
-    """Beyond either bound, a server that has not reached yet what was stable here so long ago is too far behind."""
+    """Beyond either limit, a server is lagging if it has not reached what was stable here this long ago."""
 
 
 class LagMonitor:
-    """Watches the other servers of one cell."""
+    """Monitors how far the other live servers lag behind this one."""
 
     def __init__(self, server: int, settings: LagSettings, cell: CellState, requests: RequestLog) -> None:
-        """Nobody is behind."""
+        """Start with no lagging server."""
         self._server = server
         self._settings = settings
         self._cell = cell
         self._requests = requests
         self._mark = 0
-        """A number that was stable here at `_mark_ms`; 0: none yet."""
+        """A sequence number that was stable here at `_mark_ms`; 0: none yet."""
         self._mark_ms = 0
 
     def on_timer(self, now_ms: int, stable_request: int, output: CoreOutput) -> None:
-        """A tick of a server that serves.
+        """Check for a lagging server. Called only while this server is serving.
 
-        `stable_request`: the newest request of the stable prefix, which every server that keeps up reports soon.
+        `stable_request` is the newest request in the local stable prefix. A server that keeps up reports it soon.
         """
         if now_ms - self._mark_ms < self._settings.patience_ms:
             return
@@ -55,9 +56,9 @@ class LagMonitor:
         if not self._is_too_much:
             return
         behind = [server for server in self._others if self._cell.members[server].stable < reached]
-        # One at a time: what follows from a departure is seen by all before the next one.
+        # Evict one server at a time, so that all servers see the effect of a departure before the next one.
         if behind and self._server == min({self._server, *self._others}.difference(behind)):
-            self._give_up(min(behind, key=lambda server: self._cell.members[server].stable), output)
+            self._evict(min(behind, key=lambda server: self._cell.members[server].stable), output)
 
     @property
     def _is_too_much(self) -> bool:
@@ -68,7 +69,7 @@ class LagMonitor:
     def _others(self) -> list[int]:
         return [server for server in self._cell.live_servers if server != self._server]
 
-    def _give_up(self, server: int, output: CoreOutput) -> None:
+    def _evict(self, server: int, output: CoreOutput) -> None:
         objection = self._objection(server)
         data = {
             "lagging": server,
@@ -82,13 +83,14 @@ class LagMonitor:
             output.departures.append(server)
 
     def _objection(self, server: int) -> str:
-        """Return why the cell cannot go on without it; empty if it can."""
+        """Return why the cell cannot continue without `server`; an empty string if it can."""
         cell = self._cell
         if any(not member.is_live and not member.is_fenced for member in cell.members.values()):
-            # Two that are in truth alive are more than the higher threshold makes up for (`S2`).
+            # An evicted server is not fenced and has used up no fault, yet `f'` drops. The extra vote in `T` makes up
+            # for one such server. With two, the faulty domains that remain could reach `T`.
             return "another server has left without being fenced"
         if cell.restarting is not None:
-            return "the cell restarts"
+            return "the cell is restarting"
         threshold = cell.mode.threshold(cell.f_prime - 1, has_unfenced_departure=True)
         able = [
             record
@@ -96,5 +98,5 @@ class LagMonitor:
             if record.server != server and not record.suspicion
         ]
         if len(able) < threshold:
-            return f"only {len(able)} of {threshold} domains would be there to vote"
+            return f"only {len(able)} of the {threshold} domains needed for a vote would remain"
         return ""

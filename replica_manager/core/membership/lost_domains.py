@@ -1,14 +1,14 @@
-"""Domains that do not come back when the cell restarts, and when they may be given up.  Pure.
+"""Decides when domains that fail to boot in a cell restart may be retired. Pure.
 
-If no machine boots at all, because memory is short or a mount is late, the disks hold the only
-state.  So nobody is given up before so many domains are back that the cell can go on from these, as the
-servers themselves say: what the order tells of who was back may be of a restart that the power has ended.  Only the
-order tells it in a cell that speaks version 1, whose programs say nothing of their domains.
+In: which local domains failed to come back, and each peer's counts of returned and lost domains.
+Out: whether to retire the lost domains or to boot them again.
+Never: retires a domain on a report that may be outdated.
 
-In:     which domains of this server do not come back, and how many of each peer's do.
-Out:    whether they are to be given up, or to be booted again.
-Never:  gives up on a word that may be out of date: peers speak every second, and several domains may end together.
-Source: design "Cell restart"; 9.4 ("all that were acknowledged").
+If no domain boots, because memory is short or a mount is late, their disks still hold the only copies of the state. A
+domain is therefore retired only once enough others are back for the cell to continue. This is decided from the servers'
+live reports, because the agreed log may describe an earlier restart that a power failure interrupted. Peers report
+every second and several domains may stop together, so the decision also waits for `SETTLE_MS`. In protocol version 1
+servers send no reports, and only the log is available.
 """
 
 from collections import Counter
@@ -22,11 +22,11 @@ from replica_manager.protocol.roles import Role
 
 FIRST_VERSION_THAT_TELLS = 2
 SETTLE_MS = 3_000
-"""From a loss until somebody is given up: what all others have lost by then is known here."""
+"""Delay from the latest loss to a retirement, so that the peers' reports of simultaneous losses have arrived."""
 BOOT_AGAIN_MS = 30_000
-"""What kept a machine from booting may have passed: an operator mounts the disk, another machine ends."""
+"""Interval between boot attempts. The cause may pass: an operator mounts the disk, or memory is freed."""
 BOOT_AGAIN_MS_MIN = 1_000
-"""The first backoff while the cell cannot go on without the domain; it doubles up to `BOOT_AGAIN_MS`."""
+"""The first backoff while the cell cannot continue without the domain; it doubles up to `BOOT_AGAIN_MS`."""
 
 
 @dataclass(slots=True)
@@ -37,10 +37,10 @@ class _Lost:
 
 
 class LostDomains:
-    """Those of one server."""
+    """The lost domains of one server."""
 
     def __init__(self, server: int, cell: CellState) -> None:
-        """All may come back."""
+        """Start with no lost domain."""
         self._server = server
         self._cell = cell
         self._lost: dict[DomainId, _Lost] = {}
@@ -48,40 +48,40 @@ class LostDomains:
         self._boot_counts: Counter[DomainId] = Counter()
 
     def add(self, domain: DomainId, reason: str, now_ms: int) -> None:
-        """A domain does not come back, or has gone again."""
+        """Record a domain that failed to boot, or that stopped again after booting."""
         self._lost[domain] = _Lost(reason, now_ms)
 
     def remove(self, domain: DomainId) -> None:
-        """It is back after all."""
+        """Forget a lost domain that has come back."""
         self._lost.pop(domain, None)
 
     def note_peer(self, server: int, returned: Returned) -> None:
-        """A peer says how its domains come back."""
+        """Record a peer's counts of returned and lost domains."""
         self._peers[server] = returned
 
     def forget_peer(self, server: int) -> None:
-        """A peer has ended, or starts once more: none of its domains are there."""
+        """Stop counting the domains of a peer that has disconnected or restarted again."""
         self._peers.pop(server, None)
 
     def report(self, linked: Collection[DomainId]) -> Returned:
-        """Return what this server says of its own, of which `linked` are back."""
+        """Return this server's counts; `linked` are the local domains that are back."""
         present = self._present(self._server)
         return Returned(sum(domain in linked for domain in present), sum(domain in self._lost for domain in present))
 
     def take(self, linked: Collection[DomainId], now_ms: int) -> dict[DomainId, str]:
-        """Return those that are to be given up now, with the reasons."""
+        """Remove and return the domains that may be retired now, with the reasons."""
         newest_ms = max((lost.since_ms for lost in self._lost.values()), default=now_ms)
         if now_ms - newest_ms < SETTLE_MS or not self._can_go_on(linked):
             return {}
         return self.take_all()
 
     def take_all(self) -> dict[DomainId, str]:
-        """Return all of them: the cell goes on."""
+        """Remove and return all lost domains, with the reasons, because the cell continues without them."""
         taken, self._lost = self._lost, {}
         return {domain: lost.reason for domain, lost in taken.items()}
 
     def take_patient(self, now_ms: int, linked: Collection[DomainId] = ()) -> list[DomainId]:
-        """Return those that are to be booted once more; until they are back they count as lost."""
+        """Return the domains that are due for another boot attempt. They count as lost until they are back."""
         present = self._present(self._server)
         is_urgent = bool(self._lost) and is_reviving(self._cell) and not self._can_go_on(linked)
         again = [
@@ -104,12 +104,12 @@ class LostDomains:
         return [record.domain for record in records if record.role in (Role.ACTIVE, Role.PASSIVE)]
 
     def _can_go_on(self, linked: Collection[DomainId]) -> bool:
-        """Whether enough domains are back for what the threshold will be when servers have left of which none is."""
+        """Whether enough domains are back for the threshold that applies once servers without any have left."""
         cell = self._cell
         if cell.version < FIRST_VERSION_THAT_TELLS:
             return self._can_go_on_by_the_order(linked)
-        told = {**self._peers, self._server: self.report(linked)}
-        reports = {server: told[server] for server in cell.live_servers if server in told}
+        received = {**self._peers, self._server: self.report(linked)}
+        reports = {server: received[server] for server in cell.live_servers if server in received}
         gone = [server for server, one in reports.items() if not one.back and one.lost >= len(self._present(server))]
         threshold = cell.threshold
         if gone:
@@ -119,6 +119,6 @@ class LostDomains:
     def _can_go_on_by_the_order(self, linked: Collection[DomainId]) -> bool:
         cell, current = self._cell, self._cell.restarting
         back = () if current is None else dict(current.cursors).keys() - self._lost.keys()
-        # Nobody says how many servers will leave.
+        # Version 1 has no reports, so the number of servers that will leave is unknown.
         threshold = cell.threshold if linked else cell.mode.threshold(0, has_unfenced_departure=True)
         return len(back) >= threshold

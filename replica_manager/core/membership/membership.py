@@ -1,6 +1,16 @@
-"""What one server is to its cell, and how it comes in, comes back and goes.  Pure.
+"""The member state of one server, and its transitions: joining, returning after a process restart, and leaving. Pure.
 
-Source: design "Cell restart", "Server crash, leave, join"; `L3`, `L9` of its list of traps.
+A restarted server has lost its votes and no longer knows which replies were stable, so it never simply resumes. It is
+`RETURNING` until its peers' status messages decide between two cases:
+
+1. A live peer is serving, so the cell has continued without this server. It rejoins as a learner (`LEARNING`) under a
+   new incarnation, which is in no quorum and so cannot contradict what its earlier process run promised. It loads an
+   agreed snapshot into fresh domains, and asks to join only when they are nearly up to date. `ServerJoined` thus raises
+   `T` at the same log position at which it adds the domains that can meet it.
+2. Every live server has restarted, so there is no running domain to take a snapshot from. The servers become
+   `RESTARTING`, and boot their domains from their disks (`cell_restart`).
+
+See docs/protocol.md, L3: servers without domains, and L9: leaving and joining.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,16 +32,17 @@ JOIN_AGAIN_MS = 1_000
 RELAY_AGAIN_MS = 1_000
 ASK_AGAIN_MS = 1_000
 PAUSED_MS = 2_000
-"""How long a paused server waits for the `Paused` of the others: one that has crashed orders none."""
+"""How long a paused server waits for the other servers' `Paused` entries. A crashed server never proposes one."""
 RESTART_MS = 10_000
-"""How long it waits until no peer says that it serves.  Without witnesses, a server that starts again while a peer's
-former process runs has to rejoin."""
+"""How long a paused server then waits for all peers to stop serving. Without witnesses, a server that restarts while a
+peer's old process is still running would have to rejoin.
+"""
 RELAYED = (RepairPoint, DomainReady, Stopped, Suspected, Convicted)
-"""Entries that a server in no quorum has others order."""
+"""The entries that a learner asks a serving peer to propose for it."""
 
 
 class Membership:
-    """The standing of one server, and what it knows of its peers' ones."""
+    """The member state of one server, and what it knows about the states of its peers."""
 
     def __init__(
         self,
@@ -44,22 +55,22 @@ class Membership:
         on_learners: Callable[[], None],
         rebooting: Rebooting | None = None,
     ) -> None:
-        """Begin.
+        """Start in the member state `standing`.
 
         Args:
-            server: this one.
-            standing: what it is at first.
-            patience_ms: how long a server that is to join may be absent.
+            server: this server's id.
+            standing: the initial member state.
+            patience_ms: how long a joining server may be unreachable before its fresh domains are retired.
             cell: roles and membership.
-            need: has the domains with which this server joins.
-            restart: brings its domains back.
+            need: provides the domains with which this server joins.
+            restart: boots this server's domains in a cell restart.
             on_learners: called when `learners` may have changed.
-            rebooting: restarts the cell when too few domains are left; None: this server never does.
+            rebooting: restarts the cell when too few domains are left; None disables that on this server.
         """
         self._server = server
         self.standing = standing
         self.incarnation = 1
-        """Under which this server joins, or has joined; the shell sets it before anything is delivered."""
+        """The incarnation under which this server joins or has joined; set by the caller before the first delivery."""
         self._cell = cell
         self._need = need
         self._restart = restart
@@ -67,66 +78,68 @@ class Membership:
         self._rebooting = rebooting
         self._now_ms = 0
         self.learners = {server} if standing is MemberState.LEARNING else set()
-        """Servers in no quorum that follow the order, this one perhaps among them: they get what live servers get."""
+        """Servers that follow the agreed log but are in no quorum, perhaps including this one. They receive the same
+        messages as live servers.
+        """
         self._abandonment = Abandonment(server, patience_ms, cell, self.learners)
         self._has_asked_to_leave = False
         self._join_at_ms = 0
         self._ask_at_ms = 0
         self._relayed: dict[bytes, None] = {}
-        """What others were asked to order and have not ordered yet, in order."""
+        """Relayed entries that have not been delivered yet, oldest first."""
         self._relay_at_ms = 0
         need.is_joining = standing is MemberState.LEARNING
 
     @property
     def is_coming_back(self) -> bool:
-        """Whether it is not known yet what becomes of this server's memory and domains."""
+        """Whether this server has restarted, and it is not decided yet whether it keeps its log and its domains."""
         return self.standing in (MemberState.RETURNING, MemberState.RESTARTING)
 
     @property
     def is_current(self) -> bool:
-        """Whether this server has read the order up to the present, or at least up to where a serving peer was."""
+        """Whether this server has read the agreed log up to the present, or at least as far as a serving peer had."""
         if self.standing is not MemberState.LEARNING:
             return self.standing is MemberState.SERVING
         through = self._need.former_lives_through
         return through is not None and self._cell.sequence >= through and not self._cell.is_live(self._server)
 
     def follows(self, server: int) -> bool:
-        """Whether a peer follows the order, in a quorum or not."""
+        """Whether a peer follows the agreed log, as a live server or as a learner."""
         return server in self._cell.live_servers or server in self.learners
 
     def is_learning(self, server: int) -> bool:
-        """Whether a peer says that it learns: it may have read that its former self left before this server has."""
+        """Whether a peer reports that it is a learner. It may have delivered its own removal before this server has."""
         return server in self._restart.learning_peers()
 
-    def _stand(self, standing: MemberState, output: CoreOutput) -> None:
+    def _set_state(self, standing: MemberState, output: CoreOutput) -> None:
         former, self.standing = self.standing, standing
         output.has_new_standing = True
-        self._say_presence_to_all(output)
+        self._broadcast_status(output)
         output.events.append(NamedEvent("standing_changed", {"standing": standing.value, "former": former.value}))
 
     # -- peers -------------------------------------------------------------------------------------------------
 
     def send_status(self, server: int, output: CoreOutput) -> None:
-        """Tell a peer what this server is: once per connection, and when it has changed."""
+        """Send this server's member state to a peer. Called for each new connection and after each change."""
         output.sends.append((server, StatusMessage(self.standing.value, self._cell.sequence)))
         if self.standing is MemberState.RESTARTING and self._cell.version >= FIRST_VERSION_THAT_TELLS:
             output.sends.append((server, self._restart.report()))
 
-    def _say_presence_to_all(self, output: CoreOutput) -> None:
+    def _broadcast_status(self, output: CoreOutput) -> None:
         for server in sorted(self._cell.members):
             if server != self._server:
                 self.send_status(server, output)
 
     def maybe_ask(self, now_ms: int, output: CoreOutput) -> None:
-        """Who does not serve says so again and again: what is said back may be lost, and this server waits for it."""
+        """Repeat the status message while this server is not serving: it waits for replies, which may be lost."""
         if self.standing is not MemberState.SERVING and now_ms >= self._ask_at_ms:
             self._ask_at_ms = now_ms + ASK_AGAIN_MS
-            self._say_presence_to_all(output)
+            self._broadcast_status(output)
 
     def on_status_message(self, server: int, standing: MemberState, delivered: int, output: CoreOutput) -> None:
-        """A peer says what it is, and how far it had read the order then.
+        """Handle a peer's member state and the log position that it had delivered.
 
-        What former lives of this server did is ordered before that, or on its way.
+        Every entry from an earlier process run of this server is before that position or still being ordered.
         """
         self._restart.note_peer(server, standing, delivered)
         if standing is MemberState.SERVING and self._need.former_lives_through is None:
@@ -136,42 +149,42 @@ class Membership:
         self._note_learners()
 
     def on_peer_down(self, server: int) -> None:
-        """A link to a peer broke."""
+        """Forget the member state of a peer whose link has failed."""
         self._restart.forget_peer(server)
         self._note_learners()
 
     def _note_learners(self) -> None:
-        """Whoever learns and is not live (any more) gets what live servers get."""
+        """Recompute `learners`: the servers that report that they are learning and are not live."""
         self.learners.clear()
         self.learners.update(self._restart.learning_peers().difference(self._cell.live_servers))
         if self.standing is MemberState.LEARNING:
-            # Even where the order, as far as it is read here, has this server among the live ones: in a former life.
+            # Even if the log, as far as it is delivered here, still lists this server as live from an earlier run.
             self.learners.add(self._server)
         self._on_learners()
 
-    # -- coming in ---------------------------------------------------------------------------------------------
+    # -- joining -----------------------------------------------------------------------------------------------
 
     def on_membership_changed(self, output: CoreOutput) -> None:
-        """A server left or joined."""
+        """Handle a server leaving or joining. If this server has joined, it starts serving."""
         own = self._cell.members[self._server]
-        # A learner reads of its former lives too, in which it joined, or was there from the start.
+        # A learner also delivers entries in which an earlier incarnation was live, so the incarnation must match.
         if self.standing is MemberState.LEARNING and own.is_live and own.incarnation == self.incarnation:
             self._need.is_joining = False
-            self._stand(MemberState.SERVING, output)
-            # What nobody has ordered for this server it orders itself: a domain may have ended since it was named.
+            self._set_state(MemberState.SERVING, output)
+            # Propose the undelivered relayed entries directly: a domain may have stopped since the request to join.
             output.proposals.extend(self._relayed)
             self._relayed.clear()
         self._note_learners()
 
     def maybe_join(self, now_ms: int, output: CoreOutput) -> None:
-        """Ask to be named when two domains are filled; again and again until it is so."""
+        """Ask to join once the fresh domains are ready, and repeat the request until the server has joined."""
         domains = self._need.domains_to_join()
         if domains is not None and now_ms >= self._join_at_ms:
             self._join_at_ms = now_ms + JOIN_AGAIN_MS
             output.joins_with = domains
 
     def relay(self, output: CoreOutput) -> None:
-        """Have others order what a server in no quorum cannot."""
+        """Send a learner's proposals to a serving peer, because a learner cannot propose entries itself."""
         if self.standing is not MemberState.LEARNING:
             return
         wanted = [payload for payload in output.proposals if isinstance(decode_entry(payload), RELAYED)]
@@ -180,34 +193,34 @@ class Membership:
         output.proposals = []
 
     def _send_to_one(self, payloads: Iterable[bytes], output: CoreOutput) -> None:
-        """Not to one that lives by the order as far as it is known here: in a former life that was this one itself."""
+        """Relay to a peer that reports that it is serving. The delivered log may be too old to show which are live."""
         for receiver in self._restart.serving()[:1]:
             output.sends.extend((receiver, Relay(payload)) for payload in payloads)
 
     def on_ordered(self, payload: bytes) -> None:
-        """An entry was delivered; if this server had it relayed that is done."""
+        """Stop relaying an entry that has been delivered."""
         self._relayed.pop(payload, None)
 
     def _relay_again(self, now_ms: int, output: CoreOutput) -> None:
-        """A message may be lost, its receiver may end before it forwards it; an entry that comes twice is void."""
+        """Repeat undelivered entries: the message may be lost, or the peer may crash. A duplicate entry is ignored."""
         if self._relayed and self.standing is MemberState.LEARNING and now_ms >= self._relay_at_ms:
             self._relay_at_ms = now_ms + RELAY_AGAIN_MS
             self._send_to_one(self._relayed, output)
 
-    # -- coming back -------------------------------------------------------------------------------------------
+    # -- returning after a restart -----------------------------------------------------------------------------
 
     def look_around(self, now_ms: int, output: CoreOutput) -> None:
-        """A server that has started again: did the cell go on, or does it start again too?"""
+        """Decide whether this restarted server must rejoin or the whole cell restarts, and advance that restart."""
         paused_ms = None if self._rebooting is None else self._rebooting.paused_ms
         if paused_ms is not None:
-            # This is still the process that has paused.
+            # This is still the process that paused for the restart; it has yet to exit.
             is_last = not any(map(self._cell.is_live, self._restart.serving()))
             output.must_restart = is_last or now_ms - paused_ms >= RESTART_MS
             return
         if self._restart.has_missed_the_cell():
             output.must_rejoin = True
         if self.standing is MemberState.RETURNING and self._restart.is_together:
-            self._stand(MemberState.RESTARTING, output)
+            self._set_state(MemberState.RESTARTING, output)
         if self.standing is MemberState.RESTARTING:
             self._restart.maybe_begin(now_ms, self._cell.sequence + 1, output)
             self._restart.see_to_lost(now_ms, output)
@@ -215,19 +228,23 @@ class Membership:
                 self._restart.maybe_answer(self._cell.restarting.token, output)
 
     def on_cell_restarted(self, effect: CellRestarted, output: CoreOutput) -> bool:
-        """All domains are back or given up; return whether this server serves from now on."""
+        """Handle the end of a cell restart; return whether this server starts serving."""
         is_ours = self._restart.on_restarted(effect, output)
         data = {"settled_through": effect.settled_through, "cursors": dict(effect.cursors)}
         output.events.append(NamedEvent("cell_restarted", data))
         if self.standing is not MemberState.RESTARTING or not is_ours or self._server not in self._cell.live_servers:
             return False
-        self._stand(MemberState.SERVING, output)
+        self._set_state(MemberState.SERVING, output)
         return True
 
-    # -- going -------------------------------------------------------------------------------------------------
+    # -- leaving -----------------------------------------------------------------------------------------------
 
     def maybe_leave(self, output: CoreOutput) -> None:
-        """A server none of whose domains can vote counts as crashed, unless it is the last one (`L3`)."""
+        """Leave the cell if no local domain can vote, unless this is the last live server.
+
+        Such a server keeps `T` high without contributing a vote, which could block the cell forever. It therefore
+        counts as crashed (docs/protocol.md, L3: servers without domains).
+        """
         live = self._cell.live_servers
         if self._has_asked_to_leave or self.standing is not MemberState.SERVING:
             return
@@ -242,7 +259,7 @@ class Membership:
             output.is_leaving = True
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
-        """A tick of a server that serves or learns."""
+        """Run the periodic checks of a serving server or a learner."""
         self._now_ms = now_ms
         if self.standing is MemberState.SERVING:
             self._abandonment.on_timer(now_ms, output)
@@ -253,7 +270,7 @@ class Membership:
         self._relay_again(now_ms, output)
 
     def _maybe_reboot(self, now_ms: int, output: CoreOutput) -> None:
-        """Once all have paused, tell the peers that this server is about to start again."""
+        """Once all live servers have paused, or after `PAUSED_MS`, announce that this server is about to restart."""
         if self._rebooting is None:
             return
         self._rebooting.on_timer(now_ms, output)
@@ -261,7 +278,7 @@ class Membership:
         if paused_ms is None:
             return
         if self._cell.revival.paused.keys() >= set(self._cell.live_servers) or now_ms - paused_ms >= PAUSED_MS:
-            self._stand(MemberState.RETURNING, output)
+            self._set_state(MemberState.RETURNING, output)
 
     # Aliases for release 0.1.0.
     say_presence = send_status

@@ -1,9 +1,14 @@
-"""One server's part in restarting a cell that has too few domains left.  Pure.
+"""One server's part in the automatic restart of a cell that has too few running domains. Pure.
 
-In:     the cell state, what peers say they are, and the lowest open request.
-Out:    `RebootWanted` after a backoff; `Paused`; whether this server may leave the cell instead.
-Never:  lets a reply out after this server has said how far it has answered.
-Source: `docs/decisions/0030-keeping-state.md`; the agreed part is `cell/revival.py`.
+In: the cell state, the peers' member states, and the lowest open request.
+Out: `RebootWanted` after a backoff; `Paused`; whether this server may leave the cell instead.
+Never: allows a reply after this server has proposed `Paused`.
+
+The restart boots stopped domains from their disks, but a restarted server no longer knows which replies were stable.
+Each server therefore first stops replying, and records in `Paused` the highest request that it may have answered. Only
+requests above every server's value may be skipped automatically afterwards.
+
+The replicated part is in `core.cell.revival`. See docs/decisions.md, 0030.
 """
 
 from collections.abc import Callable
@@ -19,14 +24,14 @@ from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.roles import Role
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 500, 30_000
-"""From the moment that too few domains are left to the restart; doubles with every restart that did not help."""
+"""Delay from a shortage of domains to the restart. It doubles with every restart that did not help."""
 HEALTHY_MS = 60_000
-"""A restart after which the cell had enough domains for so long has helped, even if no client sent anything."""
+"""A restart counts as successful once the cell has had enough domains for this long, even without any request."""
 ORDER_AGAIN_MS = 1_000
 LEAVE_MS = 60_000
-"""A server whose domains have all ended tries so long to replace them before it leaves and so gives up their disks."""
+"""How long a server whose domains have all stopped tries to replace them before it leaves and abandons their disks."""
 COMMON_CAUSE_MS = 3_000
-"""If the cell can answer only without it, it waits this long: the same cause may end the domains of the others."""
+"""The shorter wait if the cell can answer only after it has left: the same cause may stop the other domains too."""
 
 
 def backoff_ms(attempt: int) -> int:
@@ -35,7 +40,7 @@ def backoff_ms(attempt: int) -> int:
 
 
 class Rebooting:
-    """Decides when the cell restarts to boot its revivable domains."""
+    """Decides when the cell restarts in order to boot its stopped domains from their disks."""
 
     def __init__(
         self,
@@ -46,7 +51,7 @@ class Rebooting:
         buffer: UpdateBuffer,
         restart: CellRestart,
     ) -> None:
-        """Watch `cell`; a vote that has stalled for `stall_max_ms` needs more domains."""
+        """A vote that has been stalled for `stall_max_ms` counts as a shortage of domains."""
         self._server = server
         self._stall_max_ms = stall_max_ms
         self._cell = cell
@@ -54,20 +59,20 @@ class Rebooting:
         self._buffer = buffer
         self._restart = restart
         self.has_helped = True
-        """Whether the last restart has helped.  The core resets it at a restart, and sets it with every reply."""
+        """Whether the last restart has helped. The core clears it at a restart, and sets it with every reply."""
         self.paused_ms: int | None = None
-        """Since when this server answers no client any more."""
+        """When this server stopped answering clients; None if it has not."""
         self.lacks_donors: Callable[[], bool] = lambda: False
-        """Whether the domains that are left have failed to agree on a state for a fresh one."""
+        """Returns whether the remaining domains have repeatedly failed to agree on a snapshot."""
         self.is_repairing: Callable[[], bool] = lambda: False
-        """Whether a fresh domain of this server is booting or being filled."""
+        """Returns whether a fresh domain of this server is booting or loading a snapshot."""
         self._enough_since_ms: int | None = None
         self._short_since_ms: int | None = None
         self._empty_since_ms: int | None = None
         self._order_at_ms = 0
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
-        """A tick of a server that serves."""
+        """Propose `RebootWanted` or `Paused` when due. Called only while this server is serving."""
         cell = self._cell
         if self._empty_since_ms is not None and any(record.server == self._server for record in copies(cell)):
             self._empty_since_ms = None
@@ -86,7 +91,7 @@ class Rebooting:
 
     @property
     def failed_count(self) -> int:
-        """Restarts in a row that have not helped."""
+        """Number of consecutive restarts that have not helped."""
         return 0 if self.has_helped else self._cell.revival.attempt + 1
 
     def _note_enough(self, now_ms: int) -> None:
@@ -96,12 +101,12 @@ class Rebooting:
         self.has_helped |= now_ms - self._enough_since_ms >= HEALTHY_MS
 
     def _is_short(self, now_ms: int) -> bool:
-        """Whether the domains that are left cannot answer or fill a fresh one: they are too few, or do not agree."""
+        """Whether the remaining domains are too few, or disagree too much, to answer or to provide a snapshot."""
         if departure_helps(self._cell):
             return False
         if self.lacks_donors():
             return True
-        running = {self._server, *self._restart.missing}  # the other live servers wait for a restart
+        running = {self._server, *self._restart.missing}  # the other live servers are waiting for a restart
         if sum(record.server in running for record in copies(self._cell)) < self._cell.threshold:
             return True
         record = self._lowest_open()
@@ -124,7 +129,7 @@ class Rebooting:
         output.events.append(NamedEvent("cell_reboots", {"domains": domains, "attempt": revival.attempt + 1}))
 
     def may_leave(self, now_ms: int) -> bool:
-        """Whether a server without domains may leave.  Its revivable domains are lost to the cell when it does."""
+        """Whether a server without domains may leave. The cell can no longer boot its stopped domains once it has."""
         cell = self._cell
         if self._empty_since_ms is None:
             self._empty_since_ms = now_ms

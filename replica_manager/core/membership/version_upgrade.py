@@ -1,10 +1,12 @@
-"""When the cell goes over to a newer version: as soon as every member speaks it.  Pure.
+"""Raises the cell's protocol version as soon as every member supports a newer one. Pure.
 
-In:     what is spoken on each link; the agreed version and membership.
-Out:    `VersionRaised`, ordered by the lowest live server.
-Owns:   what every member was last heard to speak.
-Never:  raises while a member is unheard, a witness too: who is away may come back as an older program.
-Source: `docs/decisions/0026-manager-upgrade.md`.
+In: the version of each link; the agreed version and membership.
+Out: `VersionRaised`, proposed by the lowest live server.
+Owns: the version that each connected member has negotiated.
+Never: raises the version while a server or witness is disconnected. It may return with an older release, which could
+       not read the newer entries.
+
+See docs/decisions.md, 0026.
 """
 
 from agreement.identifiers import MemberId
@@ -16,36 +18,36 @@ RAISE_AGAIN_MS = 1_000
 
 
 class VersionRaising:
-    """One server's view of what the members speak."""
+    """One server's view of the protocol versions that the members support."""
 
     def __init__(self, server: int, witness_count: int, newest: int, cell: CellState) -> None:
-        """Have heard nobody.
+        """Start with no connected member.
 
         Args:
-            server: this one.
-            witness_count: witnesses of a whole cell.
-            newest: the newest version that this server may speak.
-            cell: membership, and the version agreed on.
+            server: this server's id.
+            witness_count: number of witnesses in the complete cell.
+            newest: the newest version that this server may use.
+            cell: membership and the agreed version.
         """
         self._server = server
         self._newest = newest
         self._cell = cell
         self.others = {MemberId.server(number) for number in range(cell.mode.server_count) if number != server}
         self.others |= {MemberId.witness(number) for number in range(witness_count)}
-        """Every other member of a whole cell."""
+        """All other members of the complete cell."""
         self._spoken: dict[MemberId, int] = {}
         self.common = 0
-        """The newest version that every member speaks as far as this server knows; 0: one is not heard."""
+        """The newest version that every member is known to support; 0 while a member is disconnected."""
         self._raise_at_ms = 0
         self._compare()
 
     def on_up(self, member: MemberId, version: int) -> None:
-        """A link is new; `version` is spoken on it."""
+        """Record a new link and the version negotiated on it."""
         self._spoken[member] = version
         self._compare()
 
     def on_down(self, member: MemberId) -> None:
-        """A link broke: who comes next may be another program."""
+        """Forget a member's version when its link fails: it may reconnect with another release."""
         self._spoken.pop(member, None)
         self._compare()
 
@@ -54,14 +56,14 @@ class VersionRaising:
 
     @property
     def is_due(self) -> bool:
-        """Whether this server is to have the version raised."""
+        """Whether this server should propose `VersionRaised` now."""
         cell = self._cell
         if self.common <= cell.version:
             return False
         return len(cell.live_servers) == cell.mode.server_count and cell.live_servers[0] == self._server
 
     def maybe_raise(self, now_ms: int, output: CoreOutput) -> None:
-        """Order what is due; called after everything else that this server orders has been looked at."""
+        """Propose `VersionRaised` if it is due. Call it after this server's other proposals have been checked."""
         if now_ms >= self._raise_at_ms and self.is_due:
             self._raise_at_ms = now_ms + RAISE_AGAIN_MS
             output.proposals.append(encode_entry(VersionRaised(self.common, self._cell.sequence)))

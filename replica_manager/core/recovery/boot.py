@@ -1,7 +1,4 @@
-"""Boots the fresh domain that a server needs, and puts it to use when it is there: for a repair, or a recovery.
-
-Source: design "Repair", "Proactive recovery".
-"""
+"""Boots the fresh domain that a server needs, and assigns it to a repair or a proactive recovery once it is up."""
 
 from replica_manager.core.cell.entries import NextBooted, RepairPoint, Stopped, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
@@ -16,46 +13,46 @@ from replica_manager.protocol.identifiers import DomainId, domain_id
 from replica_manager.protocol.roles import Role
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
-"""Between a failed attempt to boot or fill a domain and the next one."""
+"""Bounds of the backoff after a fresh domain failed to boot or to load its snapshot."""
 
 
 class Booting:
-    """The boots of one server's fresh domains, one at a time."""
+    """Boots one server's fresh domains, one at a time."""
 
     def __init__(
         self, server: int, settings: RepairSettings, cell: CellState, feeds: dict[DomainId, Feed], need: FreshNeed
     ) -> None:
-        """Nothing boots; fresh domains are put into `feeds`, and `need.fresh` is the one under way."""
+        """Each fresh domain is added to `feeds`; the current one is stored in `need.fresh`."""
         self._server = server
         self._settings = settings
         self._cell = cell
         self._feeds = feeds
         self._need = need
         self.images: dict[DomainId, str] = {}
-        """What the domains here were booted from; without those that are run by a command."""
+        """The image that each local domain booted. Domains that run a command without an image are not listed."""
         self._tried_generation = 0
         self._needed_since_ms: int | None = None
         self._backoff_ms = BACKOFF_MS_MIN
         self._not_before_ms = 0
 
     def on_success(self) -> None:
-        """A fresh domain was filled: the next one need not wait."""
+        """Reset the backoff, because a fresh domain has loaded its snapshot."""
         self._backoff_ms = BACKOFF_MS_MIN
 
     def on_failure(self, now_ms: int) -> None:
-        """A fresh domain came to nothing: wait before the next one, longer each time."""
+        """Delay the next boot and double the backoff, because a fresh domain has failed."""
         self._not_before_ms = now_ms + self._backoff_ms
         self._backoff_ms = min(BACKOFF_MS_MAX, 2 * self._backoff_ms)
 
     def image_of(self, fresh: FreshDomain) -> str:
-        """Return what the cell is told that a fresh domain was booted from.
+        """Return the image name that is reported to the cell for a fresh domain.
 
-        What was to be booted, if that was said: a fault that is injected into what is booted must not show.
+        The requested image takes precedence over the booted one, so that a fault-injecting substitute stays hidden.
         """
         return fresh.image or self.images.get(fresh.name, "")
 
     def maybe_begin(self, now_ms: int, output: CoreOutput) -> None:
-        """Boot a fresh domain if one is needed and none is under way."""
+        """Boot a fresh domain if one is needed and none is in progress."""
         need = self._need
         is_expected = need.is_joining or need.renewal is not None
         is_wanted = self._settings.is_immediate or is_expected or need.is_urgent
@@ -78,28 +75,30 @@ class Booting:
         output.events.append(NamedEvent(kind, {"domain": fresh.name}))
 
     def _new_generation(self) -> int:
-        """Return a number that no domain of this server has had, as far as it is known here."""
+        """Return a generation number that, as far as this server knows, none of its domains has had."""
         return max(self._cell.next_generation.get(self._server, 1), self._tried_generation + 1)
 
     def cancel_if_unwanted(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
-        """Destroy a domain that still boots the image of a halted roll-out, so that only one unproven image runs."""
+        """Destroy a domain that is still booting the image of a halted roll-out, so that only one unproven
+        image runs.
+        """
         if is_reviving(self._cell) and fresh.is_spare and self._need.image not in (fresh.image, self.image_of(fresh)):
             self._discard(fresh, now_ms, output)
 
     def put_to_use(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
-        """A fresh domain is there and empty: have a recovery count on it, or order the point of a repair.
+        """Assign a booted, empty domain: announce it to the recovery, or request a snapshot for a repair.
 
-        What nobody needs any more is given up.
+        A domain that is no longer needed, or that the cell cannot accept, is discarded.
         """
         need, recoveries = self._need, self._cell.recoveries
         if self.is_name_taken(fresh):
-            self._discard(fresh, now_ms, output, "a former life of its server has used its name")
+            self._discard(fresh, now_ms, output, "an earlier process run of its server has used its name")
             return
         if self._is_of_no_use(fresh):
-            self._discard(fresh, now_ms, output, "the cell can never take it in")
+            self._discard(fresh, now_ms, output, "the cell cannot accept it: its name or snapshot format is outdated")
             return
         if need.image not in (fresh.image, self.image_of(fresh)):
-            # Another one is wanted since its boot began: a roll-out has got so far, or was halted.
+            # The server's image changed during the boot: a roll-out has reached this server, or was halted.
             self._discard(fresh, now_ms, output)
             return
         if need.renewal is not None:
@@ -120,29 +119,27 @@ class Booting:
             self._discard(fresh, now_ms, output)
 
     def is_name_taken(self, fresh: FreshDomain) -> bool:
-        """Whether the cell knows the fresh domain's name from a former life of this server.
+        """Whether the cell knows the fresh domain's name from an earlier process run of this server.
 
-        What that one had said was ordered only now.  The cell takes the fresh domain for the former one, on its image,
-        and what else it has said may still come.
+        This happens when an entry of that run is delivered only after this run has chosen the name. The cell would
+        confuse the two domains and their images, and further entries about the earlier one may still arrive.
         """
         record = self._cell.domains.get(fresh.name)
         return record is not None and not (fresh.is_told and record.image == self.image_of(fresh))
 
     def _is_of_no_use(self, fresh: FreshDomain) -> bool:
-        """Whether every entry that tells of the fresh domain would be void, for good.
+        """Whether the cell would ignore every entry that announces the fresh domain, now and later.
 
-        The cell knows a later name of a former life of this server, or gives states in a format that has come since
-        the fresh domain said Hello, and that it does not read.
+        Either the cell knows a later generation from an earlier process run of this server, or it has switched to a
+        snapshot format that the domain, according to its `Hello`, cannot read.
         """
         is_outdated = 0 < self._feeds[fresh.name].state_format < self._cell.roll_outs.state_format
         return is_outdated or not self._cell.table.may_begin([fresh.name])
 
-    def _discard(
-        self, fresh: FreshDomain, now_ms: int, output: CoreOutput, reason: str = "not needed any more"
-    ) -> None:
+    def _discard(self, fresh: FreshDomain, now_ms: int, output: CoreOutput, reason: str = "no longer needed") -> None:
         if not self._cell.is_present(fresh.name):
             if fresh.is_told:
-                # What told of it may be on its way: it would be taken for one that begins, for ever.
+                # The announcement may still be in flight. Without `Stopped` the domain would stay `starting` forever.
                 output.proposals.append(encode_entry(Stopped(fresh.name, reason, self._cell.sequence)))
             self._feeds[fresh.name].on_gone()
             output.power.append((fresh.name, PowerAction.DESTROY))
@@ -152,7 +149,7 @@ class Booting:
             output.proposals.append(encode_entry(Stopped(fresh.name, reason, self._cell.sequence)))
 
     def order_point(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
-        """Have domains give their state, for this one."""
+        """Propose the `RepairPoint` at which the donors send a snapshot for this domain."""
         fresh.is_ordered = fresh.is_told = True
         fresh.is_spare = False
         fresh.ordered_ms = now_ms

@@ -1,9 +1,25 @@
-"""The one rule that guards the deletion of a domain's disk and of a former agreement log.  Pure.
+"""The only rule that decides when a domain's disk, or a server's former agreement log, may be deleted. Pure.
 
-In:     the cell state, and whether this server's view of it is current.
-Out:    why a disk or a log has to be kept; an empty text if it may be deleted.
-Never:  allows the deletion of what may be needed to get the service's state back (`cell/copies.py`).
-Source: `docs/decisions/0030-keeping-state.md`.
+In: the cell state, and whether this server's view of it is current.
+Out: why a disk or a log must be kept; an empty string if it may be deleted.
+Never: allows deleting anything that may be needed to restore the service's state.
+
+The state of the service exists only on the disks of the domains and in the log above them. Answering a request or
+loading a fresh domain takes `T` correct copies, and up to `f'` copies may be faulty without being detected. A disk that
+may hold state is therefore deleted only when all of the following are true:
+
+1. Its domain neither runs here nor has a role in the cell.
+2. This server has read the agreed log up to the present, and no cell restart is pending or in progress. Otherwise it
+   could count copies that no longer exist, or disks that will not boot.
+3. `T + f'` other domains hold the state, less one for each fault that is already proven (`core.cell.copies`).
+4. In a cell below protocol version 3, one of those copies is local. A peer may run an older release, which deletes a
+   disk as soon as its domain stops.
+5. The cell does not list the domain as one that a restart may boot again (`core.cell.revival`).
+
+An operator who forces the deletion replaces conditions 3 to 5 by "`T` other domains hold the state". The disk of a
+domain that never finished loading a snapshot holds no copy, and needs only condition 1.
+
+See docs/decisions.md, 0030.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,10 +32,10 @@ from replica_manager.protocol.identifiers import DomainId
 
 
 class DeletionRule:
-    """Decides for one server."""
+    """Applies the rule to the disks and logs of one server."""
 
     def __init__(self, cell: CellState, feeds: Mapping[DomainId, Feed], is_current: Callable[[], bool]) -> None:
-        """Decide by `cell`; `is_current` says whether this server has read the order up to the present."""
+        """`is_current` returns whether this server has read the agreed log up to the present."""
         self._cell = cell
         self._feeds = feeds
         self._is_current = is_current
@@ -27,20 +43,20 @@ class DeletionRule:
         self.destroyed_count = 0
 
     def on_destroyed(self, feed: Feed) -> None:
-        """A domain has been destroyed.  One that was never filled holds no copy, however few there are."""
+        """Record a destroyed domain. If it never finished loading a snapshot, its disk can always be deleted."""
         self.destroyed_count += 1
         if not feed.is_filled:
             self._empty.add(feed.domain)
 
     def on_deleted(self, domain: DomainId) -> None:
-        """The disk of a domain is gone."""
+        """Forget a domain whose disk has been deleted."""
         self._empty.discard(domain)
 
     def objection(self, domain: DomainId | None, *, is_forced: bool = False) -> str:
-        """Return why something must not be deleted now; empty: it may be.
+        """Return why a disk or log must not be deleted now, or an empty string if it may be.
 
         Args:
-            domain: whose disk it is; None: it is a disk or a log from before this server rejoined.
+            domain: the owner of the disk; None for a disk or log from before this server rejoined.
             is_forced: the operator accepts that only `T` copies remain.
         """
         cell = self._cell

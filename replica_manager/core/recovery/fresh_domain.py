@@ -1,4 +1,4 @@
-"""What one server knows of the domain that it boots, or fills with state: forgotten as a whole when that has ended."""
+"""The state of the domain that a server is booting or loading. It is dropped as a whole when the attempt ends."""
 
 from dataclasses import dataclass
 
@@ -10,30 +10,30 @@ from replica_manager.protocol.identifiers import DomainId
 
 @dataclass(slots=True)
 class FreshDomain:
-    """A domain between its boot and its role."""
+    """A domain that has been started and has no active or passive role yet."""
 
     name: DomainId
     image: str
-    """Which it was to boot; empty: the one that the configuration names."""
+    """The image that was requested; empty: the one in the configuration."""
     is_spare: bool
-    """Whether it is none of a repair: it was booted for a recovery."""
+    """Whether it was booted for a proactive recovery rather than for a repair."""
     is_told: bool = False
-    """Whether this process has told the cell of it, or is about to."""
+    """Whether this process has proposed an entry that announces the domain to the cell."""
     booted_ordered_ms: int = 0
-    """When a recovery was told last that it is there."""
+    """When `NextBooted` was last proposed for it."""
     is_ordered: bool = False
-    """Whether a point was asked for and has not been delivered yet."""
+    """Whether a `RepairPoint` has been proposed and not yet delivered."""
     ordered_ms: int = 0
-    """When the last entry about it was ordered that may have to be ordered again."""
+    """When the last entry about it that may need repeating was proposed."""
     attempt: int = 0
-    """Points that were tried before the one that counts now."""
+    """Number of attempts that have failed."""
     vote: StateVote | None = None
-    """On the state that it gets."""
+    """The vote on the snapshot that it will load."""
     pace: TransferDeadline | None = None
-    """Of those who give theirs."""
+    """The deadlines for the transfer of that snapshot."""
     filling: Filling | None = None
     is_ready_ordered: bool = False
     is_abort_ordered: bool = False
-    """Of the recovery that it was booted for."""
+    """Whether `RecoveryAborted` has been proposed for its recovery."""
     failure: str = ""
-    """Why it is given up, though the cell does not know it yet; empty: it is not."""
+    """Why it is being retired, while `Stopped` is not delivered yet; empty if it is not."""

@@ -1,7 +1,4 @@
-"""Whether a server needs a fresh domain, which image that boots, and with which ones the server can join its cell.
-
-Source: design "Repair", "Proactive recovery", "Server crash, leave, join".
-"""
+"""Decides whether a server needs a fresh domain, which image it boots, and with which domains the server can join."""
 
 from collections.abc import Mapping
 
@@ -18,7 +15,7 @@ from replica_manager.protocol.roles import DomainRecord, Role
 
 
 class FreshNeed:
-    """What one server lacks, as the cell state has it."""
+    """The domains that one server lacks, according to the cell state."""
 
     def __init__(
         self,
@@ -28,40 +25,41 @@ class FreshNeed:
         feeds: Mapping[DomainId, Feed],
         buffer: UpdateBuffer,
     ) -> None:
-        """See what `server` needs, and which updates of `buffer` its domains lack."""
+        """`buffer` shows how many updates the domains of `server` have yet to apply."""
         self._server = server
         self._settings = settings
         self._cell = cell
         self._feeds = feeds
         self._buffer = buffer
         self.is_joining = False
-        """Whether this server is in no quorum yet, and needs two fresh domains to join."""
+        """Whether this server is a learner, which needs fresh domains (normally two) before it can join."""
         self.former_lives_through: int | None = None
-        """Position up to which the order may tell of former lives of a server that is to join; None: not known yet."""
+        """Log position up to which entries may come from earlier process runs of this joining server; None: unknown."""
         self.fresh: FreshDomain | None = None
-        """The domain that boots or is being filled."""
+        """The domain that is booting or loading a snapshot."""
 
     @property
     def is_there(self) -> bool:
-        """Whether one more domain is needed."""
+        """Whether the server needs another fresh domain."""
         own = self._cell.domains_of(self._server)
         if self.is_joining:
-            # Names of domains are never used again, so it reads first which ones its former lives have used (`L9`).
+            # Domain names are never reused, so the server first reads which names its earlier process runs have used
+            # (docs/protocol.md, L9: leaving and joining).
             return self.has_read_departure and len(self.filled()) < self._settings.domains_to_join
         renewal = self.renewal
         if renewal is not None:
             current = self._cell.recoveries.current
             assert current is not None
-            has_sleeper = any(record.is_clean_passive for record in own)
-            return not current.point and not renewal.fresh and (current.turn == self._server or not has_sleeper)
+            has_passive = any(record.is_clean_passive for record in own)
+            return not current.point and not renewal.fresh and (current.turn == self._server or not has_passive)
         member = self._cell.members.get(self._server)
         if member is None or not member.is_live or any(record.is_clean_passive for record in own):
             return False
         lasting = self._cell.lasting
         healthy = [record for record in lasting if record.server == self._server and not record.suspicion]
         if len(healthy) > 1 and len(lasting) > self._cell.threshold + self._settings.extra_active:
-            return False  # one of them is about to be sent to sleep
-        # With nothing left the server leaves the cell instead, and comes back with two fresh domains.
+            return False  # one of its active domains is about to become passive
+        # A server without any domain normally leaves the cell instead, and rejoins with two fresh domains.
         return any(record.role in (Role.ACTIVE, Role.PASSIVE) for record in own) or self.is_urgent
 
     @property
@@ -72,30 +70,32 @@ class FreshNeed:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether this server has no domain left and stays in the cell: it repairs at once, whatever is configured."""
+        """Whether this server has no domain left but stays in the cell. It then repairs at once in any
+        configuration.
+        """
         return stays_without_domains(self._cell, self._server)
 
     @property
     def renewal(self) -> Renewal | None:
-        """This server's part in the recovery that is under way, until its next generation has its role."""
+        """This server's part in the current recovery; None once its fresh domain has a role, or if it has no part."""
         current = self._cell.recoveries.current
         renewal = None if current is None or self.is_joining else current.of_server(self._server)
         return None if renewal is None or renewal.switched_at else renewal
 
     @property
     def image(self) -> str:
-        """The image that a fresh domain of this server should boot now; empty: none is settled."""
+        """The image that a fresh domain of this server should boot now; empty if the cell has recorded none."""
         current = self._cell.recoveries.current
         if current is not None and current.place and self.renewal is not None:
             return current.image
         return self._cell.roll_outs.settled.get(self._server, "")
 
     def filled(self) -> list[DomainId]:
-        """Return the fresh domains of this server that hold a state and have no role yet, oldest first."""
+        """Return this server's fresh domains that have loaded a snapshot and have no role yet, oldest first."""
         return [record.domain for record in self._all_filled() if not self._is_outdated(record)]
 
     def outdated(self) -> list[DomainId]:
-        """Return those of them whose image was rolled back since they booted: nobody is to join with them."""
+        """Return the loaded fresh domains whose image has been rolled back. The server must not join with them."""
         return [record.domain for record in self._all_filled() if self._is_outdated(record)]
 
     def _all_filled(self) -> list[DomainRecord]:
@@ -111,16 +111,16 @@ class FreshNeed:
         return feed is not None and feed.is_filled and feed.power is not Power.GONE
 
     def has(self, domain: DomainId) -> bool:
-        """Whether a domain runs here, in this life of the server."""
+        """Whether the domain was started by the current process run of this server."""
         return domain in self._feeds
 
     @property
     def holds_the_log(self) -> bool:
-        """Whether the order is kept for a domain here, from its cursor on."""
+        """Whether a local domain needs the agreed log to be kept from its cursor on."""
         return any(feed.holds_the_log for feed in self._feeds.values())
 
     def domains_to_join(self) -> tuple[DomainId, ...] | None:
-        """Return the domains with which this server can join the cell: filled, and nearly as far as everybody."""
+        """Return the domains with which this server can join; None until enough are loaded and nearly up to date."""
         filled = self.filled()
         if not self.is_joining or len(filled) < self._settings.domains_to_join:
             return None
@@ -130,11 +130,11 @@ class FreshNeed:
 
 
 def domains_that_stay(cell: CellState, server: int) -> frozenset[DomainId]:
-    """Return who of a server is still there when a fresh domain that boots now has its role.
+    """Return the domains of `server` that will remain when a fresh domain that boots now has its role.
 
-    In a repair that is who is not suspected, and of several active domains the oldest: the planner sends the others to
-    sleep, and they are replaced then.  In a recovery it is the sleeper, which takes over; without a clean one the
-    domain that is suspected or oldest goes.
+    In a repair, the unsuspected domains remain, but only the oldest of several active ones: the planner makes the
+    others passive, and they are then replaced. In a recovery, the passive replica remains and becomes active. If there
+    is no clean passive replica, the suspected or else the oldest domain is replaced.
     """
     own = [record for record in cell.domains_of(server) if record.role is not Role.RETIRED]
     active = in_order_of_renewal(own)

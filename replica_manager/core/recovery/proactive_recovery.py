@@ -1,14 +1,14 @@
-"""When a proactive recovery begins, and this server's steps in it.
+"""Decides when a proactive recovery begins, and performs this server's steps in it.
 
-1. `RecoveryBegun`; each server in turn boots its next generation and tells it (`repair`, which owns fresh domains).
-2. The lowest live server orders the `RecoveryPoint`; every next generation is filled with the state there (`repair`).
-3. A server whose next generation is filled orders its `Switch` when nobody else's old domain is about to go.
-4. When its new active domain has done everything before that position it gives up the old one.
+1. After `RecoveryBegun`, the servers boot their fresh domains in turn and announce them (`boot`).
+2. The lowest live server proposes the `RecoveryPoint`. Every fresh domain loads that snapshot (`repair`).
+3. A server whose fresh domain is loaded proposes `Switch`, unless another server is still retiring its old domain.
+4. When the new active domain has processed everything before the `Switch`, the server retires the old one.
 
-Everything is decided from the cell state on every tick, so that any step may be cut off by a fault, a crash or a
-restart, and whoever is there goes on.
+Every tick derives the next step from the cell state. A fault, crash or restart may therefore interrupt any step, and
+the remaining servers continue from there.
 
-Source: SPARE §4.5; design "Proactive recovery".
+Source: SPARE §4.5.
 """
 
 from collections.abc import Mapping
@@ -32,38 +32,38 @@ from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId
 
 ORDER_AGAIN_MS = 2_000
-"""An entry that had no effect is ordered again after this long: it may have been overtaken, or lost."""
+"""An entry that had no effect is proposed again after this time: it may have been lost, or ignored as stale."""
 FOLLOW_UPS_MAX = 5
-"""Recoveries in a row that did not renew every server before the next one waits for its ordinary time."""
+"""An incomplete recovery is repeated early at most this many times in a row; then the normal schedule applies."""
 NEXT_FACTOR = 2
-"""So many times as long as the slowest step so far may the next one take: all servers fill the same state."""
+"""A step may take this multiple of the slowest step so far, since all servers load the same snapshot."""
 FOLLOW_UP_MS = 2_000
-"""Before the first of them; doubled for each further one."""
+"""Delay before the first early repetition; it doubles for each further one."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecoverySettings:
-    """When, and how patiently."""
+    """The schedule and the timeout of proactive recovery."""
 
     updates: int = 0
-    """`U_recovery`: a recovery begins after so many stable updates; 0: their number begins none."""
+    """`U_recovery`: a recovery begins after this many stable updates; 0 disables this trigger."""
     interval_ms: int = 0
-    """Time from the end of one to the begin of the next; 0: time begins none."""
+    """Time from the end of one recovery to the start of the next; 0 disables this trigger."""
     resilient_every: int = 10
-    """Every so many complete ones compare what was executed, too."""
+    """Every n-th complete recovery is resilient: it also compares the state of active replicas."""
     patience_ms: int = 600_000
-    """How long nothing may move before a recovery goes on without the servers that hold it up."""
+    """Time without progress after which a recovery continues without the servers that delay it."""
     proving_votes: int = 100
-    """Votes that became stable, which an active domain on a new image gives before the image is taken for good."""
+    """Number of stable votes that an active domain on a new image must cast before the image is accepted."""
 
 
 class ProactiveRecovery:
-    """One server's part in the recoveries of its cell."""
+    """One server's part in the proactive recoveries of its cell."""
 
     def __init__(
         self, server: int, settings: RecoverySettings, cell: CellState, feeds: Mapping[DomainId, Feed], now_ms: int
     ) -> None:
-        """No recovery is known of; the interval begins now."""
+        """The first interval starts at `now_ms`."""
         self._server = server
         self._settings = settings
         self._cell = cell
@@ -77,18 +77,18 @@ class ProactiveRecovery:
         self._longest_ms = 0
         """The longest time between two steps of this recovery."""
         self.last: dict[str, object] | None = None
-        """What came of the last one; None: none has ended since this process started."""
+        """The result of the latest recovery; None if none has ended since this process started."""
         self.asked: dict[int, int | None] = {}
-        """What an operator asked for here, by token → number of the recovery; 0: refused; None: not ordered yet."""
+        """Operator commands received here: token → number of the recovery; 0: refused; None: not delivered yet."""
 
-    # -- what happens ------------------------------------------------------------------------------------------
+    # -- events ------------------------------------------------------------------------------------------------
 
     def on_update(self) -> None:
-        """A number with an update became stable."""
+        """Count a stable request that has an update."""
         self._updates += 1
 
     def on_began(self, effect: RecoveryBegan, output: CoreOutput) -> None:
-        """A recovery is under way."""
+        """Report the start of a recovery or of a roll-out step."""
         if effect.token in self.asked:
             self.asked[effect.token] = effect.number
         data = {"number": effect.number, "recovery": effect.kind, "token": effect.token}
@@ -98,12 +98,12 @@ class ProactiveRecovery:
             output.events.append(NamedEvent("recovery_began", data))
 
     def on_refused(self, token: int) -> None:
-        """Another one is under way."""
+        """Record that a command was refused because another recovery is in progress."""
         if token in self.asked:
             self.asked[token] = 0
 
     def on_ended(self, effect: RecoveryEnded, now_ms: int, output: CoreOutput) -> None:
-        """A recovery has ended."""
+        """Report the end of a recovery or of a roll-out step. Only a recovery resets the schedule."""
         data = {
             "number": effect.number,
             "recovery": effect.kind,
@@ -123,7 +123,7 @@ class ProactiveRecovery:
     # -- time --------------------------------------------------------------------------------------------------
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
-        """A tick of a server that serves."""
+        """Propose the next step, if any. Called only while this server is serving."""
         current = self._cell.recoveries.current
         is_lowest = self._server == min(self._cell.live_servers, default=-1)
         if current is None:
@@ -137,14 +137,14 @@ class ProactiveRecovery:
         renewal = current.of_server(self._server)
         if renewal is not None:
             self._maybe_switch(current, renewal, now_ms, output)
-            self._maybe_give_up_old(renewal, now_ms, output)
+            self._maybe_retire_old(renewal, now_ms, output)
 
     def order(self, kind: str, token: int, output: CoreOutput) -> None:
-        """Begin a recovery; `asked` tells what comes of it if `token` is in it."""
+        """Propose a recovery. If `token` is a key of `asked`, the result is stored there."""
         output.proposals.append(encode_entry(RecoveryBegun(kind, self._cell.recoveries.begun_count + 1, token)))
 
     def is_due(self, now_ms: int) -> bool:
-        """Whether the next one is to begin as soon as nothing keeps it back, such as a roll-out."""
+        """Whether the next recovery should begin as soon as nothing, such as a roll-out, blocks it."""
         settings, debt = self._settings, self._cell.recoveries.debt
         rested_ms = now_ms - self._rested_since_ms
         if 0 < debt <= FOLLOW_UPS_MAX:
@@ -174,10 +174,11 @@ class ProactiveRecovery:
             self._seen, self._seen_ms = seen, now_ms
 
     def _maybe_abort(self, current: Recovery, now_ms: int, output: CoreOutput) -> None:
-        """Go on without whoever holds it up, if nothing moves any more.
+        """Continue without the servers that delay the recovery, if it has stopped making progress.
 
-        That a state is being given and filled shows in no entry: it takes as long as the state is large, and each
-        server sees to its own (`repair`).  The first one that is through shows how long it takes.
+        The transfer of a snapshot produces no entries, and its duration depends on the size of the state. Each server
+        monitors its own transfer (`repair`). The timeout here resumes when the first server has finished, which shows
+        how long a transfer takes.
         """
         filled = [one.is_filled for one in current.renewals]
         if all(filled) or (current.point and not current.renewed and not any(filled)):
@@ -185,7 +186,7 @@ class ProactiveRecovery:
         quiet_ms = now_ms - self._seen_ms
         is_stuck = quiet_ms >= max(self._settings.patience_ms, NEXT_FACTOR * self._longest_ms)
         if is_stuck and self._may_order(("abort", current.number), now_ms):
-            reason = f"nothing moved for {quiet_ms // 1000} s"
+            reason = f"no progress for {quiet_ms // 1000} s"
             output.proposals.append(encode_entry(RecoveryAborted(current.number, reason)))
 
     def _maybe_switch(self, current: Recovery, renewal: Renewal, now_ms: int, output: CoreOutput) -> None:
@@ -194,23 +195,28 @@ class ProactiveRecovery:
         if self._may_order(("switch", renewal.fresh, self._cell.roles_changed_at), now_ms):
             output.proposals.append(encode_entry(Switch(renewal.fresh, self._cell.sequence)))
 
-    def _maybe_give_up_old(self, renewal: Renewal, now_ms: int, output: CoreOutput) -> None:
-        """Not before its successor has voted, or can, on everything that came before it."""
+    def _maybe_retire_old(self, renewal: Renewal, now_ms: int, output: CoreOutput) -> None:
+        """Retire the old active domain once its successor has processed every entry before the `Switch`.
+
+        Until then, an open request may still need the old domain's vote.
+        """
         successor = self._feeds.get(DomainId(renewal.successor))
         if not renewal.is_leaving or successor is None or successor.power is Power.GONE:
             return
         if successor.confirmed >= renewal.switched_at - 1:
-            given_up, reason = renewal.old, f"replaced by {renewal.successor}"
+            # Do not reword: `benchmarks.recovery.phases` matches the prefix "replaced by ", also in release 0.1.0.
+            retired, reason = renewal.old, f"replaced by {renewal.successor}"
         elif now_ms - self._seen_ms >= self._settings.patience_ms:
-            # The old one stays in its place: where only recoveries repair, none could ever begin again.
-            given_up, reason = renewal.successor, f"it did not catch up to take over from {renewal.old}"
+            # Keep the old domain and retire the successor. Otherwise this recovery would never end, and a cell that
+            # repairs only in recoveries could never repair again.
+            retired, reason = renewal.successor, f"it did not catch up to take over from {renewal.old}"
         else:
             return
-        if self._may_order(("given up", given_up), now_ms):
-            output.proposals.append(encode_entry(Stopped(given_up, reason, self._cell.sequence)))
+        if self._may_order(("retire", retired), now_ms):
+            output.proposals.append(encode_entry(Stopped(retired, reason, self._cell.sequence)))
 
     def _may_order(self, what: tuple[object, ...], now_ms: int) -> bool:
-        """Whether this is something new, or was ordered long enough ago."""
+        """Whether `what` differs from the last proposal, or that proposal is old enough to be repeated."""
         if what == self._ordered and now_ms - self._ordered_ms < ORDER_AGAIN_MS:
             return False
         self._ordered, self._ordered_ms = what, now_ms

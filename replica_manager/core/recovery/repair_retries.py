@@ -62,14 +62,14 @@ class RepairRetries:
         return False
 
     def _is_waiting(self, fresh: FreshDomain) -> bool:
-        """Whether others have to go on first: it is no fault of those who take part in this repair."""
+        """Whether the repair waits for the agreed log, so that neither donors nor the fresh domain are late."""
         if fresh.failure:
-            return False  # what gave it up may be lost
+            return False  # the `Stopped` entry may have been lost, and is repeated after the timeout
         if fresh.vote is None:
-            # The point is on its way through agreement, or another server's is open.  Ordered once more it would come
-            # when the domain holds the state of the first one.
+            # `RepairPoint` is still being ordered, or another server's snapshot is in progress. A second proposal would
+            # be delivered when the domain already holds the snapshot of the first.
             return True
-        # While an earlier number is open no sleeper can be at the point.
+        # A passive replica cannot reach the snapshot position while an earlier request is not stable.
         return self._buffer.prefix < fresh.vote.point.point - 1
 
     def retry(self, fresh: FreshDomain, reason: str, output: CoreOutput) -> None:
@@ -85,7 +85,7 @@ class RepairRetries:
         data = {"domain": fresh.name, "attempt": fresh.attempt, "reason": reason}
         output.events.append(NamedEvent("repair_retried", data))
         if fresh.attempt >= ATTEMPTS_MAX or filling is not None:
-            # Part of a state may be in it already.
+            # The domain may already hold a partial snapshot.
             fresh.failure = reason
             self._booting.on_failure(self.tick_ms)
             output.proposals.append(encode_entry(Stopped(fresh.name, f"repair failed: {reason}", self._cell.sequence)))
@@ -93,7 +93,7 @@ class RepairRetries:
         self._booting.order_point(fresh, self.tick_ms, output)
 
     def _abort_recovery(self, fresh: FreshDomain, reason: str, output: CoreOutput) -> None:
-        """No state is agreed on: the next recovery, which compares more of them, will find out who is wrong."""
+        """Abort a recovery without an agreed snapshot. The next one compares more donors to find the faulty one."""
         current = self._cell.recoveries.current
         if current is not None and not fresh.is_abort_ordered:
             fresh.is_abort_ordered = True
@@ -105,15 +105,15 @@ class RepairRetries:
             return
         for domain in filter(self._cell.is_present, fresh.vote.missing):
             if not self._may_be_cancelled(domain, fresh.vote):
-                entry = Suspected(domain, "it does not give its state in time", self._cell.sequence)
+                entry = Suspected(domain, "it did not send its snapshot in time", self._cell.sequence)
                 output.proposals.append(encode_entry(entry))
 
     def _may_be_cancelled(self, donor: DomainId, vote: StateVote) -> bool:
-        """Whether a donor has changed its role since the point: its server cancels the transfer when it steps in."""
+        """Whether the donor's role changed after the snapshot position: activation may cancel its transfer."""
         return is_reviving(self._cell) and self._cell.domains[donor].since > vote.point.point
 
     def awaits_only_cancelled(self, fresh: FreshDomain) -> bool:
-        """Whether no suspicion will end the wait for the missing states."""
+        """Whether all awaited transfers may have been cancelled, so that no suspicion will end the wait."""
         vote = fresh.vote
         if vote is None or vote.is_exceeded:
             return False

@@ -1,13 +1,13 @@
-"""This server's part in a roll-out of images.
+"""This server's part in rolling out a new image.
 
-1. A server of a new cell tells what its domains have booted (`SettleImage`): its fresh ones boot that, too.
-2. The lowest live server orders the next step that `cell.roll_outs.plan_roll_out` finds, as a recovery that replaces
-   one domain (`RecoveryBegun`); `proactive_recovery` and `repair` take it from there.
-3. The server of the domain that has to prove the new image counts its votes, and tells of them (`ProveImage`).
+1. In a new cell, each server reports the image that its domains booted (`SettleImage`). Its fresh domains boot it too.
+2. The lowest live server proposes the next step of the plan in `core.cell.rollouts`. A step is a recovery that replaces
+   one domain (`RecoveryBegun`); `proactive_recovery` and `repair` carry it out.
+3. The server whose domain has to prove the new image counts its stable votes and reports them (`ProveImage`).
 
-What speaks against the new image is found by the order itself (`cell.roll_out_entries.judge`).
+Evidence against the new image is evaluated when entries are applied, in `core.cell.transitions.rollout`.
 
-Source: SPARE §4.5.4; design "Choice and evolution".
+Source: SPARE §4.5.4.
 """
 
 from collections.abc import Container, Mapping
@@ -42,7 +42,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
 ORDER_AGAIN_MS = 2_000
-"""An entry that had no effect is ordered again after this long: it may have been overtaken, or lost."""
+"""An entry that had no effect is proposed again after this time: it may have been lost, or ignored as stale."""
 
 RollOutEffect = (
     ImageSettled | RollOutBegan | RollOutRefused | ImageProved | RollOutHalted | RollOutEnded | StateFormatRaised
@@ -50,16 +50,16 @@ RollOutEffect = (
 
 
 class Proof:
-    """The votes of one domain on a new image that became stable."""
+    """Counts the votes of one domain on a new image that match the stable digest."""
 
     def __init__(self, domain: DomainId, since: int) -> None:
-        """Count from the position at which the domain became active."""
+        """Count from `since`, the position at which the domain became active."""
         self.domain = domain
         self.votes = 0
         self._next = since
 
     def count(self, requests: RequestLog, through: int) -> None:
-        """Count what is new up to `through`; numbers that the domain was told instead of asked are no votes."""
+        """Count new votes up to `through`. A request that the domain applied as an update has no vote from it."""
         for record in requests.records(self._next):
             if record.sequence > through:
                 break
@@ -81,16 +81,16 @@ class RollingOut:
         buffer: UpdateBuffer,
         booted: Mapping[DomainId, str],
     ) -> None:
-        """No roll-out is known of.
+        """Create the roll-out logic of one server.
 
         Args:
-            server: this one.
-            proving_votes: how many a new image has to give.
+            server: this server's id.
+            proving_votes: number of stable votes that prove a new image.
             cell: the cell state.
-            feeds: of the domains here.
-            requests: what was voted on.
-            buffer: how far everything is stable here.
-            booted: what the domains here were booted from.
+            feeds: the feeds of the local domains.
+            requests: the requests with their votes.
+            buffer: provides the local stable prefix.
+            booted: the image that each local domain booted.
         """
         self._server = server
         self._proving_votes = proving_votes
@@ -101,29 +101,28 @@ class RollingOut:
         self._booted = booted
         self._ordered: dict[str, tuple[object, int]] = {}
         self.dissenters: Container[DomainId] = ()
-        """Domains that prove nothing, since they are about to be suspected; its owner sets it."""
+        """Domains that cannot prove an image because they are about to be suspected; set by the caller."""
         self.proof: Proof | None = None
-        """Of the domain here that proves a new image; None: none does."""
+        """The vote count of the local domain that is proving a new image; None if there is none."""
         self.asked: dict[int, int | str | None] = {}
-        """What an operator asked for here, by token → number of the roll-out, or the objection; None: not ordered
-        yet."""
+        """Operator commands received here: token → roll-out number, or reason for refusal; None: not delivered yet."""
 
-    # -- what an operator wants --------------------------------------------------------------------------------
+    # -- operator commands -------------------------------------------------------------------------------------
 
     def order(self, images: Mapping[int, str], token: int, output: CoreOutput) -> None:
-        """Begin a roll-out; `asked` tells what comes of it if `token` is in it."""
+        """Propose a roll-out. If `token` is a key of `asked`, the result is stored there."""
         output.proposals.append(encode_entry(RollOutBegun(token, sorted(images.items()))))
 
     def halt(self, reason: str, output: CoreOutput) -> None:
-        """Halt the one that is under way, if one is."""
+        """Propose to halt the current roll-out, if there is one."""
         current = self._cell.roll_outs.current
         if current is not None:
             output.proposals.append(encode_entry(HaltRollOut(current.number, reason)))
 
-    # -- what happens ------------------------------------------------------------------------------------------
+    # -- events ------------------------------------------------------------------------------------------------
 
     def on_effect(self, effect: RollOutEffect, output: CoreOutput) -> None:
-        """The order says something about images."""
+        """Report the effect of an entry about images as an event."""
         data: dict[str, Any] = {"sequence": self._cell.sequence}
         match effect:
             case ImageSettled():
@@ -152,7 +151,7 @@ class RollingOut:
     # -- time --------------------------------------------------------------------------------------------------
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
-        """A tick of a server that serves."""
+        """Propose the next step, if any. Called only while this server is serving."""
         self._maybe_settle(now_ms, output)
         current = self._cell.roll_outs.current
         self._count_votes(current)
@@ -168,7 +167,7 @@ class RollingOut:
         own = [one for one in self._cell.domains_of(self._server) if one.role in (Role.ACTIVE, Role.PASSIVE)]
         images = {self._booted.get(one.domain, "") for one in own}
         formats = [self._feeds[one.domain].state_format for one in own if one.domain in self._feeds]
-        # Before all of them have told in which format they give their state nothing is said.
+        # Wait until every local domain has reported its snapshot format.
         if len(images) == 1 and "" not in images and len(formats) == len(own) and min(formats) > 0:
             (image,) = images
             self._maybe_order("settle", image, SettleImage(self._server, image, min(formats)), now_ms, output)
@@ -194,7 +193,7 @@ class RollingOut:
         self.proof.count(self._requests, min(self._buffer.prefix, feed.confirmed))
 
     def _maybe_prove(self, current: RollOut, now_ms: int, output: CoreOutput) -> None:
-        """Not before the domain that it replaces is gone: until then that one's votes may be the ones that decide."""
+        """Propose `ProveImage`, but not before the replaced domain is retired: until then its votes may decide."""
         proof, recovery = self.proof, self._cell.recoveries.current
         if (
             proof is None
@@ -214,28 +213,31 @@ class RollingOut:
         now_ms: int,
         output: CoreOutput,
     ) -> None:
-        """Order something new, or what was ordered long enough ago."""
+        """Propose `entry` if its subject is new, or if the previous proposal is old enough to be repeated."""
         subject_before, ordered_ms = self._ordered.get(what, (None, 0))
         if subject_before == subject and now_ms - ordered_ms < ORDER_AGAIN_MS:
             return
         self._ordered[what] = (subject, now_ms)
         output.proposals.append(encode_entry(entry))
 
-    # -- looking -----------------------------------------------------------------------------------------------
+    # -- status ------------------------------------------------------------------------------------------------
 
     def describe(self) -> str:
-        """Return what the roll-out that is under way does now, for people; empty: none is."""
+        """Describe the current step of the roll-out for an operator; empty if there is no roll-out."""
         current, recovery = self._cell.roll_outs.current, self._cell.recoveries.current
         if current is None:
             return ""
         if recovery is not None and recovery.place is not None:
             server = next((one.server for one in recovery.renewals), "?")
-            return f"server {server}: a domain on {recovery.image} for the {recovery.place.value} one, {recovery.stage}"
+            return (
+                f"server {server}: replacing the {recovery.place.value} domain with one on {recovery.image}, "
+                f"{recovery.stage}"
+            )
         match plan_of(self._cell, current):
             case Proving(server=server, domain=domain):
-                return f"server {server}: {domain} proves the image"
+                return f"server {server}: {domain} is proving the image"
             case Waiting(reason=reason):
-                return f"waits: {reason}"
+                return f"waiting: {reason}"
             case RollStep(server=server, place=place):
                 return f"server {server}: its {place.value} domain is next"
             case _:

@@ -1,10 +1,15 @@
-"""Reading the parts of a state that is voted on, and what becomes of who gave others: the same for every use.
+"""Fetches the parts of an agreed snapshot and judges donors that differ. Shared by repair, recovery and export.
 
-Who differs is convicted when all whose state may still come have given the part in question, or so many that the
-others cannot make it more than `f'` who differ.  More than `f'` prove more than `f` faults: the faster ones may be the
-liars, so nobody is convicted, and a person is told.
+A donor that differs from the agreed snapshot is proven faulty only if at most `f'` donors differ. If more differ, there
+are more than `f'` faults, and the `T` donors that agreed first may be the faulty ones. In that case no donor is blamed,
+and an alarm is raised.
 
-Source: design "Lightweight", step 3; "Repair" (`L10` of its list of traps).
+A differing donor is therefore judged only when one of these holds for the part in which it first differs:
+
+1. Every donor that is still awaited has reported that part.
+2. At most `f'` donors would differ even if all the awaited ones did.
+
+See docs/protocol.md, L10: conflicting majorities.
 """
 
 from replica_manager.core.cell.entries import Convicted, encode_entry
@@ -15,17 +20,17 @@ from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchPart, Part
 
-EXCEEDED = "more states differ than the bound allows"
-"""Why nothing is done with the states at a point."""
+EXCEEDED = "more snapshots differ than the cell tolerates"
+"""The reason for discarding all snapshots of a position."""
 
 
 def is_exceeded(vote: StateVote, cell: CellState, output: CoreOutput) -> bool:
-    """Return whether more than `f'` states differ, and tell it once.
+    """Return whether more than `f'` snapshots differ, and report that once.
 
-    What the domains of a server gave that has left is not looked at: `f'` is less since.
+    Donors on a server that has left are ignored, because its departure has already lowered `f'`.
     """
     if not vote.is_exceeded:
-        against = vote.against(lambda domain: _is_heard(domain, cell))
+        against = vote.against(lambda domain: _is_on_live_server(domain, cell))
         if len(against) > cell.f_prime:
             vote.is_exceeded = True
             others = [domain for domain in vote.givers if domain not in against]
@@ -34,13 +39,13 @@ def is_exceeded(vote: StateVote, cell: CellState, output: CoreOutput) -> bool:
     return vote.is_exceeded
 
 
-def _is_heard(domain: DomainId, cell: CellState) -> bool:
+def _is_on_live_server(domain: DomainId, cell: CellState) -> bool:
     return int(server_of(domain)) in cell.live_servers
 
 
 def mark_proven_faulty(vote: StateVote, cell: CellState, output: CoreOutput) -> None:
-    """Have everybody retired who gave something else than what is agreed, and of whom that can be said by now."""
-    assert not vote.is_exceeded, "those who are agreed may be the liars"
+    """Propose `Convicted` for every donor that differs from the agreed snapshot and can be judged by now."""
+    assert not vote.is_exceeded, "with the fault bound exceeded, the agreeing donors may be the faulty ones"
     point = vote.point.point
     for domain in vote.dissenters():
         if cell.is_counted(domain) and not _is_open(vote, cell, domain):
@@ -49,39 +54,39 @@ def mark_proven_faulty(vote: StateVote, cell: CellState, output: CoreOutput) -> 
 
 
 def has_open_dissent(vote: StateVote, cell: CellState) -> bool:
-    """Whether there is somebody who differs, and of whom cannot be said yet that it is the one who is wrong."""
+    """Whether a donor differs from the agreed snapshot but cannot be judged yet."""
     return any(cell.is_counted(domain) and _is_open(vote, cell, domain) for domain in vote.dissenters())
 
 
 def _is_open(vote: StateVote, cell: CellState, dissenter: DomainId) -> bool:
-    """Whether more than `f'` may still turn out to differ; a suspected donor, which may never answer, is left out."""
+    """Whether more than `f'` donors may still turn out to differ. Suspected ones may never report and are left out."""
     index = vote.first_difference(dissenter)
     assert index is not None
     silent = [domain for domain in vote.silent_at(index) if may_still_send(domain, cell)]
-    dissent = sum(1 for domain in vote.dissenters() if _is_heard(domain, cell))
+    dissent = sum(1 for domain in vote.dissenters() if _is_on_live_server(domain, cell))
     return bool(silent) and dissent + len(silent) > cell.f_prime
 
 
 def may_still_send(donor: DomainId, cell: CellState) -> bool:
-    """Whether a donor that has not given its state is waited for."""
+    """Whether a donor with an incomplete snapshot is still awaited: it is neither retired nor suspected."""
     record = cell.table.present(donor)
     return record is not None and not record.suspicion
 
 
 def ask_for_parts(filling: Filling, server: int, output: CoreOutput) -> None:
-    """Ask for what `filling` wants now: the disk of this server, or the one whose domain gave it."""
-    for index, giver in filling.wanted():
-        if int(server_of(giver)) == server:
-            output.parts_wanted.append(PartWanted(filling.point, giver, index, None))
+    """Request the parts that `filling` needs next, from the local spool or from the donor's server."""
+    for index, donor in filling.wanted():
+        if int(server_of(donor)) == server:
+            output.parts_wanted.append(PartWanted(filling.point, donor, index, None))
         else:
-            output.sends.append((int(server_of(giver)), FetchPart(filling.point, giver, index)))
+            output.sends.append((int(server_of(donor)), FetchPart(filling.point, donor, index)))
 
 
 def take_part(filling: Filling, part: Part, output: CoreOutput) -> bool:
-    """Take a part that was asked for; return whether it is the voted one, else the next copy is asked."""
+    """Accept a requested part and return True if it matches the agreed digest; otherwise switch to another copy."""
     if filling.take(part.index, part.data):
         return True
-    # Not what its domain gave: the disk that kept it is to blame, or its size is not what it was.
+    # The donor's part had the agreed digest when it was spooled, so the copy was damaged or truncated on disk.
     data = {"point": part.point, "domain": part.domain, "part": part.index}
     output.events.append(NamedEvent("state_part_damaged", data))
     filling.change_sender()

@@ -1,9 +1,6 @@
-"""Digests of a domain's state, computed part by part.
+"""Collects the content digests that domains report for a checkpoint, so that an operator can compare their states.
 
-A part's digest binds point, index and end flag, so that the number of parts is voted on too; the content digest
-leaves the point out, so that states of different points can be compared.
-
-Source: design "Proactive recovery", Lightweight (`L11`: digests that bind none of these allow truncation).
+The digests are computed in `replica_manager.protocol.state_digest`.
 """
 
 from collections import OrderedDict
@@ -11,24 +8,24 @@ from collections import OrderedDict
 from replica_manager.protocol.identifiers import DomainId
 
 POINTS_KEPT = 16
-"""Checkpoints whose digests are kept for the operator."""
+"""Number of recent checkpoints whose digests are kept for the operator."""
 
 
 class CheckpointBoard:
-    """What every domain's state was at the last checkpoints."""
+    """The content digest of each domain at the most recent checkpoints."""
 
     def __init__(self) -> None:
-        """Know of no checkpoint."""
+        """Start with no checkpoint."""
         self._points: OrderedDict[int, tuple[frozenset[DomainId], dict[DomainId, bytes]]] = OrderedDict()
 
     def open(self, point: int, expected: frozenset[DomainId]) -> None:
-        """A checkpoint was ordered at `point`; `expected` domains give their state."""
+        """Open the checkpoint at position `point`, for which the `expected` domains will report a digest."""
         self._points[point] = (expected, {})
         while len(self._points) > POINTS_KEPT:
             self._points.popitem(last=False)
 
     def report(self, domain: DomainId, point: int, content_digest: bytes) -> bool:
-        """Note a domain's digest; return whether the checkpoint just became complete."""
+        """Record a domain's digest; return whether this completes the checkpoint."""
         if point not in self._points:
             return False
         expected, digests = self._points[point]
@@ -38,7 +35,7 @@ class CheckpointBoard:
         return len(digests) == len(expected)
 
     def excuse(self, domain: DomainId) -> list[int]:
-        """A domain is gone: expect nothing more of it; return points that became complete by that."""
+        """Stop waiting for a retired domain; return the positions of the checkpoints that this completes."""
         done = []
         for point, (expected, digests) in list(self._points.items()):
             if domain in expected and domain not in digests:
@@ -49,6 +46,6 @@ class CheckpointBoard:
         return done
 
     def digests(self, point: int) -> dict[DomainId, bytes] | None:
-        """Return what is known of a point; None if it is unknown."""
+        """Return the digests reported for a checkpoint so far; None if the checkpoint is unknown."""
         found = self._points.get(point)
         return None if found is None else dict(found[1])

@@ -1,63 +1,66 @@
-"""How fast domains must give their states: as fast as a correct one, and not for ever.
+"""Deadlines for a snapshot transfer: enough time for a correct donor, but a bound for a faulty one.
 
-What is given counts as movement, so that a large state has all the time that it needs.  But a faulty domain could give
-one part now and then, and hold up a recovery, a repair or an export without end.  So when one domain has given its
-whole state, others have as long again; from then on only a further whole state is movement.  That one may have lied,
-and others still have more to give; but what has more to give may never end, and so has some minutes at least.  A fresh
-domain that takes the agreed state in has some times as long: it is as much to be believed as its image.
+Every part counts as progress, so that a large state gets the time it needs. A faulty donor could exploit this by
+sending a part now and then, and delay a recovery, repair or export forever. Three deadlines prevent that. After a
+deadline, further parts no longer count as progress; only another complete snapshot does.
+
+1. Once a donor has finished and no other has sent more parts, the others get the same time again (`TIMEOUT_FACTOR`).
+2. A donor that has sent more parts may be correct, with the finished one truncated, or it may never finish. It gets the
+   longer deadline of `SLOWEST_FACTOR`, which is at least several minutes with the default timeout.
+3. The fresh domain is only as trustworthy as its image, so loading has a deadline too (`FILL_FACTOR`).
 """
 
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.state_vote import StateVote
 
 TIMEOUT_FACTOR = 2
-"""A domain may take this many times as long for its state as the first one that is whole."""
+"""A donor may take this multiple of the time that the first complete snapshot took."""
 SLOWEST_FACTOR = 10
-"""So many times the patience with a standstill, or the time of the first whole state, may all of it take."""
+"""Bound on the whole transfer: this multiple of the timeout or of the first complete snapshot's time, if longer."""
 FILL_FACTOR = 10
-"""Databases index what they take in: measured, twice as long as to give it."""
+"""Loading may take this multiple of the time for sending. A database builds indexes, and takes about twice as long."""
 
 
 class TransferDeadline:
-    """The giving of states at one point."""
+    """Decides what counts as progress in the transfer for one snapshot position."""
 
     def __init__(self, now_ms: int, patience_ms: int, fill_factor: int | None = None) -> None:
-        """Domains are asked for their states now.
+        """Start the deadlines when the donors are asked for their snapshots.
 
         Args:
             now_ms: monotonic time.
-            patience_ms: after so long a standstill something is done.
-            fill_factor: the agreed state may take so many times as long to go in as to be given; None: any time.
+            patience_ms: the caller's timeout for a transfer without progress.
+            fill_factor: loading the agreed snapshot may take this multiple of the time for sending it; None: no limit.
         """
         self._began_ms = now_ms
-        self._patience_ms = patience_ms
-        self._gives_until_ms: int | None = None
-        self._patient_until_ms: int | None = None
+        self._timeout_ms = patience_ms
+        self._sends_until_ms: int | None = None
+        self._grace_until_ms: int | None = None
         self._fill_factor = fill_factor
         self._fills_until_ms: int | None = None
 
     def wait(self, now_ms: int) -> None:
-        """Nobody can give anything yet."""
+        """Move the start time to `now_ms`, because the donors cannot send yet."""
         self._began_ms = now_ms
 
     def progress(self, vote: StateVote, filling: Filling | None, now_ms: int) -> tuple[object, ...]:
-        """Return what differs from the last time if states still come, and go into `filling`, as they should."""
+        """Return a value that changes whenever the donors or `filling` make progress within their deadlines."""
         if not vote.has_whole_state:
-            self._patient_until_ms = None
-        elif self._patient_until_ms is None:
-            self._patient_until_ms = self._began_ms + TIMEOUT_FACTOR * (now_ms - self._began_ms)
-        if vote.has_any_whole and self._gives_until_ms is None:
-            longest_ms = max(self._patience_ms, now_ms - self._began_ms)
-            self._gives_until_ms = self._began_ms + SLOWEST_FACTOR * longest_ms
-        is_patient = self._patient_until_ms is None or now_ms < self._patient_until_ms
-        is_patient = is_patient and (self._gives_until_ms is None or now_ms < self._gives_until_ms)
+            self._grace_until_ms = None
+        elif self._grace_until_ms is None:
+            self._grace_until_ms = self._began_ms + TIMEOUT_FACTOR * (now_ms - self._began_ms)
+        if vote.has_any_whole and self._sends_until_ms is None:
+            longest_ms = max(self._timeout_ms, now_ms - self._began_ms)
+            self._sends_until_ms = self._began_ms + SLOWEST_FACTOR * longest_ms
+        is_in_time = self._grace_until_ms is None or now_ms < self._grace_until_ms
+        is_in_time = is_in_time and (self._sends_until_ms is None or now_ms < self._sends_until_ms)
         if vote.is_whole and self._fill_factor is not None and self._fills_until_ms is None:
             self._fills_until_ms = now_ms + self._fill_factor * (now_ms - self._began_ms)
         is_filled_in_time = self._fills_until_ms is None or now_ms < self._fills_until_ms
-        # Before the vote is whole, what goes in follows the slowest one who is needed for it.
-        is_moving = is_filled_in_time if vote.is_whole else is_patient
+        # Until the vote is complete, loading is as slow as the slowest donor needed, so the donors' deadline applies.
+        is_moving = is_filled_in_time if vote.is_whole else is_in_time
         filled = filling.moved if filling is not None and is_moving else 0
-        return vote.missing, vote.part_count if is_patient else 0, filled
+        return vote.missing, vote.part_count if is_in_time else 0, filled
 
     # Alias for release 0.1.0.
     movement = progress

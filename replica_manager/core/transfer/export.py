@@ -1,16 +1,14 @@
-"""An agreed state for a file of this server: a service moves out of the cell, or is copied.
+"""Exports an agreed snapshot to a state file on this server, to copy a service or move it out of the cell.
 
-1. `RecoveryPoint("export")` is ordered; the donors are those that a repair on this server would have.
-2. Their states are voted on part by part, as in a recovery; whoever's differs is convicted, and while it is open
-   whether that may be said the file waits.  If more than `f'` differ, nobody is, and it is tried again.
-3. Each agreed part is read from whoever gave it, compared, and handed to the file as to a fresh domain, by the frames
-   of the wrapper protocol: so no more than a few parts are in memory, however slow the disk is.
-4. `PointClosed` ends it, whatever came of it.
+1. The server proposes `RecoveryPoint("export")`. The donors are those that a repair on this server would use.
+2. Their snapshots are voted on part by part. A donor that differs is proven faulty; while it cannot be judged yet, no
+   further part is fetched. If more than `f'` differ, no donor is blamed and the export is retried.
+3. Each agreed part is read from a donor's copy, checked, and written to the file with the same frames that load a fresh
+   domain. Only a few parts are therefore in memory, however slow the disk is.
+4. `PointClosed` ends the export, whether it succeeded or not.
 
-A file can be begun again: states that differ, or stay out, are given once more, by every domain.  A repair or recovery
-takes the point away, and then the export has failed: it serves an operator, who can order it again.
-
-Source: design "Lightweight", steps 2 and 3.
+If the snapshots differ or time out, the file is started again once, with all domains as donors. A repair or recovery
+preempts an export. The export then fails, and the operator can run it again.
 """
 
 from exec_wrapper.protocol.wire import Pong, StateSet
@@ -37,49 +35,49 @@ from replica_manager.protocol.peer_messages import Part, StateDigests
 from replica_manager.protocol.roles import Role
 
 FILE = DomainId("file")
-"""Takes the place of the fresh domain of a repair."""
+"""The name under which the state file takes the place of a fresh domain."""
 ALL_DONORS_ATTEMPT = 1
-"""The attempt at which every domain gives its state, and the last one."""
+"""The attempt in which all domains are donors. It is the last one."""
 
 
 class Export:
-    """The export of one server; at most one at a time."""
+    """Runs one server's exports, at most one at a time."""
 
     def __init__(self, server: int, settings: RepairSettings, cell: CellState, buffer: UpdateBuffer) -> None:
-        """Nothing is exported."""
+        """Start with no export in progress."""
         self._server = server
         self._settings = settings
         self._cell = cell
         self._buffer = buffer
         self._token = 0
-        """Of the export under way; 0: none."""
+        """The token of the current export; 0: none."""
         self._attempt = 0
         self._vote: StateVote | None = None
-        self._pace = TransferDeadline(0, settings.patience_ms)
+        self._deadline = TransferDeadline(0, settings.patience_ms)
         self.filling: Filling | None = None
-        """What the file gets, once a part is agreed on."""
+        """The progress of writing the file; None until the first part is agreed."""
         self.service_time_us = 0
-        """Of the newest request before the point."""
+        """The timestamp of the last request before the snapshot position."""
         self._moved: tuple[object, ...] = ()
         self._moved_ms = self._looked_ms = 0
         self._closed_point, self._close_again_ms = 0, 0
-        """The point whose end was ordered last, and when to order it once more."""
+        """The position for which `PointClosed` was last proposed, and when to propose it again."""
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a state is exported here."""
+        """Whether this server is exporting a snapshot."""
         return self._token > 0
 
     @property
     def point(self) -> int:
-        """Position whose state is exported; 0: not ordered yet, or nothing is."""
+        """The snapshot position; 0 if there is no export, or its entry has not been delivered yet."""
         return 0 if self._vote is None else self._vote.point.point
 
-    # -- beginning and end -------------------------------------------------------------------------------------
+    # -- start and end -----------------------------------------------------------------------------------------
 
     def order(self, token: int, output: CoreOutput) -> None:
-        """Begin; `token` is any number above 0 that no other point has."""
-        assert not self.is_under_way, "one file at a time"
+        """Start an export. `token` must be above 0 and differ from the token of every other snapshot."""
+        assert not self.is_under_way, "only one export can run at a time"
         self._token, self._attempt = token, 0
         self._order_point(output)
 
@@ -89,23 +87,23 @@ class Export:
         output.proposals.append(encode_entry(RecoveryPoint(EXPORT, self._cell.sequence, self._token, self._attempt)))
 
     def abort(self, token: int, output: CoreOutput) -> None:
-        """Nobody wants the file any more; nothing happens if this export has ended."""
+        """Abort the export with this token; do nothing if it has already ended."""
         if self._token == token:
             self._end(output)
 
     def _end(self, output: CoreOutput) -> None:
         self._token = 0
         self._vote = self.filling = None
-        self._close_what_nobody_reads(output)
+        self._close_unused_point(output)
 
     def _fail(self, reason: str, output: CoreOutput) -> None:
         output.export.append(ExportFailed(reason))
         self._end(output)
 
-    def _close_what_nobody_reads(self, output: CoreOutput) -> None:
-        """End this server's point if it is of no export under way: that was aborted while its entry was ordered.
+    def _close_unused_point(self, output: CoreOutput) -> None:
+        """Close this server's snapshot position if its export has ended, or was aborted before the entry arrived.
 
-        Again and again, since an entry may be lost; else no checkpoint could be taken for ever.
+        `PointClosed` is repeated because it may be lost, and an open position would block all checkpoints.
         """
         point = self._cell.state_point
         if point is None or (point.kind, point.host) != (EXPORT, self._server) or point.token == self._token:
@@ -115,23 +113,23 @@ class Export:
             output.proposals.append(encode_entry(PointClosed(point.point, [])))
 
     def on_refused(self, token: int, open_point: int, output: CoreOutput) -> None:
-        """The point was void, or another one has taken its place."""
+        """Fail the export because its `RecoveryPoint` was ignored or preempted."""
         if self._token == token:
-            reason = f"a checkpoint, repair or recovery at {open_point} comes first"
+            reason = f"a checkpoint, repair or recovery at {open_point} takes precedence"
             output.export.append(ExportFailed(reason, is_displaced=True))
             self._end(output)
 
-    # -- the vote on the state ---------------------------------------------------------------------------------
+    # -- voting on the snapshots -------------------------------------------------------------------------------
 
     def on_state_wanted(self, point: StatePoint) -> None:
-        """A point was delivered."""
+        """Handle a delivered snapshot position: start the vote if it belongs to the current attempt."""
         is_own = (point.kind, point.host, point.token) == (EXPORT, self._server, self._token)
         if is_own and point.attempt == self._attempt:
-            self._vote, self._pace = StateVote(point), TransferDeadline(self._looked_ms, self._settings.patience_ms)
+            self._vote, self._deadline = StateVote(point), TransferDeadline(self._looked_ms, self._settings.patience_ms)
             self.service_time_us = self._cell.last_timestamp_us
 
     def on_state_digests(self, report: StateDigests, output: CoreOutput) -> None:
-        """A domain, here or elsewhere, has given parts of its state."""
+        """Record the part digests of a local or remote donor, and count the votes again."""
         vote = self._vote
         if vote is None or report.point != vote.point.point:
             return
@@ -139,12 +137,12 @@ class Export:
             self._judge(vote, output)
 
     def on_role_changed(self, domain: DomainId, role: Role, output: CoreOutput) -> None:
-        """A role is new; a donor that ended gives nothing any more."""
+        """Count the votes again if a donor was retired, since it sends no more parts."""
         if self._vote is not None and role is Role.RETIRED and domain in self._vote.point.donors:
             self._judge(self._vote, output)
 
     def on_suspected(self, domain: DomainId, output: CoreOutput) -> None:
-        """A domain is suspected: if it has not given its state, nobody waits for it any more."""
+        """Count the votes again if a donor is suspected, since it is no longer awaited."""
         if self._vote is not None and domain in self._vote.point.donors:
             self._judge(self._vote, output)
 
@@ -156,7 +154,7 @@ class Export:
             return
         mark_proven_faulty(vote, cell, output)
         if isinstance(outcome, Diverged | Exceeded):
-            self._try_again("the states that were given differ, or are too few", output)
+            self._try_again("the donors' snapshots differ, or there are too few of them", output)
         elif vote.agreed:
             self._fill(vote, output)
 
@@ -184,17 +182,17 @@ class Export:
     # -- the file ----------------------------------------------------------------------------------------------
 
     def on_part(self, part: Part, output: CoreOutput) -> None:
-        """A part was read, here or by a peer."""
+        """Handle a snapshot part that was read from the local spool or sent by a peer."""
         filling = self.filling
         if filling is None or part.point != filling.point or not filling.is_asked(part.index, DomainId(part.domain)):
             return
         if not take_part(filling, part, output) and filling.has_tried_all:
-            self._try_again("no copy of the agreed state can be read", output)
+            self._try_again("no copy of the agreed snapshot can be read", output)
             return
         self._advance(filling, output)
 
     def on_frame(self, frame: Pong | StateSet, output: CoreOutput) -> None:
-        """The file took a part in, or is whole; what it says of an earlier attempt is out of turn."""
+        """Handle the writer's acknowledgement of a part or of the file. One from an earlier attempt is ignored."""
         filling = self.filling
         if filling is None:
             return
@@ -215,36 +213,36 @@ class Export:
     # -- time --------------------------------------------------------------------------------------------------
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
-        """A tick of a server that serves: look whether what is under way moves."""
+        """Check the current export for progress. Called only while this server is serving."""
         self._looked_ms = now_ms
-        self._close_what_nobody_reads(output)
+        self._close_unused_point(output)
         if not self.is_under_way:
             return
         vote, filling = self._vote, self.filling
-        # While an earlier number is open no sleeper can be at the point.
+        # A passive replica cannot reach the snapshot position while an earlier request is not stable.
         is_waiting = vote is not None and self._buffer.prefix < vote.point.point - 1
         if is_waiting:
-            self._pace.wait(now_ms)
+            self._deadline.wait(now_ms)
         moved = (
             self._attempt,
-            None if vote is None else self._pace.progress(vote, filling, now_ms),
+            None if vote is None else self._deadline.progress(vote, filling, now_ms),
         )
         if moved != self._moved or is_waiting:
             self._moved, self._moved_ms = moved, now_ms
         elif now_ms - self._moved_ms >= self._settings.patience_ms:
             self._moved_ms = now_ms
-            self._on_standstill(output)
+            self._on_timeout(output)
 
-    def _on_standstill(self, output: CoreOutput) -> None:
+    def _on_timeout(self, output: CoreOutput) -> None:
         filling = self.filling
         if self._vote is None:
-            self._fail("its position was not ordered in time", output)
+            self._fail("the request for a snapshot was not ordered in time", output)
         elif filling is None or filling.waits_for_votes or self._has_open_dissent:
-            self._try_again("states do not come in time", output)
+            self._try_again("the donors' snapshots timed out", output)
         elif not filling.waits_for_sender:
-            self._fail("the file does not take the state in", output)
+            self._fail("writing the state file timed out", output)
         elif filling.has_tried_all:
-            self._try_again("no copy of the agreed state can be read", output)
+            self._try_again("no copy of the agreed snapshot can be read", output)
         else:
             filling.change_sender()
             self._advance(filling, output)

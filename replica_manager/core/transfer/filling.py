@@ -1,10 +1,10 @@
-"""Fills one fresh domain with an agreed state, part by part, while later parts may still be voted on.
+"""Loads an agreed snapshot into one fresh domain, part by part, while later parts may still be voted on.
 
-A part is handed on only if its digest is the voted one, and only as fast as the domain takes parts in: behind each part
-goes a `Ping`, whose `Pong` says that the service has consumed it.  So neither this server nor the channel ever holds
-more than a few parts, however large the state is.
+A part is passed on only if it matches the agreed digest. Each part but the last is followed by a `Ping`, whose `Pong`
+confirms that the service has consumed it. Neither this server nor the channel therefore holds more than
+`PARTS_IN_FLIGHT` parts, however large the snapshot is.
 
-Source: design "Lightweight", step 3; "Wrapper protocol".
+See docs/reference/wrapper-protocol.md.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,13 +14,13 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.state_digest import part_digest
 
 PARTS_IN_FLIGHT = 4
-"""Parts asked for, or on their way into the domain."""
+"""Maximum number of parts that have been requested and not yet consumed by the domain."""
 CHANGES_MAX = 2
-"""How often every copy is asked."""
+"""How many times each copy of a part is tried."""
 
 
 class Filling:
-    """One fresh domain on its way to the state of a point."""
+    """The loading of one snapshot into one fresh domain."""
 
     def __init__(
         self,
@@ -30,14 +30,14 @@ class Filling:
         part_digests: Sequence[bytes],
         copies: Callable[[int], Sequence[DomainId]],
     ) -> None:
-        """Begin with no part.
+        """Prepare to load a snapshot.
 
         Args:
             domain: the fresh domain.
-            point: whose state it gets.
-            state_format: of the parts.
-            part_digests: the voted digests, in order; more may be added to them later.
-            copies: who gave the part with an index; the first is asked first, domains of this server should lead.
+            point: the snapshot position.
+            state_format: the format of the parts.
+            part_digests: the agreed digests, in order; the caller may append to this sequence later.
+            copies: returns the donors that have a part, in order of preference; local ones should come first.
         """
         self.domain = domain
         self.point = point
@@ -47,10 +47,10 @@ class Filling:
         self._copies = copies
         self._format = state_format
         self._asked = 0
-        self._givers: dict[int, DomainId] = {}
-        """Parts that were asked for and have not arrived → whose copy is read.
+        self._sources: dict[int, DomainId] = {}
+        """Index of each requested part that has not arrived → the donor whose copy was requested.
 
-        Kept, since more copies come while one is read: the first of them all may be another one when it has been.
+        It is stored because more donors may report during the read, which changes the result of `sender_of`.
         """
         self._handed = 0
         self._consumed = 0
@@ -58,78 +58,78 @@ class Filling:
         self._has_begun = False
         self.is_set = False
         self.changes = 0
-        """How often another copy was asked."""
+        """Number of times that the source was switched to another copy."""
         self.moved = 0
-        """Grows with every part that comes or is consumed; if it stands still, something is wrong."""
+        """Increases with every part that arrives or is consumed; used to detect a lack of progress."""
 
     def sender_of(self, index: int) -> DomainId:
-        """Return whose copy of a part is asked for next."""
+        """Return the donor whose copy of a part is requested next."""
         holders = self._copies(index)
         return holders[self.changes % len(holders)]
 
     @property
     def has_tried_all(self) -> bool:
-        """Whether every copy of what is missing was asked, and more than once."""
+        """Whether every copy of the first missing part has been tried `CHANGES_MAX` times."""
         indexes = range(self._handed, len(self._digests))
         missing = next((index for index in indexes if index not in self._arrived), None)
         return missing is not None and self.changes > CHANGES_MAX * len(self._copies(missing))
 
     @property
     def progress(self) -> tuple[int, int]:
-        """Parts that the service has consumed, of how many that are agreed on."""
+        """The number of parts that the service has consumed, and the number of agreed parts."""
         return self._consumed, len(self._digests)
 
     def change_sender(self) -> None:
-        """What was asked for does not come: ask another copy, for everything that has not arrived."""
+        """Switch to the next copy for all parts that have not arrived, after a timeout or a damaged part."""
         self.changes += 1
         self._asked = min([self._handed + len(self._arrived), *self._missing()])
-        self._givers.clear()
+        self._sources.clear()
 
     @property
     def waits_for_sender(self) -> bool:
-        """Whether parts were asked for and have not come; else it is the fresh domain that takes nothing in."""
+        """Whether requested parts are outstanding. If not, any delay is caused by the fresh domain or by the vote."""
         return bool(self._missing())
 
     @property
     def waits_for_votes(self) -> bool:
-        """Whether everything that is agreed on was consumed, and the end is not known."""
+        """Whether all agreed parts have been consumed, and the end of the snapshot is not agreed yet."""
         return not self.is_whole and self._consumed == len(self._digests)
 
     def _missing(self) -> list[int]:
         return [index for index in range(self._handed, self._asked) if index not in self._arrived]
 
     def wanted(self) -> list[tuple[int, DomainId]]:
-        """Return index and giver of the parts to be asked for now; each is returned once, until the giver changes."""
+        """Return index and donor of each part to request now. A part is returned again only after `change_sender`."""
         last = min(len(self._digests), self._consumed + PARTS_IN_FLIGHT)
         indexes = [index for index in range(self._asked, last) if index not in self._arrived]
         self._asked = max(self._asked, last)
         asked = {index: self.sender_of(index) for index in indexes}
-        self._givers.update(asked)
+        self._sources.update(asked)
         return list(asked.items())
 
     def is_asked(self, index: int, giver: DomainId) -> bool:
-        """Whether this copy is the one that is read now; what another one still gives is not looked at.
+        """Whether the part is currently requested from the donor `giver`. Replies from other donors are ignored.
 
-        Nor is anything when all copies were tried: of a single copy every late reply would have all parts asked for
-        once more, and each of those replies again.
+        Once all copies have been tried, every reply is ignored. With a single damaged copy, each late reply would
+        otherwise cause all parts to be requested again, and so would each reply to those requests.
         """
-        return self._givers.get(index) == giver and not self.has_tried_all
+        return self._sources.get(index) == giver and not self.has_tried_all
 
     def take(self, index: int, data: bytes) -> bool:
-        """Take a part that was read; return whether it is the voted one."""
+        """Accept a part that was read; return False if it does not match the agreed digest."""
         is_wanted = self._handed <= index < self._asked and index not in self._arrived
         if not is_wanted:
-            return True  # asked for twice
+            return True  # a duplicate
         for is_last in (False, True):
             if part_digest(self.point, index, is_last, data) == self._digests[index]:
                 self._arrived[index] = (is_last, data)
-                self._givers.pop(index, None)
+                self._sources.pop(index, None)
                 self.moved += 1
                 return True
         return False
 
     def frames(self) -> list[ToWrapper]:
-        """Return what can be handed to the domain now."""
+        """Return the frames that can be sent to the domain now."""
         frames: list[ToWrapper] = []
         if not self._has_begun:
             self._has_begun = True
@@ -143,7 +143,7 @@ class Filling:
         return frames
 
     def on_pong(self, token: int) -> bool:
-        """The service has consumed a part; return whether that was to be expected."""
+        """Record that the service has consumed a part; return whether this acknowledgement was due."""
         if token != self._consumed or token >= self._handed:
             return False
         self._consumed += 1
@@ -151,7 +151,7 @@ class Filling:
         return True
 
     def on_set(self, point: int) -> bool:
-        """The domain says that it holds the state; return whether that was to be expected."""
+        """Record that the domain has loaded the whole snapshot; return whether this acknowledgement was due."""
         if point != self.point or not self.is_whole or self._handed != len(self._digests) or self.is_set:
             return False
         self.is_set = True

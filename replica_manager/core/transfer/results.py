@@ -1,9 +1,9 @@
-"""Passes large results between servers in parts, so that they neither fill a link's queue nor delay heartbeats.  Pure.
+"""Sends large results between servers in parts, so that they neither fill a link's queue nor delay heartbeats. Pure.
 
-A server sends one result at a time to each peer, and only a few parts ahead of the peer's acknowledgement.  A transfer
-may be abandoned at any time: a server that lacks a result asks for it again, and checks it against its digest.
+A server sends one result at a time to each peer, and stays only a few parts ahead of the peer's acknowledgements. A
+transfer may be abandoned at any time: a server that lacks a result requests it again and checks it against its digest.
 
-Source: `docs/decisions/0031-front-door.md`.
+See docs/decisions.md, 0031.
 """
 
 from collections import deque
@@ -16,9 +16,9 @@ from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer, Value
 from replica_manager.protocol.peer_messages import Result, ResultPart, ResultReceived
 
 QUEUED_MAX = 64
-"""Results that wait for one peer."""
+"""Maximum number of results that are queued for one peer."""
 RESEND_MS = 250
-"""Without an acknowledgement for so long the parts are sent again; doubles with each attempt."""
+"""Unacknowledged parts are sent again after this time; it doubles with each attempt."""
 ATTEMPTS_MAX = 6
 
 
@@ -41,10 +41,10 @@ class _Incoming:
 
 
 class ResultTransfer:
-    """Both directions, for all peers of one server."""
+    """The outgoing and incoming transfers of one server, for all its peers."""
 
     def __init__(self, settings: FragmentSettings, requests: RequestLog, life: int) -> None:
-        """Transfer nothing yet; `life` is a number that no former process of this server had."""
+        """`life` identifies this process run. Transfer ids count up from it, so they differ from earlier runs' ids."""
         self._settings = settings
         self._requests = requests
         self.new_buffer: NewBuffer = MemoryBuffer
@@ -53,7 +53,7 @@ class ResultTransfer:
         self._transfer = life
 
     def divert(self, now_ms: int, output: CoreOutput) -> None:
-        """Replace the large results among `output.sends` by their first parts."""
+        """Replace each large result in `output.sends` by its first parts, and queue the rest."""
         sends, output.sends = output.sends, []
         for server, message in sends:
             size = len(message.reply) + len(message.update) if isinstance(message, Result) else 0
@@ -81,7 +81,7 @@ class ResultTransfer:
             first.moved_ms = now_ms
 
     def on_received(self, server: int, message: ResultReceived, now_ms: int, output: CoreOutput) -> None:
-        """A peer says how much it has."""
+        """Handle a peer's acknowledgement, and send further parts."""
         queue = self._outgoing.get(server)
         if not queue or queue[0].transfer != message.transfer or message.byte_count <= queue[0].received:
             return
@@ -93,7 +93,7 @@ class ResultTransfer:
         self._send(server, now_ms, output)
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
-        """Send again what was not acknowledged; forget what is not wanted any more."""
+        """Resend unacknowledged parts, and drop incoming transfers that are no longer needed."""
         for server, queue in list(self._outgoing.items()):
             first = queue[0]
             if now_ms - first.moved_ms >= RESEND_MS << first.attempts:
@@ -105,7 +105,7 @@ class ResultTransfer:
         self._incoming = {server: one for server, one in self._incoming.items() if self._is_wanted(one.sequence)}
 
     def on_part(self, server: int, part: ResultPart, output: CoreOutput) -> Result | None:
-        """Take a part; return the result if it is complete now."""
+        """Accept a part; return the result if it is now complete."""
         incoming = self._incoming.get(server)
         if not self._is_wanted(part.sequence):
             output.sends.append((server, ResultReceived(part.transfer, part.size)))
@@ -127,6 +127,6 @@ class ResultTransfer:
         return record is not None and not record.is_complete
 
     def forget(self, server: int) -> None:
-        """The link to a peer broke."""
+        """Drop all transfers to and from a peer whose link has failed."""
         self._outgoing.pop(server, None)
         self._incoming.pop(server, None)

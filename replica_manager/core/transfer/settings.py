@@ -1,4 +1,4 @@
-"""When and how patiently a server repairs itself."""
+"""Settings for repairs and snapshot transfers."""
 
 from dataclasses import dataclass
 
@@ -7,17 +7,18 @@ from replica_manager.core.execution.feed import FeedSettings
 
 @dataclass(frozen=True, slots=True)
 class RepairSettings:
-    """Equal on all servers."""
+    """When a server repairs, and its timeouts. The same on all servers."""
 
     is_immediate: bool
-    """Else the next proactive recovery restores redundancy."""
+    """Whether a lost replica is replaced at once. Otherwise the next proactive recovery restores redundancy."""
     patience_ms: int
-    """How long nothing may move while states are given or set."""
+    """Timeout for a lack of progress while snapshots are sent or loaded."""
     feed: FeedSettings
     domains_to_join: int = 2
-    """Fresh domains that a server which is about to join fills."""
+    """Number of fresh domains that a server loads before it joins."""
     extra_active: int = 0
-    """Active domains beyond `T` that are wanted: none of them is about to be sent to sleep."""
+    """Number of active domains wanted beyond `T`; the planner will not make them passive."""
     settle_ms: int = 500
-    """A boot begins so long after the need for it: what made it necessary mostly holds up a reply too, and those who
-    end that need the CPU more."""
+    """Delay from the need for a fresh domain to its boot. The same fault usually stalls a reply too, and the domains
+    that resolve the stall need the CPU first.
+    """

@@ -1,10 +1,12 @@
-"""Which state is right: states are voted on like replies, part by part, while later parts still stream.
+"""Votes on the donors' snapshots part by part, while later parts are still being sent.
 
-What a domain votes for is the chain of its parts' digests up to one of them: so a part counts for a domain only if all
-parts before it were the agreed ones too, and who ends early votes for another state.
+Parts are counted by `count_votes`, like replies: a part is agreed with `T` equal votes and at most `f'` against, so at
+least one correct donor has sent it. A donor's vote for a part is the hash chain of all its part digests up to that one.
+Its vote therefore counts for the agreed part only if all its earlier parts were the agreed ones too. The end of the
+snapshot is voted on like a part, and each digest covers position, index and end flag. A faulty donor therefore cannot
+truncate the snapshot or reorder its parts.
 
-Source: design "Lightweight", step 3, "Resilient" (`L10` of its list of traps: state digests are counted by the same
-code; `L11`: digests bind point, index and end flag, so the number of parts is voted on too).
+See docs/protocol.md, L10: conflicting majorities, and L11: truncated snapshots.
 """
 
 from bisect import bisect_left
@@ -21,17 +23,17 @@ _END = sha256(b"end of a state").digest()
 
 
 @dataclass(slots=True)
-class _Given:
-    """What one domain has given so far."""
+class _Reported:
+    """The digests that one donor has reported so far."""
 
     parts: list[bytes] = field(default_factory=list)
     """Digest of each part."""
     chain: list[bytes] = field(default_factory=list)
-    """Digest of everything up to each part."""
+    """For each part, the hash chain of the digests up to and including it."""
     is_complete: bool = False
 
     def vote_at(self, index: int) -> bytes | None:
-        """Return what it votes for at a part; None: it has not come so far."""
+        """Return the donor's vote for a part, or for the end of the snapshot; None if it has not got that far."""
         if index < len(self.chain):
             return self.chain[index]
         if not self.is_complete:
@@ -39,69 +41,69 @@ class _Given:
         return sha256(_END + (self.chain[-1] if self.chain else b"")).digest()
 
     def add(self, digests: Sequence[bytes]) -> None:
-        """Further parts were given."""
+        """Append the digests of further parts."""
         for digest in digests:
             self.parts.append(digest)
             self.chain.append(sha256((self.chain[-1] if self.chain else b"") + digest).digest())
 
 
 class StateVote:
-    """The votes on the state at one point."""
+    """The vote on the snapshots of one position."""
 
     def __init__(self, point: StatePoint) -> None:
-        """Nobody has given anything."""
+        """Expect a snapshot from each donor of `point`."""
         self.point = point
-        self._given = {domain: _Given() for domain in point.donors}
+        self._reported = {domain: _Reported() for domain in point.donors}
         self.agreed: list[bytes] = []
-        """Digests of the parts that are agreed on so far."""
+        """Digests of the parts that are agreed so far."""
         self._agreed_chain: list[bytes] = []
         self.is_whole = False
-        """Whether it is agreed that there are no more."""
+        """Whether the end of the snapshot is agreed, so that `agreed` is complete."""
         self.is_exceeded = False
-        """Whether it was found that more states differ than the bound allows: nothing of it is used any more."""
+        """Whether more than `f'` snapshots were found to differ. None of them is used after that."""
 
     def report(self, domain: DomainId, first: int, part_digests: Sequence[bytes], *, is_complete: bool) -> bool:
-        """Note what a domain gave; return whether it is news.
+        """Record part digests from a donor; return whether they contain anything new.
 
         Args:
-            domain: who.
-            first: index of the first of these parts; what comes after a gap is not taken, and told again later.
-            part_digests: digests of its parts from there on.
-            is_complete: whether the last of them is its last part.
+            domain: the donor.
+            first: index of the first part in this report. A report after a gap is dropped; it is sent again later.
+            part_digests: digests of consecutive parts from `first` on.
+            is_complete: whether the report ends with the last part of the snapshot.
         """
-        given = self._given.get(domain)
-        if given is None or given.is_complete or first > len(given.parts):
+        reported = self._reported.get(domain)
+        if reported is None or reported.is_complete or first > len(reported.parts):
             return False
-        news = part_digests[len(given.parts) - first :]
-        given.add(news)
-        given.is_complete = is_complete
+        news = part_digests[len(reported.parts) - first :]
+        reported.add(news)
+        reported.is_complete = is_complete
         return bool(news) or is_complete
 
     @property
     def missing(self) -> tuple[DomainId, ...]:
-        """Who has not given its whole state."""
-        return tuple(domain for domain, given in self._given.items() if not given.is_complete)
+        """The donors whose snapshot is not complete."""
+        return tuple(domain for domain, reported in self._reported.items() if not reported.is_complete)
 
     @property
     def givers(self) -> list[DomainId]:
-        """Who has given anything, by name."""
-        return sorted(domain for domain, given in self._given.items() if given.parts or given.is_complete)
+        """The donors that have reported anything, sorted by name."""
+        return sorted(domain for domain, reported in self._reported.items() if reported.parts or reported.is_complete)
 
     @property
     def part_count(self) -> int:
-        """Parts that were given so far by all together: if it stands still, nobody gives anything."""
-        return sum(len(given.parts) for given in self._given.values())
+        """Total number of parts reported by all donors; used to detect a lack of progress."""
+        return sum(len(reported.parts) for reported in self._reported.values())
 
     @property
     def has_any_whole(self) -> bool:
-        """Whether somebody says that it has given its whole state."""
-        return any(given.is_complete for given in self._given.values())
+        """Whether any donor claims that its snapshot is complete."""
+        return any(reported.is_complete for reported in self._reported.values())
 
     @property
     def has_whole_state(self) -> bool:
-        """Whether somebody has given its whole state, and nobody more than that one."""
-        most = max((len(given.parts) for given in self._given.values()), default=0)
-        return any(given.is_complete and len(given.parts) == most for given in self._given.values())
+        """Whether a donor has a complete snapshot, and no other donor has reported more parts than it."""
+        most = max((len(reported.parts) for reported in self._reported.values()), default=0)
+        return any(reported.is_complete and len(reported.parts) == most for reported in self._reported.values())
 
     def judge(
         self,
@@ -110,22 +112,22 @@ class StateVote:
         is_counted: Callable[[DomainId], bool],
         is_present: Callable[[DomainId], bool],
     ) -> VoteOutcome:
-        """Agree on as many parts as the votes allow; return the outcome for the first one on which they do not.
+        """Agree on as many parts as the votes allow, and return the outcome for the first part that is not agreed.
 
-        `Stable` stands for the end: the state is whole.
+        `Stable` means that the end is agreed, so the snapshot is complete.
 
         Args:
             threshold: `T`.
             f_prime: `f'`.
-            is_counted: whether what a domain gave counts.
-            is_present: whether a domain can still give something.
+            is_counted: whether a donor's votes count.
+            is_present: whether a donor can still send parts.
         """
         while True:
             index = len(self.agreed)
             votes: dict[DomainId, bytes] = {}
             silent = 0
-            for domain, given in self._given.items():
-                vote = given.vote_at(index)
+            for domain, reported in self._reported.items():
+                vote = reported.vote_at(index)
                 if not is_counted(domain):
                     continue
                 if vote is not None:
@@ -135,45 +137,50 @@ class StateVote:
             outcome = count_votes(votes, threshold, f_prime, silent, 0)
             if self.is_whole or not isinstance(outcome, Stable):
                 return outcome
-            giver = self._given[next(domain for domain, vote in votes.items() if vote == outcome.digest)]
-            if index >= len(giver.parts):
+            donor = self._reported[next(domain for domain, vote in votes.items() if vote == outcome.digest)]
+            if index >= len(donor.parts):
                 self.is_whole = True
                 return outcome
-            self.agreed.append(giver.parts[index])
+            self.agreed.append(donor.parts[index])
             self._agreed_chain.append(outcome.digest)
 
     def dissenters(self) -> list[DomainId]:
-        """Return who has given something else than what is agreed, by name."""
-        return sorted(domain for domain in self._given if self.first_difference(domain) is not None)
+        """Return the donors that differ from the agreed parts, sorted by name."""
+        return sorted(domain for domain in self._reported if self.first_difference(domain) is not None)
 
     def first_difference(self, domain: DomainId) -> int | None:
-        """Return the first part in which a domain gave something else than what is agreed; None: in none."""
-        given, agreed = self._given[domain], self._agreed_chain
-        common = min(len(given.chain), len(agreed))
-        if common and given.chain[common - 1] != agreed[common - 1]:
-            # A chain that differs once differs from there on.
-            return bisect_left(range(common), True, key=lambda index: given.chain[index] != agreed[index])
-        is_shorter = given.is_complete and len(given.chain) < len(agreed)
-        return common if is_shorter or (self.is_whole and len(given.chain) > len(agreed)) else None
+        """Return the index of the first part in which a donor differs from the agreed snapshot; None if none does."""
+        reported, agreed = self._reported[domain], self._agreed_chain
+        common = min(len(reported.chain), len(agreed))
+        if common and reported.chain[common - 1] != agreed[common - 1]:
+            # Once a hash chain differs, it differs for all later parts, so a binary search finds the first.
+            return bisect_left(range(common), True, key=lambda index: reported.chain[index] != agreed[index])
+        is_shorter = reported.is_complete and len(reported.chain) < len(agreed)
+        return common if is_shorter or (self.is_whole and len(reported.chain) > len(agreed)) else None
 
     def silent_at(self, index: int) -> list[DomainId]:
-        """Return who may still differ in this part: has not come so far, and has differed in none before."""
+        """Return the donors that have not reported this part and have matched so far. They may still differ in it."""
         return [
             domain
-            for domain, given in self._given.items()
-            if given.vote_at(index) is None and self.first_difference(domain) is None
+            for domain, reported in self._reported.items()
+            if reported.vote_at(index) is None and self.first_difference(domain) is None
         ]
 
     def against(self, is_heard: Callable[[DomainId], bool]) -> list[DomainId]:
-        """Return who is wrong at least, by name: whoever differs from what is agreed, and then from the most.
+        """Return a smallest set of donors that must be faulty, sorted by name.
 
-        Also those that are retired by now: a conviction is no reason to believe the others.
+        These are the donors that differ from the agreed parts, and those that differ from the most common vote on the
+        next part. Retired donors are included: proving one faulty is no reason to trust the rest.
 
         Args:
-            is_heard: whether what a domain gave is looked at.
+            is_heard: whether a donor's votes are considered.
         """
         wrong = list(filter(is_heard, self.dissenters()))
-        heard = {domain: given.vote_at(len(self.agreed)) for domain, given in self._given.items() if is_heard(domain)}
+        heard = {
+            domain: reported.vote_at(len(self.agreed))
+            for domain, reported in self._reported.items()
+            if is_heard(domain)
+        }
         votes = {domain: vote for domain, vote in heard.items() if vote is not None and domain not in wrong}
         if votes:
             ((leading, _),) = Counter(votes.values()).most_common(1)
@@ -181,12 +188,14 @@ class StateVote:
         return sorted(wrong)
 
     def copies(self, index: int, near: int) -> list[DomainId]:
-        """Return who gave the agreed part with this index, domains of server `near` first.
+        """Return the donors that have the agreed part with this index, those on server `near` first.
 
-        Also one that gave another part wrongly: each part is checked for itself.
+        This includes donors that differ in another part, because each part is checked against its own digest.
         """
         digest = self.agreed[index]
         holders = [
-            domain for domain, given in self._given.items() if index < len(given.parts) and given.parts[index] == digest
+            domain
+            for domain, reported in self._reported.items()
+            if index < len(reported.parts) and reported.parts[index] == digest
         ]
         return sorted(holders, key=lambda domain: (int(server_of(domain)) != near, domain))

@@ -1,6 +1,8 @@
-"""Help a peer that lacks votes: messages may be lost with a connection or in a full queue.
+"""Resends votes and stable digests to a lagging peer.
 
-Source: design "What may be dropped, and catching up" (`L12`: without it one lost vote costs a stall for ever).
+Messages are lost when a connection fails or a queue is full. Without resending, every lost vote would cause a stall.
+
+See docs/protocol.md, L12: retention and catching up.
 """
 
 from collections.abc import Iterable, Mapping
@@ -14,7 +16,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import StableNotice, Votes
 
 RESENT_MAX = 512
-"""Numbers that one resending covers; the next tick covers more."""
+"""Maximum number of requests that one resend covers; later resends continue from the peer's new prefix."""
 
 
 @dataclass(slots=True)
@@ -24,21 +26,21 @@ class _Peer:
 
 
 class CatchUp:
-    """Watches the stable prefix of every peer."""
+    """Monitors the stable prefix of every peer."""
 
     def __init__(self, patience_ms: int, *, is_helping: bool = True) -> None:
-        """Know no peer yet.
+        """Start with no known peer.
 
         Args:
-            patience_ms: a peer whose prefix stands still for so long is helped.
-            is_helping: whether peers are helped at all; not where each believes its own domain alone.
+            patience_ms: resend to a peer whose stable prefix has not advanced for this long.
+            is_helping: whether to resend at all; False in a mode where each server uses only its own domain's result.
         """
-        self._patience_ms = patience_ms
+        self._timeout_ms = patience_ms
         self._is_helping = is_helping
         self._peers: dict[int, _Peer] = {}
 
     def on_position(self, server: int, stable: int, now_ms: int) -> None:
-        """A peer's frame said how far it is."""
+        """Record the stable prefix that a peer has reported."""
         peer = self._peers.get(server)
         if peer is None:
             peer = self._peers[server] = _Peer(advanced_at_ms=now_ms)
@@ -52,11 +54,11 @@ class CatchUp:
         return 0 if peer is None else peer.stable
 
     def forget(self, server: int) -> None:
-        """A peer that was no member of the cell is gone."""
+        """Forget a learner that has disconnected."""
         self._peers.pop(server, None)
 
     def forget_peers_except(self, live_servers: Iterable[int]) -> None:
-        """Membership changed."""
+        """Forget the peers that are no longer members of the cell."""
         live = set(live_servers)
         self._peers = {server: peer for server, peer in self._peers.items() if server in live}
 
@@ -68,16 +70,16 @@ class CatchUp:
         feeds: Mapping[DomainId, Feed],
         output: CoreOutput,
     ) -> None:
-        """Help peers whose prefix has not moved for half a stall timeout though there is something above it."""
+        """Resend to each peer whose stable prefix is behind the log and has not advanced within the timeout."""
         for server, peer in self._peers.items():
             if peer.stable >= requests.last:
-                peer.advanced_at_ms = now_ms  # what comes next is new to it, not late
-            elif now_ms - peer.advanced_at_ms >= self._patience_ms:
+                peer.advanced_at_ms = now_ms  # the peer is up to date, so the timeout starts with the next entry
+            elif now_ms - peer.advanced_at_ms >= self._timeout_ms:
                 peer.advanced_at_ms = now_ms
                 self.resend(server, requests, feeds, output)
 
     def resend(self, server: int, requests: RequestLog, feeds: Mapping[DomainId, Feed], output: CoreOutput) -> None:
-        """Send what is stable here, and the votes of this server's domains, above the peer's prefix."""
+        """Send the stable digests and the local domains' votes above the peer's stable prefix."""
         if not self._is_helping:
             return
         stable: list[tuple[int, bytes]] = []
@@ -85,7 +87,7 @@ class CatchUp:
         for count, record in enumerate(requests.records(self.stable_of(server) + 1)):
             if count >= RESENT_MAX:
                 break
-            # A skip is no result: who has not delivered it yet would answer its client with it.
+            # Never announce a skip as stable: a peer that has not delivered it would send it to a client as a reply.
             if record.stable_digest is not None and not record.is_skipped:
                 stable.append((record.sequence, record.stable_digest))
             for domain in feeds:

@@ -1,9 +1,10 @@
-"""Requests on which domains differ under best-effort determinism: what operators are told, and who is replaced.  Pure.
+"""Reports requests on which domains differ under best-effort determinism, and replaces dissenters. Pure.
 
-A differing vote proves nothing, since any client may be able to cause one.  So dissenters are only suspected, one at a
-time and at most one per interval, the most frequent one first.  A domain that lies dissents more often than the others.
+A differing vote proves nothing in this mode, since any client may be able to cause one. Dissenters are therefore only
+suspected: one at a time, at most one per interval, and the most frequent one first. A faulty domain that keeps
+returning wrong results dissents more often than the others.
 
-Source: `docs/best-effort.md`.
+See docs/best-effort.md.
 """
 
 import re
@@ -26,7 +27,7 @@ REPORT_WAIT_MS = 500
 """How long a report waits for a differing value from a peer."""
 PROPOSE_AGAIN_MS = 2_000
 EXCERPT_BYTES = 8
-"""Of each value, from the first difference on: enough to recognise a date or a number, too few to use a token."""
+"""Bytes shown of each value, from the first difference on: enough to recognise a date, too few to leak a token."""
 REQUEST_LINE_BYTES_MAX = 200
 _BLOCK_BYTES = 4096
 _HTTP_REQUEST_LINE = re.compile(rb"([A-Z]+) ([!-~]+?)(?: HTTP/1\.[01]\r\n|$)")
@@ -37,17 +38,17 @@ _QUERY_KEY = re.compile(r"[A-Za-z_.\[\]-]{1,32}=(?!=|$)")
 
 @dataclass(frozen=True, slots=True)
 class DisputeSettings:
-    """Times of best-effort determinism."""
+    """Timeouts and intervals for best-effort determinism."""
 
     timeout_ms: int = 30_000
     """How long a request on which `T` domains differ waits for further votes."""
     replace_interval_ms: int = 600_000
-    """The least time between two replacements of dissenters."""
+    """Minimum time between two replacements of dissenters."""
 
 
 @dataclass(slots=True)
 class _Report:
-    """A dispute that is not reported yet."""
+    """A dispute that has not been reported yet."""
 
     record: RequestRecord
     request: str
@@ -57,15 +58,15 @@ class _Report:
 
 
 class Disputes:
-    """One server's account of differing votes."""
+    """One server's record of differing votes."""
 
     def __init__(self, server: int, settings: DisputeSettings, cell: CellState) -> None:
-        """No domain has dissented."""
+        """Start with no dissent."""
         self._server = server
         self._settings = settings
         self._cell = cell
         self.dissents: Counter[DomainId] = Counter()
-        """Of domains that are present and not suspected."""
+        """Number of dissents of each domain that is neither retired nor suspected."""
         self.case_counts = dict.fromkeys(CASES, 0)
         self._reports: list[_Report] = []
         self._replaced_at = 0
@@ -73,20 +74,20 @@ class Disputes:
         self._propose_due_ms = 0
 
     def on_result(self, record: RequestRecord, cause: str, now_ms: int) -> None:
-        """A request has its result; `cause` says why it is void or disputed, if this server knows."""
+        """Record the dissenters of a decided request. `cause` is why it is void or disputed, if this server knows."""
         dissenters = self._dissenters(record)
         self.dissents.update(dissenters)
         if dissenters or record.failure is not None:
             self._report(record, cause, now_ms)
 
     def on_late_vote(self, record: RequestRecord, domain: DomainId, now_ms: int) -> None:
-        """A domain has voted on a request that has its result."""
+        """Check a vote that arrives after the request was decided."""
         if domain in self._dissenters(record):
             self.dissents[domain] += 1
             self._report(record, "", now_ms)
 
     def _dissenters(self, record: RequestRecord) -> list[DomainId]:
-        """Return the domains that differ from something on which `T` agree."""
+        """Return the domains that differ from a result, or an update, on which `T` domains agree."""
         result = record.stable_digest
         if result is None or result == VOID:
             return []
@@ -96,9 +97,9 @@ class Disputes:
         )
 
     def advance(self, now_ms: int, output: CoreOutput, *, is_serving: bool) -> None:
-        """Report what is due, and have a dissenter replaced when it is time."""
+        """Emit the reports that are due, and propose to replace a dissenter if the interval has passed."""
         if not is_serving:
-            self._reports.clear()  # the log is being read again
+            self._reports.clear()  # these disputes come from replaying the log
         if self._reports:
             self._reports = [report for report in self._reports if not self._maybe_emit(report, now_ms, output)]
         if self._replaced_at != self._cell.settlement.replaced_at:
@@ -119,14 +120,15 @@ class Disputes:
             return
         rolling = cell.roll_outs.current
         if rolling is not None and rolling.proving in self.dissents:
-            # No limit applies: an image that deviates must not be proved and go on to the other servers.
+            # The rate limit does not apply: a deviating image must not be proven and spread to the other servers.
             chosen = DomainId(rolling.proving)
         elif now_ms < self._replace_due_ms or self._is_replacing():
             return
         else:
             chosen = max(sorted(self.dissents), key=self.dissents.__getitem__)
         self._propose_due_ms = now_ms + PROPOSE_AGAIN_MS
-        output.proposals.append(encode_entry(Dissented(chosen, cell.sequence)))  # of all servers' the first one counts
+        # every server may propose this; the first entry counts
+        output.proposals.append(encode_entry(Dissented(chosen, cell.sequence)))
 
     def _is_replacing(self) -> bool:
         return any(
@@ -173,7 +175,7 @@ def _case_of(record: RequestRecord, dissenters: list[DomainId]) -> str:
 
 
 def _compared_votes(record: RequestRecord) -> list[tuple[DomainId, bytes]]:
-    """Return two votes that differ, in their updates if any do; nothing if all are equal."""
+    """Return two votes that differ, preferably in their updates; an empty list if all votes are equal."""
     votes = sorted(record.votes.items())
     others = [other for other in votes if other[1] != votes[0][1]]
     others.sort(key=lambda other: update_of(other[1]) == update_of(votes[0][1]))

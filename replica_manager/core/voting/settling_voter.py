@@ -1,17 +1,17 @@
-"""Voting under best-effort determinism: requests get their results one after another.
+"""Voting under best-effort determinism, where requests are decided strictly in sequence order.
 
-Correct domains may differ, so two servers can see `T` equal votes for different results of one request.  They may
-answer with different replies, each of which is possible.  They must never use different updates:
+Correct domains may differ, so two servers can see `T` equal votes for different results of one request. They may send
+different replies, each of which the service can produce. But they must never apply different updates:
 
-1. An update takes effect only through a `Settle` entry, and the first decision in the order wins.
-2. A server that has sent a vote without update never proposes an update for that request, and the other way round.
-   Only a server that was live when the request was ordered may propose one.  So once every such server has sent a vote
-   without update, the request has none, and it needs no entry.
-3. A restart voids every request that is not settled.
+1. An update takes effect only through a `Settle` entry, and the first decision in the agreed log wins.
+2. A server that has sent a vote without an update never proposes an update for that request, and vice versa. Only a
+   server that was live when the request was ordered may propose one. Once each of these servers has sent a vote without
+   an update, no update can be proposed, so the request is decided without an entry.
+3. A cell restart makes every request that is not settled void, that is, without effect.
 4. A server sends a domain's vote only when every earlier request has a result, and the domain's updates equal the
-   settled ones.  A vote is therefore never taken back.
+   settled ones. A vote therefore never has to be withdrawn.
 
-Source: `docs/best-effort.md`.
+See docs/best-effort.md.
 """
 
 from collections.abc import Callable, Mapping
@@ -44,26 +44,26 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 
 PROPOSAL_DELAY_MS = 500
-"""One server proposes a decision at once, the others after this time: it may carry many megabytes."""
+"""One server proposes a decision at once. The others wait this long, because the entry may be many megabytes."""
 PROPOSAL_BYTES_PER_MS = 4096
-"""A slow rate of ordering, by which a large decision lengthens that delay and the timeout."""
+"""A conservative ordering rate, used to extend that delay and the timeout for a large entry."""
 FETCH_AGAIN_MS = 200
 
 
 @dataclass(slots=True)
 class _Open:
-    """What this server knows of a request without a result, besides its votes."""
+    """What this server knows about an undecided request, besides its votes."""
 
     electors: frozenset[int]
-    """Servers that were live when it was ordered."""
+    """The servers that were live when the request was ordered."""
     departed: frozenset[int] = frozenset()
-    """Those of them that have left since."""
+    """The electors that have left the cell since."""
     noticed: bytes | None = None
-    """Its result on a peer, which has no update."""
+    """A result without an update that a peer has reported."""
     enough_votes_ms: int | None = None
-    """Since when it is the oldest open request and has `T` votes."""
+    """When it was first both the oldest open request and had `T` votes."""
     judged_ms: int | None = None
-    """Since when its votes give a result."""
+    """When its votes first yielded a result."""
     fetch_due_ms: int = 0
     fetch_count: int = 0
     has_proposed: bool = False
@@ -71,7 +71,7 @@ class _Open:
 
 
 class SettlingVoter(Voter):
-    """Sends the votes of local domains, and finds the result of the oldest open request."""
+    """Sends the votes of local domains, and decides the oldest open request."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class SettlingVoter(Voter):
         self._open: dict[int, _Open] = {}
         self.disputes = Disputes(server, settings, cell)
 
-    # -- the order ---------------------------------------------------------------------------------------------
+    # -- agreed entries ----------------------------------------------------------------------------------------
 
     def on_delivered(self, sequence: int) -> None:
         """See `Voter`."""
@@ -100,16 +100,18 @@ class SettlingVoter(Voter):
         super().on_delivered(sequence)
 
     def recount(self) -> None:
-        """Membership may have changed.  A server that rejoins has forgotten what it sent, so it proposes no update."""
+        """Record departures. A server that rejoins has forgotten its votes, so it may not propose an update
+        (rule 2).
+        """
         live = frozenset(self._cell.live_servers)
         for sequence in list(self._open):
             if sequence <= self._buffer.prefix:
-                del self._open[sequence]  # a learner has passed it with a state
+                del self._open[sequence]  # a learner has skipped it by loading a snapshot
             else:
                 self._open[sequence].departed |= self._open[sequence].electors - live
 
     def on_decided(self, decision: Settle | Void) -> None:
-        """The order has decided a request."""
+        """Apply a delivered `Settle` or `Void` entry."""
         record = self._requests.get(decision.sequence)
         if record is None:
             return
@@ -123,7 +125,7 @@ class SettlingVoter(Voter):
             self._finish(record, result, (decision.reply, decision.update), decision.dispute)
 
     def on_restarted(self) -> None:
-        """The cell has restarted: what the log has not settled is void."""
+        """Make every unsettled request void after a cell restart (rule 3)."""
         for record in list(self._requests.records(self._buffer.prefix + 1)):
             if record.stable_digest is None:
                 self._finish(record, VOID, (b"", b""), "restart")
@@ -132,7 +134,7 @@ class SettlingVoter(Voter):
     # -- peers -------------------------------------------------------------------------------------------------
 
     def record_vote(self, domain: DomainId, sequence: int, digest: bytes) -> None:
-        """Keep a domain's first vote on a request; `advance` judges it."""
+        """Store a domain's first vote on a request; `advance` counts it."""
         record = self._requests.get(sequence)
         if record is None:
             if sequence > self._requests.last:
@@ -147,29 +149,29 @@ class SettlingVoter(Voter):
                 self.disputes.on_late_vote(record, domain, self.now_ms)
 
     def record_notice(self, sequence: int, digest: bytes) -> None:
-        """A peer has a result.  One with an update is in the log, and will be delivered here too."""
+        """Record a peer's result. One with an update is ignored, because it will be delivered from the agreed log."""
         if sequence in self._open and not is_write(digest):
             self._open[sequence].noticed = digest
 
     def record_result(self, result: Result) -> None:
-        """A peer sent a value: to finish a request, to propose it, or to report how it differs."""
+        """Store a value from a peer. It is needed to finish a request, to propose it, or to report a difference."""
         record = self._requests.get(result.sequence)
         if record is not None:
             self.record_value(record, split_digest(result.reply, result.update), result.reply, result.update)
 
     def record_value(self, record: RequestRecord, digest: bytes, reply: bytes, update: bytes) -> None:
-        """Keep a value, unless the values of its request were dropped already."""
+        """Store a value, unless the values of its request have already been dropped."""
         if not record.is_complete or record.kept_bytes:
             record.values.setdefault(digest, (reply, update))
 
     def wanting_value(self, limit: int) -> list[RequestRecord]:
-        """None: a request gets its result only together with its value."""
+        """Return nothing: in this mode a request is decided only together with its value."""
         return []
 
-    # -- judging -----------------------------------------------------------------------------------------------
+    # -- deciding ----------------------------------------------------------------------------------------------
 
     def advance(self, feeds: Mapping[DomainId, Feed], output: CoreOutput, *, is_serving: bool) -> None:
-        """Send votes and settle requests as far as possible.  Only a server that serves proposes entries."""
+        """Send votes and decide as many requests as possible. Only a serving server proposes entries."""
         self.advance_prefix()
         while True:
             for feed in feeds.values():
@@ -184,11 +186,11 @@ class SettlingVoter(Voter):
         self.disputes.advance(self.now_ms, output, is_serving=is_serving)
 
     def _reconcile(self, feed: TentativeFeed, output: CoreOutput) -> None:
-        """Send the vote of a domain's oldest tentative answer; confirm or reject the answers that have a result."""
+        """Send the vote for a domain's oldest tentative answer; confirm or reject the answers that are decided."""
         while feed.tentative and feed.tentative[0].answer.sequence <= self._buffer.prefix + 1:
             oldest = feed.tentative[0]
             record = self._requests.get(oldest.answer.sequence)
-            assert record is not None, "the record of a tentative answer is kept"
+            assert record is not None, "the request of a tentative answer must still be in the request log"
             if not oldest.digest:
                 self._vote(feed.domain, record, oldest, output)
             if record.stable_digest is None:
@@ -214,9 +216,9 @@ class SettlingVoter(Voter):
         return set(state.electors - state.departed - _readers(record))
 
     def _is_closed(self, record: RequestRecord) -> bool:
-        """Whether an open request is known to have no update.
+        """Whether an open request is known to have no update (rule 2).
 
-        A proposal of a server that has left may still be ordered, so its departure alone closes nothing.
+        A server's departure alone does not show this, because its last proposal may still be delivered.
         """
         state = self._open[record.sequence]
         if state.noticed is not None or record.sequence <= self._cell.settlement.closed_through:
@@ -264,7 +266,7 @@ class SettlingVoter(Voter):
             self._on_finding(Verdict(record.sequence, "short" if self._has_server_without_domains() else "exceeded"))
 
     def _finish_read(self, record: RequestRecord, result: bytes | None, cause: str, output: CoreOutput) -> None:
-        """Finish a request that has no update with the peer's result or the own one, whichever has its value here."""
+        """Finish a request that has no update with the peer's result or the local one, whichever value is available."""
         wanted = [digest for digest in (self._open[record.sequence].noticed, result) if digest is not None]
         for digest in wanted:
             value = (b"", b"") if digest == VOID or is_disputed(digest) else record.values.get(digest)
@@ -282,7 +284,7 @@ class SettlingVoter(Voter):
         holders = able & {int(server_of(domain)) for domain in matching}
         value = next((record.values[vote] for vote in matching.values() if vote in record.values), None)
         delay_ms = PROPOSAL_DELAY_MS + max(record.payload_bytes, sum(map(len, value or ()))) // PROPOSAL_BYTES_PER_MS
-        # A large entry that is partly ordered may be the peer's decision.
+        # A large entry whose fragments are still being ordered may be a peer's decision.
         has_waited = self.now_ms - state.judged_ms >= delay_ms and not self._cell.partials.is_large
         if self._server != min(holders or able) and not has_waited:
             return
@@ -302,7 +304,7 @@ class SettlingVoter(Voter):
         propose(entry, output)
 
     def _fetch(self, record: RequestRecord, digests: list[bytes], output: CoreOutput) -> None:
-        """Ask for one of these values; each attempt goes to another server, since a message may be lost."""
+        """Request one of these values. Each attempt goes to another server, since a message may be lost."""
         state = self._open[record.sequence]
         peers = [server for server in self._cell.live_servers if server != self._server]
         sources = [
@@ -331,7 +333,7 @@ class SettlingVoter(Voter):
 
 
 def _readers(record: RequestRecord) -> set[int]:
-    """Return the servers that have sent a vote without update."""
+    """Return the servers that have sent a vote without an update."""
     return {int(server_of(domain)) for domain, vote in record.votes.items() if not is_write(vote)}
 
 

@@ -1,9 +1,9 @@
-"""Votes under best-effort determinism: a digest of the reply, followed by a digest of the update.  Pure.
+"""Counts votes under best-effort determinism. A vote is the reply's digest followed by the update's digest. Pure.
 
-The threshold is that of strict voting: among `T` equal votes one comes from a correct domain, so what they agree on is
-a result that the service can produce.  Unlike in strict voting, a vote against it proves nothing.
+The threshold is the same as in strict voting: one of `T` equal votes comes from a correct domain, so they agree on a
+result that the service can produce. Unlike in strict voting, a differing vote does not prove a fault.
 
-Source: `docs/best-effort.md`.
+See docs/best-effort.md.
 """
 
 from collections import Counter
@@ -14,9 +14,9 @@ from replica_manager.core.voting.vote_count import DIGEST_BYTES, Diverged, Excee
 
 NO_UPDATE = sha256(b"").digest()
 DISPUTED_REPLY = bytes(DIGEST_BYTES)
-"""Stands for the reply of a result on whose update alone the domains agree."""
+"""Replaces the reply's digest in a result where the domains agree only on the update."""
 VOID = b"\xff" * DIGEST_BYTES + NO_UPDATE
-"""The result of a request without effect and without reply."""
+"""The result of a void request, which has no effect and no reply."""
 
 
 def split_digest(reply: bytes, update: bytes) -> bytes:
@@ -49,20 +49,21 @@ def judge_split_votes(
     may_write: bool,
     is_late: bool,
 ) -> VoteOutcome:
-    """Judge the counted votes on one request.  `Stable` carries its result, which may be disputed or `VOID`.
+    """Count the votes on one request. `Stable` carries the result, which may be disputed or `VOID`.
 
-    A request is given up only with at least `T` votes, and only if waiting is pointless or has lasted too long.  It is
-    pointless from `T + f'` votes on: `T` of them are correct, and would agree on a deterministic request.  A faulty
-    domain therefore cannot have such a request voided while the correct ones answer in time.
+    A request becomes disputed or void only if it has at least `T` votes, and further waiting is pointless or has timed
+    out. Waiting is pointless with `T + f'` votes: `T` of them are from correct domains, which would agree on a
+    deterministic request. A faulty domain therefore cannot make such a request void while the correct ones answer in
+    time.
 
     Args:
         votes: one for each counted domain that has voted.
         threshold: `T`.
         f_prime: `f'`.
-        silent_active: active domains that have not voted.
-        silent_passive: passive domains that have not voted.
+        silent_active: number of active domains that have not voted.
+        silent_passive: number of passive domains that have not voted.
         may_write: whether the request can still be settled with an update.
-        is_late: whether it has waited for further votes as long as it may.
+        is_late: whether the wait for further votes has timed out.
     """
     cast = list(votes)
     usable = [vote for vote in cast if may_write or not is_write(vote)]
@@ -81,5 +82,5 @@ def judge_split_votes(
 
 
 def _most_common(digests: Iterable[bytes]) -> tuple[bytes, int]:
-    # Sorted, so that servers break a tie alike whatever order the votes arrived in.
+    # Sorted, so that all servers break a tie in the same way, whatever order the votes arrived in.
     return next(iter(Counter(sorted(digests)).most_common(1)), (b"", 0))

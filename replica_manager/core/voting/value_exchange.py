@@ -1,10 +1,11 @@
-"""Values between servers: each server's own domain gives it nearly all of them, the rest is asked for or pushed.
+"""Fetches and pushes values (reply and update) between servers.
 
-A server lacks the value of a stable digest when its own domain said something else, is late or is gone.  While a
-server has no active domain it would have to ask for every value, one by one; the lowest live server whose domain has
-voted for the value sends it unasked.
+A server normally gets each value from its own active domain. It lacks the value of a stable digest when that domain
+returned something else, is late or has stopped; it then fetches the value and checks it against the digest. A server
+without an active domain would have to fetch every value. Instead, the lowest live server whose domain voted for the
+value pushes it.
 
-Source: design "Execution and voting" (`M10` of its list of traps).
+See docs/protocol.md, M10: pushing values.
 """
 
 from collections.abc import Mapping
@@ -23,14 +24,14 @@ from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 MISSING_MAX = 256
-"""Values that are asked for at a time, the oldest numbers first."""
+"""Maximum number of values that are fetched at a time, oldest first."""
 VALUE_BYTES_MAX = 16 * 1024 * 1024 - 1024
-"""Reply and update of one request, so that they fit into a frame between servers; version 3 sends more in parts."""
+"""Limit on reply plus update, so that they fit into one frame between servers. Version 3 sends more, in parts."""
 
 
 @dataclass(slots=True)
 class _Missing:
-    """A value that is stable and not here."""
+    """A stable value that this server does not have."""
 
     noticed_ms: int
     asked_ms: int | None = None
@@ -38,7 +39,7 @@ class _Missing:
 
 
 class ValueExchange:
-    """Asks for values that are missing here, answers peers, and sends values to servers without a domain."""
+    """Fetches missing values, answers peers' requests, and pushes values to servers without an active domain."""
 
     def __init__(
         self,
@@ -49,38 +50,40 @@ class ValueExchange:
         learners: AbstractSet[int],
         patience_ms: int,
     ) -> None:
-        """Nothing is missing yet.
+        """Create the exchange for one server.
 
         Args:
-            server: this server.
+            server: this server's id.
             cell: roles and membership.
             requests: the records whose values are exchanged.
-            feeds: the domains of this server.
-            learners: servers in no quorum that follow the order.
-            patience_ms: how long an own domain, or an answer, is waited for before (another) server is asked.
+            feeds: the feeds of the local domains.
+            learners: servers that follow the agreed log but are in no quorum.
+            patience_ms: how long to wait for a local domain or for a peer's reply before asking the next server.
         """
         self._server = server
         self._cell = cell
         self._requests = requests
         self._feeds = feeds
         self._learners = learners
-        self._patience_ms = patience_ms
+        self._timeout_ms = patience_ms
         self._missing: dict[int, _Missing] = {}
         self._now_ms = 0
         self._without_domain: frozenset[int] = frozenset()
-        """Servers, this one perhaps among them, that have no active domain: live ones and learners."""
+        """Live servers and learners that have no active domain; may include this server."""
 
     def on_roles_changed(self) -> None:
-        """Roles or membership are new."""
+        """Recompute which servers have no active domain."""
         answering = {record.server for record in self._cell.domains_in(Role.ACTIVE)}
         self._without_domain = (frozenset(self._cell.live_servers) | frozenset(self._learners)) - answering
 
     # -- sending -----------------------------------------------------------------------------------------------
 
     def push(self, record: RequestRecord, output: CoreOutput) -> None:
-        """The record is complete: send its value to servers without a domain, if that is this server's task."""
+        """Send a complete request's value to the servers without an active domain, if this server is the one to
+        push.
+        """
         if not self._cell.mode.is_voting:
-            return  # who has no domain answers nobody, and gets what it lacks as a state
+            return  # without voting, a server that has no domain answers no client, and catches up from a snapshot
         receivers = self._without_domain - {self._server}
         if not receivers or record.stable_digest is None or self._server != min(self._voters(record), default=None):
             return
@@ -88,13 +91,13 @@ class ValueExchange:
             _send(receiver, record.sequence, record.values[record.stable_digest], self._cell.version, output)
 
     def _voters(self, record: RequestRecord) -> set[int]:
-        """Live servers whose domain has voted for the stable digest: they have the value."""
+        """Return the live servers whose domains voted for the stable digest. They have the value."""
         members = self._cell.members
         voters = {int(server_of(domain)) for domain, vote in record.votes.items() if vote == record.stable_digest}
         return {server for server in voters if members[server].is_live}
 
     def answer(self, server: int, asked: FetchResult, output: CoreOutput) -> None:
-        """A peer asks for a value."""
+        """Send a value that a peer has requested, if this server has it."""
         record = self._requests.get(asked.sequence)
         value = None if record is None else record.values.get(asked.digest)
         if value is not None:
@@ -103,7 +106,7 @@ class ValueExchange:
     # -- receiving ---------------------------------------------------------------------------------------------
 
     def take(self, result: Result, voter: Voter) -> None:
-        """A peer sent a value; it may come before the last vote that makes it stable here."""
+        """Store a value from a peer. It may arrive before the vote that makes it stable here."""
         record = self._requests.get(result.sequence)
         if record is None or record.is_complete:
             return
@@ -112,7 +115,7 @@ class ValueExchange:
             voter.record_value(record, digest, result.reply, result.update)
 
     def maybe_ask(self, record: RequestRecord, output: CoreOutput) -> None:
-        """The value is stable and not here: ask at once, if neither a domain here nor another server will send it."""
+        """Request a missing stable value at once, unless a local domain will produce it or a peer will push it."""
         if record.sequence in self._missing or len(self._missing) >= MISSING_MAX:
             return
         if self._server in self._without_domain or self._will_come(record):
@@ -121,14 +124,14 @@ class ValueExchange:
         self._ask(record, missing, output)
 
     def _will_come(self, record: RequestRecord) -> bool:
-        """Whether a domain here is still to execute, or executes, this request."""
+        """Whether a local active domain is executing this request or has yet to execute it."""
         return any(
             feed.is_linked and feed.role is Role.ACTIVE and feed.confirmed < record.sequence
             for feed in self._feeds.values()
         )
 
     def on_timer(self, now_ms: int, voter: Voter, output: CoreOutput) -> None:
-        """Ask for what is missing too long."""
+        """Request the values whose timeout has expired."""
         self._now_ms = now_ms
         wanting = voter.wanting_value(limit=MISSING_MAX)
         known = self._missing
@@ -140,17 +143,17 @@ class ValueExchange:
 
     def _due_ms(self, record: RequestRecord, missing: _Missing) -> int:
         if missing.asked_ms is not None:
-            return missing.asked_ms + self._patience_ms
+            return missing.asked_ms + self._timeout_ms
         if self._will_come(record):
-            return missing.noticed_ms + self._patience_ms
-        # Pushed to this server, perhaps: it is still on its way when the votes have just come.
+            return missing.noticed_ms + self._timeout_ms
+        # A pushed value may arrive just after the votes, so wait for the next tick.
         return missing.noticed_ms + (1 if self._server in self._without_domain else 0)
 
     def _ask(self, record: RequestRecord, missing: _Missing, output: CoreOutput) -> None:
-        """Ask one server whose domain has voted for the value; each time another one, since a message may be lost."""
-        assert record.stable_digest is not None, "only a stable digest has a value worth having"
+        """Ask a server whose domain voted for the value. Each attempt uses another one, since a message may be lost."""
+        assert record.stable_digest is not None, "only the value of a stable digest is fetched"
         voters = sorted(self._voters(record) - {self._server})
-        # A digest known from a notice alone: any server may have it.
+        # If the digest is known only from a `StableNotice`, any server may have the value.
         asked = voters or [server for server in self._cell.live_servers if server != self._server]
         if not asked:
             return
@@ -163,7 +166,10 @@ class ValueExchange:
 def _send(receiver: int, sequence: int, value: tuple[bytes, bytes], version: int, output: CoreOutput) -> None:
     size = len(value[0]) + len(value[1])
     if size > VALUE_BYTES_MAX and version < FRAGMENTS_SINCE:
-        detail = f"the value of {sequence} has {size} bytes, between servers at most {VALUE_BYTES_MAX}"
+        detail = (
+            f"the reply and update of request {sequence} have {size} bytes; below protocol version "
+            f"{FRAGMENTS_SINCE}, servers can exchange at most {VALUE_BYTES_MAX}"
+        )
         output.events.append(NamedEvent("limit_reached", {"limit": "value_bytes", "detail": detail}))
         return
     output.sends.append((receiver, Result(sequence, *value)))

@@ -1,10 +1,15 @@
-"""Counting votes: a pure function of who said what.
+"""The stability rule: when the votes on one request make its reply and update stable. Pure.
 
-A digest is stable when `T` counted votes are for it and at most `f'` against it: among `T ≥ f'+1` equal votes at
-least one is of a correct domain, and correct domains agree; more than `f'` against it prove more than `f'` faults,
-and then nothing is answered, since the `T` may be the liars.
+A digest is stable when at least `T` counted votes are for it and at most `f'` are against it.
 
-Source: design "Execution and voting" (`L10`: without the second condition the first digest counted wins).
+1. At most `f'` of the counted domains are faulty, and `T ≥ f'+1`. So one of `T` equal votes is from a correct domain.
+2. Correct domains execute the same requests deterministically and cast the same vote. So the stable digest is the
+   correct one, no second digest can reach `T`, and a domain that voted against it is proven faulty.
+3. If more than `f'` votes are against the leading digest, one of the two sides has more than `f'` faulty domains. The
+   assumption in 1 is then false, and the `T` may be the faulty ones, so the request is not answered. Without this
+   condition, whichever digest was counted first would win.
+
+See docs/protocol.md, L10: conflicting majorities.
 """
 
 from collections import Counter
@@ -16,30 +21,30 @@ from replica_manager.protocol.identifiers import DomainId
 
 DIGEST_BYTES = 32
 COPIED_BYTES_MAX = 64 * 1024
-"""A smaller value is hashed in one call, which is faster; a larger one is not copied for that."""
+"""A smaller value is copied and hashed in one call, which is faster. A larger one is hashed without copying."""
 
 
 class Pending(NamedTuple):
-    """Not enough votes yet."""
+    """No digest has `T` votes yet, but the active domains can still provide them."""
 
 
 class Stable(NamedTuple):
-    """`digest` is agreed on."""
+    """`digest` has at least `T` votes, and at most `f'` are against it."""
 
     digest: bytes
     dissenters: tuple[DomainId, ...]
-    """Domains whose vote differs: proven faulty."""
+    """The domains that voted for another digest. They are proven faulty."""
 
 
 class Diverged(NamedTuple):
-    """No digest can reach `T` with the active domains: more domains are needed."""
+    """No digest can reach `T` with the active domains; passive replicas must be activated."""
 
     leading_votes: int
     """`m`, the largest number of equal votes."""
 
 
 class Exceeded(NamedTuple):
-    """More than `f'` domains are faulty; nothing may be answered."""
+    """The votes show more than `f'` faults, or no digest can reach `T` even with all domains. No reply is allowed."""
 
     digests: tuple[bytes, ...]
 
@@ -62,14 +67,14 @@ def vote_digest(reply: bytes, update: bytes) -> bytes:
 def count_votes(
     votes: Mapping[DomainId, bytes], threshold: int, f_prime: int, silent_active: int, silent_others: int
 ) -> VoteOutcome:
-    """Judge the counted votes of one sequence number.
+    """Apply the stability rule to the votes on one sequence number.
 
     Args:
-        votes: counted votes, domain → digest.
+        votes: the votes that count, domain → digest.
         threshold: `T`.
         f_prime: `f'`.
-        silent_active: active domains that have not voted.
-        silent_others: other counted domains that could still vote if they were activated.
+        silent_active: number of active domains that have not voted.
+        silent_others: number of other counted domains that could still vote if they were activated.
     """
     if not votes:
         return _PENDING

@@ -1,6 +1,16 @@
-"""From votes to the stable prefix.
+"""Collects votes, marks requests as stable, and extends the stable prefix.
 
-Source: SPARE §4.3.2; design "Execution and voting".
+A reply becomes stable in `Voter._make_stable`, which is reached in three ways:
+
+1. The votes satisfy the stability rule: `T` equal votes and at most `f'` against. `vote_count` has the argument.
+2. A peer sends a `StableNotice`. Replica managers are trusted, so the peer has applied the same rule.
+3. The cell has agreed to skip the request, which then has an empty reply and no update.
+
+The reply is released (`on_complete`) once the value with the stable digest is also on this server. Replies may be
+released out of order, but updates enter the update buffer strictly in order. The stable prefix is the sequence number
+up to which they have done so.
+
+Source: SPARE §4.3.2.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -15,7 +25,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
 EARLY_VOTES_MAX = 100_000
-"""Votes on numbers not delivered here yet; above that they are dropped, and peers send theirs again."""
+"""Limit on stored votes for entries that are not delivered here yet. Further ones are dropped; peers resend them."""
 
 
 class Contradiction(NamedTuple):
@@ -28,7 +38,7 @@ class Contradiction(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """A vote ended without a stable digest."""
+    """The votes on a request do not yield a stable digest."""
 
     sequence: int
     kind: str
@@ -36,7 +46,7 @@ class Verdict(NamedTuple):
 
 
 class Voter:
-    """Counts the votes of all domains on every open number and extends the stable prefix."""
+    """Counts the votes of all domains on every open request and extends the stable prefix."""
 
     def __init__(
         self,
@@ -47,15 +57,15 @@ class Voter:
         on_finding: Callable[[Contradiction | Verdict], None],
         on_lag: Callable[[DomainId, int], None] = lambda _domain, _lag_ms: None,
     ) -> None:
-        """Make a voter over the given records.
+        """Create a voter.
 
         Args:
-            cell: whose votes count, `T` and `f'`.
-            requests: the records that hold the votes.
-            buffer: takes the updates of the stable prefix.
-            on_complete: called once per number when it is stable and its value is here.
-            on_finding: called for contradictions and for votes that cannot end.
-            on_lag: called with a domain that was active all along, and how long after the first vote its own came (ms).
+            cell: determines whose votes count, `T` and `f'`.
+            requests: the records that store the votes.
+            buffer: receives the updates of the stable prefix.
+            on_complete: called once per request, when it is stable and its value is on this server.
+            on_finding: called for contradictions, and for votes that cannot complete.
+            on_lag: called with a domain that was active before the request, and its delay after the first vote (ms).
         """
         self._cell = cell
         self._requests = requests
@@ -64,24 +74,24 @@ class Voter:
         self._on_finding = on_finding
         self._on_lag = on_lag
         self.now_ms = 0
-        """Monotonic time of the input that is being handled; its owner keeps it."""
+        """Monotonic time of the input that is being handled; set by the caller."""
         self._early: dict[int, dict[DomainId, bytes]] = {}
         self._early_notices: dict[int, bytes] = {}
         self._early_count = 0
         self.early_votes_dropped = 0
         self._set_aside: set[DomainId] = set()
         self.on_prefix: Callable[[RequestRecord], None] | None = None
-        """Called once per request, in order, when the prefix reaches it; its stable value is still there."""
+        """Called once per request, in order, when the stable prefix reaches it and its value is still available."""
         self.on_value_missing: Callable[[RequestRecord], None] = lambda _record: None
-        """Called when a request becomes stable and its value is not here."""
+        """Called when a request becomes stable and its value is not on this server."""
 
     @property
     def early_vote_count(self) -> int:
-        """Votes that wait for the delivery of their entry."""
+        """Number of votes that are waiting for the delivery of their entry."""
         return self._early_count
 
     def on_delivered(self, sequence: int) -> None:
-        """The record of `sequence` is there: count votes that came before it, and pass commands."""
+        """Handle a delivered entry: count votes that arrived early, or move the prefix past a non-request entry."""
         for domain, digest in self._early.pop(sequence, {}).items():
             self._early_count -= 1
             self.record_vote(domain, sequence, digest)
@@ -92,16 +102,16 @@ class Voter:
             self.advance_prefix()
 
     def restart_after(self, sequence: int) -> None:
-        """Entries up to `sequence` will not be delivered here: what waits for them is not needed."""
+        """Drop early votes and notices up to `sequence`; those entries will never be delivered here."""
         for early in [early for early in self._early if early <= sequence]:
             self._early_count -= len(self._early.pop(early))
         for noticed in [noticed for noticed in self._early_notices if noticed <= sequence]:
             del self._early_notices[noticed]
 
     def set_aside(self, domains: Iterable[DomainId]) -> None:
-        """Forget what these say of open numbers, now and later: they have executed one that was skipped.
+        """Ignore all present and future votes of these domains on open requests: they executed a skipped request.
 
-        What came after it may show what it did, and they did nothing wrong.
+        Their later results may reflect the skipped request, although the domains are not faulty.
         """
         self._set_aside.update(domains)
         for record in self._requests.records(self._buffer.prefix + 1):
@@ -110,19 +120,19 @@ class Voter:
                     del record.votes[domain]
 
     def record_value(self, record: RequestRecord, digest: bytes, reply: bytes, update: bytes) -> None:
-        """Keep a value whose digest was computed here."""
+        """Store a value. The caller must have computed `digest` from it on this server."""
         record.values[digest] = (reply, update)
         if record.stable_digest == digest:
             self._complete(record)
 
     def record_votes(self, domain: DomainId, sequences: Sequence[int], digests: bytes) -> None:
-        """Count a peer's batch of votes."""
+        """Count a batch of votes from a peer."""
         width = len(digests) // (len(sequences) or 1)
         for index, sequence in enumerate(sequences):
             self.record_vote(domain, sequence, digests[width * index : width * (index + 1)])
 
     def record_vote(self, domain: DomainId, sequence: int, digest: bytes) -> None:
-        """Count one vote; a repeated one changes nothing."""
+        """Count one vote. A repeated vote is ignored; a second, different one proves the domain faulty."""
         record = self._requests.get(sequence)
         if record is None:
             if sequence > self._requests.last:
@@ -158,21 +168,22 @@ class Voter:
             self._make_stable(record, digest, ())
 
     def _note_lag(self, domain: DomainId, record: RequestRecord) -> None:
-        # Who was activated for this number comes late by the stall itself: each one would double the next one's limit.
+        # A domain that was activated for this request is late because of the stall. Counting its delay would double the
+        # stall timeout with every stall.
         known = self._cell.domains.get(domain)
         if known is not None and known.role is Role.ACTIVE and known.since < record.sequence:
             self._on_lag(domain, self.now_ms - record.first_vote_ms)
 
     def _maybe_contradict(self, record: RequestRecord, domain: DomainId, digest: bytes) -> None:
-        # Who executed a request that was skipped later did nothing wrong.
+        # A vote on a request that was skipped afterwards is no evidence of a fault.
         if record.stable_digest != digest and not record.is_skipped:
             record.is_contested = True
             self._on_finding(Contradiction(domain, record.sequence, "differs"))
 
     def _agree(self, votes: dict[DomainId, bytes], digest: bytes) -> bool:
-        """Whether all votes are counted and for `digest`: the common case, decided without a full count."""
+        """Whether all votes count and are for `digest`. This common case needs no full count: no vote is against."""
         is_counted = self._cell.is_counted
-        for domain, other in votes.items():  # noqa: SIM110 - for every vote: a generator would cost more than it does
+        for domain, other in votes.items():  # noqa: SIM110 - runs for every vote, and a generator is slower
             if other != digest or not is_counted(domain):
                 return False
         return True
@@ -180,7 +191,7 @@ class Voter:
     def _keep_early(self, domain: DomainId, sequence: int, digest: bytes) -> None:
         votes = self._early.get(sequence)
         if votes is not None and domain in votes:
-            return  # sent again, for want of an answer
+            return  # the peer resent its vote
         if self._early_count >= EARLY_VOTES_MAX:
             self.early_votes_dropped += 1
             return
@@ -192,7 +203,7 @@ class Voter:
         return {domain: digest for domain, digest in record.votes.items() if self._cell.is_counted(domain)}
 
     def outcome_of(self, record: RequestRecord) -> VoteOutcome:
-        """Judge the votes on a number as they are now."""
+        """Apply the stability rule to the current votes on a request, without changing anything."""
         counted = self.counted_votes(record)
         active, passive = self._silent(Role.ACTIVE, counted), self._silent(Role.PASSIVE, counted)
         return count_votes(counted, self._cell.threshold, self._cell.f_prime, active, passive)
@@ -206,10 +217,10 @@ class Voter:
             case Stable(digest=digest, dissenters=dissenters):
                 self._make_stable(record, digest, dissenters)
             case Diverged():
-                # Equal votes that are too few, after a departure, contradict nobody; but more voters are needed.
+                # After a server has left, the votes may be equal but too few. More voters are needed in either case.
                 self._on_finding(Verdict(record.sequence, "diverged" if record.is_contested else "short"))
             case Exceeded() if not record.is_contested and self._has_server_without_domains():
-                # That server repairs, or leaves and so lowers `T`: the bound is not exceeded.
+                # That server will repair, or leave and so lower `T`. The fault bound is not exceeded.
                 self._on_finding(Verdict(record.sequence, "short"))
             case Exceeded():
                 record.is_contested = True
@@ -225,6 +236,7 @@ class Voter:
         return sum(1 for domain in self._cell.domains_in(role) if domain.domain not in votes)
 
     def _make_stable(self, record: RequestRecord, digest: bytes, dissenters: Sequence[DomainId]) -> None:
+        """Mark a request as stable, report the domains that voted otherwise, and release the reply if it is here."""
         record.stable_digest = digest
         for domain in dissenters:
             record.is_contested = True
@@ -235,7 +247,7 @@ class Voter:
             self.on_value_missing(record)
 
     def record_skip(self, record: RequestRecord) -> None:
-        """An operator skipped the number, and every server consented: it has no reply and no update."""
+        """Make a skipped request stable with an empty reply and no update. Every live server has consented."""
         digest = vote_digest(b"", b"")
         record.is_skipped = True
         record.is_frozen = record.is_held = False
@@ -243,22 +255,23 @@ class Voter:
         self._make_stable(record, digest, ())
 
     def record_notice(self, sequence: int, digest: bytes) -> None:
-        """A peer has `sequence` stable; its manager is trusted."""
+        """Accept a digest that is stable on a peer. No votes are needed, because replica managers are trusted."""
         record = self._requests.get(sequence)
         if record is None:
             if sequence > self._requests.last and len(self._early_notices) < EARLY_VOTES_MAX:
                 self._early_notices[sequence] = digest
         elif record.is_settled or record.is_frozen or sequence > self._requests.frozen_from:
-            return  # if it is not skipped after all, the peer says it again
+            return  # a skip is pending or no vote is needed; if the skip is refused, the peer repeats its notice
         elif record.stable_digest is None:
             dissenters = [domain for domain, vote in record.votes.items() if vote != digest]
             self._make_stable(record, digest, dissenters)
         elif record.stable_digest != digest:
-            # Two servers believed different domains: more than f faults.  Nothing can be taken back, but be said.
+            # Two servers have different stable digests, which takes more than f faults. Replies that were sent cannot
+            # be taken back, so this can only be reported.
             self._on_finding(Verdict(sequence, "exceeded"))
 
     def recount(self) -> None:
-        """`f'`, `T`, roles or counted domains changed: judge every open number again."""
+        """Count the votes on every open request again, after a change of `f'`, `T`, roles or counted domains."""
         for record in list(self._requests.records(self._buffer.prefix + 1)):
             if record.stable_digest is None and record.votes and not record.is_settled:
                 self._count(record)
@@ -271,7 +284,7 @@ class Voter:
             self.advance_prefix()
 
     def advance_prefix(self) -> None:
-        """Take every update that is next in order into the buffer."""
+        """Move stable updates into the buffer in sequence order, up to the first request that is not complete."""
         sequence = self._buffer.prefix + 1
         while sequence <= self._requests.last:
             record = self._requests.get(sequence)
@@ -286,7 +299,7 @@ class Voter:
             sequence += 1
 
     def wanting_value(self, limit: int) -> list[RequestRecord]:
-        """Return open numbers, oldest first, that are stable but whose value is not here."""
+        """Return up to `limit` requests, oldest first, that are stable but whose value is not on this server."""
         found: list[RequestRecord] = []
         for record in self._requests.records(self._buffer.prefix + 1):
             if record.stable_digest is not None and not record.is_complete:

@@ -210,7 +210,7 @@ class FirstState(StateVote):
 
     def judge(self, *_: object) -> VoteOutcome:
         """Take what is the longest so far."""
-        first = max(self._given.values(), key=lambda given: len(given.parts))
+        first = max(self._reported.values(), key=lambda reported: len(reported.parts))
         self.agreed[:], self.is_whole = first.parts, first.is_complete
         return Pending()
 
@@ -243,7 +243,7 @@ class ExportsFirstState(Export):
 class NeverCloses(Export):
     """Leaves its point open when the file is whole."""
 
-    def _close_what_nobody_reads(self, output: CoreOutput) -> None:
+    def _close_unused_point(self, output: CoreOutput) -> None:
         """Order nothing."""
 
 
