@@ -107,7 +107,7 @@ def test_a_file_that_takes_nothing_in_ends_the_export() -> None:
     cell.is_file_stuck = True
     export(cell)
     cell.pass_time(TIMEOUT_MS + 200)
-    assert cell.exports_failed == ["the file does not take the state in"]
+    assert cell.exports_failed == ["writing the state file timed out"]
     assert_nothing_is_open(cell)
 
 
@@ -185,7 +185,7 @@ def test_when_too_few_states_are_equal_the_export_fails_and_says_so() -> None:
         cell.domains[domain].rows[key] = b"corrupt"
     export(cell)
     assert cell.exported == []
-    assert cell.exports_failed == ["more states differ than the bound allows"]
+    assert cell.exports_failed == ["more snapshots differ than the cell tolerates"]
     assert_nothing_is_open(cell)
 
 
@@ -199,7 +199,7 @@ def test_l10_when_sleepers_and_active_domains_differ_the_export_fails_and_nobody
     export(cell)
     cell.proceed(PASSIVE_0, PASSIVE_1)
     assert cell.exported == []
-    assert cell.exports_failed == ["more states differ than the bound allows"]
+    assert cell.exports_failed == ["more snapshots differ than the cell tolerates"]
     (data,) = cell.told("state_vote_exceeded")
     assert {*data["domains"], *data["others"]} == {ACTIVE_0, PASSIVE_0, ACTIVE_1, PASSIVE_1}  # type: ignore[misc]
     assert all(record.is_counted for record in cell.cores[0].cell.domains.values())
@@ -230,7 +230,7 @@ def test_when_no_copy_can_be_read_everybody_gives_its_state_and_then_the_export_
     for spool in cell.spools:
         spool.is_full = True
     export(cell)
-    assert cell.exports_failed == ["no copy of the agreed state can be read"]
+    assert cell.exports_failed == ["no copy of the agreed snapshot can be read"]
     assert len(donors(cell)) == 2
     assert_nothing_is_open(cell)
 
@@ -275,7 +275,7 @@ def test_a_repair_takes_its_place(server: int) -> None:
     cell.pass_time(200)
     (repair,) = {data["point"] for data in cell.told("repair_ordered")}
     assert repair != point
-    assert cell.exports_failed == [f"a checkpoint, repair or recovery at {repair} comes first"]
+    assert cell.exports_failed == [f"a checkpoint, repair or recovery at {repair} takes precedence"]
     cell.proceed(PASSIVE_1)
     cell.pass_time(1_000)
     assert cell.cores[0].cell.domains[FRESH_0].role is Role.PASSIVE
@@ -298,7 +298,7 @@ def test_no_export_begins_while_another_point_is_open() -> None:
     held_up(cell, server=1)
     point = cell.cores[0].cell.open_point
     export(cell, token=78)
-    assert cell.exports_failed == [f"a checkpoint, repair or recovery at {point} comes first"]
+    assert cell.exports_failed == [f"a checkpoint, repair or recovery at {point} takes precedence"]
     assert cell.cores[0].cell.open_point == point
     cell.proceed(PASSIVE_1)
     export(cell, token=79)

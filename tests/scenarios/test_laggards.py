@@ -169,7 +169,7 @@ def test_the_cell_does_not_give_up_a_server_while_the_others_lack_domains() -> N
     cell.stand_still(1)
     cell.ask(45)
     assert cell.leaving == []
-    assert "domains would be there to vote" in str(cell.told("server_lags")[0]["objection"])
+    assert "domains needed for a vote would remain" in str(cell.told("server_lags")[0]["objection"])
 
 
 @pytest.mark.parametrize("is_one_gone", [False, True])

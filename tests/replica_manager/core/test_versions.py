@@ -166,7 +166,7 @@ def held_back(standing: MemberState = MemberState.SERVING, cell: CellState | Non
 
 def test_a_server_that_reads_in_the_order_that_the_cell_speaks_what_it_does_not_ends() -> None:
     """By an error of its own, with both versions."""
-    with pytest.raises(ReleaseTooOld, match="the agreed log is of version 2, and this program goes up to version 1"):
+    with pytest.raises(ReleaseTooOld, match="the agreed log has protocol version 2, but this process supports only up to version 1"):
         held_back().deliver(1, Entry(0, 1, 1, encode_entry(RAISED)))
 
 

@@ -69,7 +69,7 @@ def suspicions(cell: LockstepCell) -> dict[str, object]:
     ("domain", "kind", "reason", "asked_ms"),
     [
         (PASSIVE_0, AppliesNothing, "not confirmed in time", 0),
-        (ACTIVE_1, SyncsNothing, "not on its disk in time", 1_900),
+        (ACTIVE_1, SyncsNothing, "did not sync its state to disk in time", 1_900),
     ],
 )
 def test_a_domain_that_does_not_confirm_in_time_is_suspected(
@@ -214,6 +214,6 @@ def test_a_fresh_domain_that_falls_silent_before_it_has_a_role_is_replaced() -> 
     cell.pass_time(60_000)
     assert suspicions(cell) == {}
     state = cell.cores[0].cell
-    assert state.domains[booted[0]].reason == "it was filled, and answers nothing any more"
+    assert state.domains[booted[0]].reason == "it stopped responding after it had loaded its snapshot"
     present = {record.domain: record.role for record in state.domains_of(0) if record.role is not Role.RETIRED}
     assert present == {ACTIVE_0: Role.ACTIVE, booted[1]: Role.PASSIVE}

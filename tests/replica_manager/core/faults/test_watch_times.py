@@ -68,9 +68,9 @@ class Bench:
     ("owed", "limit_ms", "reason"),
     [
         ({"applying_up_to": 7}, APPLIED_MS, "updates up to 7 not confirmed in time"),
-        ({"is_syncing": True}, APPLIED_MS, "its state is not on its disk in time"),
-        ({"state_point": 9}, STATE_MS, "its state at 9 does not come in time"),
-        ({"state_point": 1}, STATE_MS, "its state at 1 does not come in time"),
+        ({"is_syncing": True}, APPLIED_MS, "it did not sync its state to disk in time"),
+        ({"state_point": 9}, STATE_MS, "it did not send its snapshot at 9 in time"),
+        ({"state_point": 1}, STATE_MS, "it did not send its snapshot at 1 in time"),
         ({"applying_up_to": 1}, APPLIED_MS, "updates up to 1 not confirmed in time"),
         ({"is_syncing": True, "applying_up_to": 7}, APPLIED_MS, "updates up to 7 not confirmed in time"),
     ],
@@ -151,7 +151,7 @@ def test_a_request_that_others_have_agreed_on_shows_who_is_silent() -> None:
     bench.execute(is_stable=True)
     bench.tick(TICK_MS)
     assert bench.run(4 * STALL_MS - 1) == []
-    assert bench.tick(1) == [Suspected(ACTIVE, "no vote on 1, which others have agreed on", 0)]
+    assert bench.tick(1) == [Suspected(ACTIVE, "no vote on 1 in time, although the other domains have agreed", 0)]
 
 
 def test_a_request_that_nobody_answers_is_the_stall_clocks() -> None:

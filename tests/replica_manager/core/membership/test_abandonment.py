@@ -38,7 +38,7 @@ class Bench:
 
 def test_the_lowest_live_server_gives_up_the_domains_of_one_that_has_vanished_and_again_if_that_is_lost() -> None:
     bench = Bench()
-    reason = "server 1, which was to join, has vanished"
+    reason = "server 1 disappeared while it was joining"
     given_up = [Stopped(domain, reason, 1) for domain in FRESH]
     assert bench.tick(NOW_MS) == []
     assert bench.tick(NOW_MS + TIMEOUT_MS - 1) == []
@@ -82,7 +82,7 @@ def test_a_roll_out_waits_for_no_server_that_has_vanished() -> None:
     bench.cell.roll_outs.settled[1] = "old"
     bench.cell.roll_outs.begin(7, {1: "new"}, 1)
     bench.tick(NOW_MS)
-    reason = "server 1, which was to join, has vanished"
+    reason = "server 1 disappeared while it was joining"
     assert bench.tick(NOW_MS + TIMEOUT_MS) == [Stopped(FRESH[0], reason, 1)]
 
 

@@ -124,8 +124,8 @@ def test_a_server_without_which_the_cell_could_not_go_on_stays(why: str) -> None
     (event,) = bench.output.events
     objection = {
         "unfenced": "another server has left without being fenced",
-        "restarting": "the cell restarts",
-        "too few": "only 2 of 3 domains would be there to vote",
+        "restarting": "the cell is restarting",
+        "too few": "only 2 of the 3 domains needed for a vote would remain",
     }[why]
     assert event.data["objection"] == objection
 

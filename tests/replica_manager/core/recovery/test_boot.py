@@ -289,7 +289,7 @@ def test_a_name_that_a_former_life_has_used_is_given_up() -> None:
     bench.order(RepairPoint([fresh], 0, 1))
     assert bench.give(A0, GOOD) == []
     assert bench.asked() == []
-    given_up = Stopped(fresh, "a former life of its server has used its name", 2)
+    given_up = Stopped(fresh, "an earlier process run of its server has used its name", 2)
     assert bench.link(fresh) == [given_up]
     bench.order(given_up)
     bench.tick()
@@ -307,7 +307,7 @@ def test_a_name_that_a_former_life_has_used_for_another_image_is_given_up_though
     assert bench.asked() == []
     bench.order(point)
     bench.repair.on_refused([fresh])
-    assert bench.tick(TIMEOUT_MS) == [Stopped(fresh, "a former life of its server has used its name", 3)]
+    assert bench.tick(TIMEOUT_MS) == [Stopped(fresh, "an earlier process run of its server has used its name", 3)]
 
 
 def refuse(bench: Bench, entry: CellEntry) -> None:
@@ -365,7 +365,7 @@ def test_what_a_recovery_leaves_over_is_given_up_too_if_it_does_not_read_what_th
     bench.order(Stopped(P0, "killed", 0, 0))
     bench.ordered()
     bench.cell.roll_outs.state_format = 2
-    given_up = Stopped(fresh, "the cell can never take it in", bench.cell.sequence)
+    given_up = Stopped(fresh, "the cell cannot accept it: its name or snapshot format is outdated", bench.cell.sequence)
     assert bench.tick() == [given_up]
     bench.order(given_up)
     bench.booted()

@@ -117,11 +117,11 @@ def test_fresh_domains_of_a_former_life_are_given_up_again_and_again() -> None:
     """A server in no quorum has others order this, and its message may be lost."""
     bench = joining()
     bench.order(RepairPoint([FRESH], 0, 1))
-    given_up = [Stopped(FRESH, "given up", 2)]
+    given_up = [Stopped(FRESH, "left over from an earlier attempt to join, or on an outdated image", 2)]
     assert bench.tick() == given_up
     assert bench.tick(TIMEOUT_MS - 1) == []
     assert bench.tick(1) == given_up
-    bench.order(Stopped(FRESH, "given up", 2))
+    bench.order(Stopped(FRESH, "left over from an earlier attempt to join, or on an outdated image", 2))
     assert bench.tick(TIMEOUT_MS) == []
 
 
@@ -134,7 +134,7 @@ def test_nobody_joins_with_an_image_that_was_rolled_back_since_it_booted() -> No
     assert bench.need.filled() == [first]
     bench.cell.roll_outs.settled[0] = "old"
     assert bench.need.filled() == []
-    assert bench.tick() == [Stopped(first, "given up", bench.cell.sequence)]
+    assert bench.tick() == [Stopped(first, "left over from an earlier attempt to join, or on an outdated image", bench.cell.sequence)]
     assert len(bench.booted()) == 1, "another one takes its place"
 
 

@@ -117,8 +117,8 @@ def test_a_next_generation_is_not_relied_on_before_all_states_were_compared() ->
     bench.put_in()
     bench.sync()
     assert bench.tick() == []
-    assert bench.tick(TIMEOUT_MS) == [Suspected(P1, "it does not give its state in time", point)]
-    bench.order(Suspected(P1, "it does not give its state in time", point))
+    assert bench.tick(TIMEOUT_MS) == [Suspected(P1, "it did not send its snapshot in time", point)]
+    bench.order(Suspected(P1, "it did not send its snapshot in time", point))
     assert bench.tick() == [DomainReady(FRESH, point, point + 1)]
 
 
@@ -126,7 +126,7 @@ def test_a_recovery_whose_states_do_not_agree_is_aborted_once() -> None:
     """The next one, which compares more of them, will find out who is wrong."""
     bench = Bench(is_immediate=False)
     recovery_point(bench)
-    assert disagree(bench) == [RecoveryAborted(1, "more states differ than the bound allows")]
+    assert disagree(bench) == [RecoveryAborted(1, "more snapshots differ than the cell tolerates")]
     assert bench.told() == ["state_vote_exceeded"]
     bench.order(Stopped(P1, "killed", 0, 0))
     assert bench.ordered() == []
@@ -157,7 +157,7 @@ def test_what_an_aborted_recovery_leaves_over_is_filled_in_the_next_one() -> Non
 def test_the_recovery_after_one_that_was_aborted_can_be_aborted_too() -> None:
     bench = Bench(is_immediate=False)
     second_recovery_point(bench)
-    assert disagree(bench) == [RecoveryAborted(2, "more states differ than the bound allows")]
+    assert disagree(bench) == [RecoveryAborted(2, "more snapshots differ than the cell tolerates")]
 
 
 def test_l10_a_recovery_whose_states_differ_too_much_is_aborted_though_its_domain_is_filled() -> None:
@@ -168,10 +168,10 @@ def test_l10_a_recovery_whose_states_differ_too_much_is_aborted_though_its_domai
     bench.put_in()
     bench.sync()
     assert bench.tick() == []
-    assert bench.give(P1, BAD) == [RecoveryAborted(1, "more states differ than the bound allows")]
+    assert bench.give(P1, BAD) == [RecoveryAborted(1, "more snapshots differ than the cell tolerates")]
     assert bench.tick() == [], "it is relied on by nobody"
-    bench.order(RecoveryAborted(1, "more states differ than the bound allows"))
-    reason = "the recovery ended before it was filled"
+    bench.order(RecoveryAborted(1, "more snapshots differ than the cell tolerates"))
+    reason = "the recovery ended before it had loaded the snapshot"
     assert bench.ordered() == [Stopped(FRESH, reason, bench.cell.sequence)]
     assert bench.tick() == [], "nor later"
 
@@ -194,10 +194,10 @@ def test_states_of_a_recovery_that_do_not_come_abort_it() -> None:
     bench.tick()
     ordered = bench.tick(TIMEOUT_MS)
     assert [type(entry) for entry in ordered] == [Suspected] * 4 + [RecoveryAborted]
-    assert ordered[-1] == RecoveryAborted(1, "states do not come in time")
+    assert ordered[-1] == RecoveryAborted(1, "the donors' snapshots timed out")
     assert bench.told() == []
     again = [entry for _ in range(3) for entry in bench.tick(TIMEOUT_MS)]
-    assert RecoveryAborted(1, "states do not come in time") not in again, "once"
+    assert RecoveryAborted(1, "the donors' snapshots timed out") not in again, "once"
     assert bench.cell.open_point == point
 
 
@@ -224,7 +224,7 @@ def test_when_the_point_of_a_recovery_ends_an_empty_domain_is_kept_and_one_with_
         bench.order(RecoveryAborted(1, "late"))
         stopped = [entry for entry in bench.ordered() if isinstance(entry, Stopped)]
         if is_begun:
-            reason = "the recovery ended before it was filled"
+            reason = "the recovery ended before it had loaded the snapshot"
             assert [(entry.domain, entry.reason) for entry in stopped] == [(FRESH, reason)]
         else:
             assert stopped == []
@@ -314,7 +314,7 @@ def test_what_a_recovery_leaves_over_waits_for_the_next_one_as_long_as_one_is_du
     assert bench.cell.recoveries.debt == 1
     assert bench.tick(5 * TIMEOUT_MS) == []
     bench.cell.recoveries.debt = 0
-    assert bench.tick() == [Stopped(fresh, "not needed any more", bench.cell.sequence)]
+    assert bench.tick() == [Stopped(fresh, "no longer needed", bench.cell.sequence)]
     assert bench.tick(TIMEOUT_MS - 1) == []
     assert len(bench.tick(1)) == 1, "that one was lost"
 
@@ -326,7 +326,7 @@ def test_a_spare_that_the_cell_does_not_know_is_destroyed_at_once_and_given_up_t
     bench.link(fresh)
     bench.order(RecoveryAborted(1, "late"))
     bench.cell.recoveries.debt = 0
-    assert bench.tick() == [Stopped(fresh, "not needed any more", bench.cell.sequence)]
+    assert bench.tick() == [Stopped(fresh, "no longer needed", bench.cell.sequence)]
     assert bench.output.power == [(fresh, PowerAction.DESTROY)]
     assert bench.feeds[fresh].power is Power.GONE
     assert bench.repair.fresh is None

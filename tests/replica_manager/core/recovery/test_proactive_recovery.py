@@ -185,7 +185,7 @@ def test_when_nothing_moves_it_goes_on_without_whoever_holds_it_up() -> None:
     current = bench.begin(Renewal(0, FRESH), Renewal(1))
     bench.tick(START_MS + 100)
     assert bench.tick(START_MS + 5_099) == []
-    assert bench.tick(START_MS + 5_100) == [RecoveryAborted(1, "nothing moved for 5 s")]
+    assert bench.tick(START_MS + 5_100) == [RecoveryAborted(1, "no progress for 5 s")]
     assert bench.tick(START_MS + 5_100 + ORDER_AGAIN_MS - 1) == []
     assert len(bench.tick(START_MS + 5_100 + ORDER_AGAIN_MS)) == 1
     current.renewals[1].boots = 1
@@ -202,7 +202,7 @@ def test_a_state_may_take_as_long_as_it_is_large() -> None:
     current.finish(current.renewals[0])
     assert bench.tick(START_MS + 1_000_000) == []
     assert bench.tick(START_MS + 2_999_999) == []
-    assert bench.tick(START_MS + 3_000_000) == [RecoveryAborted(1, "nothing moved for 2000 s")]
+    assert bench.tick(START_MS + 3_000_000) == [RecoveryAborted(1, "no progress for 2000 s")]
 
 
 def test_a_server_whose_next_generation_is_filled_switches() -> None:

@@ -100,7 +100,7 @@ def test_another_domain_is_tried_when_three_attempts_have_brought_no_state() -> 
     assert isinstance(entry, Stopped)
     assert (entry.domain, entry.reason) == (
         FRESH,
-        "repair failed: more states differ than the bound allows",
+        "repair failed: more snapshots differ than the cell tolerates",
     )
     bench.order(entry)
     # Two that differ are too few to tell; of three only one can be right.
@@ -161,7 +161,7 @@ def test_l10_more_that_differ_than_the_bound_are_not_convicted_and_the_fresh_dom
     assert bench.give(A1, BAD) == []
     ordered = bench.give(P0, BAD)
     assert [type(entry) for entry in ordered] == [Stopped]
-    assert "more states differ than the bound allows" in str(ordered[0])
+    assert "more snapshots differ than the cell tolerates" in str(ordered[0])
     data = {"point": point, "domains": [P0, A1], "others": [A0, P1]}
     assert data in [event.data for event in bench.output.events if event.kind == "state_vote_exceeded"]
     assert bench.give(P0, BAD) == []
@@ -206,7 +206,7 @@ def test_l10_a_repair_waits_while_somebodys_dissent_is_open_and_suspects_who_is_
     bench.put_in()
     bench.sync()
     assert bench.tick() == []
-    suspected = Suspected(P0, "it does not give its state in time", point)
+    suspected = Suspected(P0, "it did not send its snapshot in time", point)
     assert bench.tick(TIMEOUT_MS) == [suspected]
     bench.order(suspected)
     assert bench.ordered() == [Convicted(A1, point, f"its state at {point} differs", point + 1)]
@@ -341,7 +341,7 @@ def test_when_every_copy_was_damaged_more_than_once_another_domain_is_tried() ->
         assert ordered == []
         ordered = bench.part((A0, P1)[attempt % 2], 0, b"damaged")
     assert [type(entry) for entry in ordered] == [Stopped]
-    assert "no copy of the agreed state can be read" in str(ordered[0])
+    assert "no copy of the agreed snapshot can be read" in str(ordered[0])
 
 
 def test_a_further_part_is_asked_for_when_the_fresh_domain_has_taken_one_in() -> None:
@@ -379,9 +379,9 @@ def test_what_a_domain_says_unasked_is_misuse() -> None:
     bench.agree()
     with pytest.raises(FeedMisuse, match="without being asked"):
         bench.repair.on_frame(A0, Pong(0), bench.output)
-    with pytest.raises(FeedMisuse, match="out of turn"):
+    with pytest.raises(FeedMisuse, match="out of order"):
         bench.repair.on_frame(FRESH, Pong(0), bench.output)
-    with pytest.raises(FeedMisuse, match="out of turn"):
+    with pytest.raises(FeedMisuse, match="out of order"):
         bench.repair.on_frame(FRESH, StateSet(point), bench.output)
     bench.part(A0, 0, GOOD[0])
     bench.repair.on_frame(FRESH, Pong(0), bench.output)
@@ -394,7 +394,7 @@ def test_donors_that_give_nothing_are_suspected_and_everybody_is_asked() -> None
     assert bench.tick() == []
     assert bench.tick(TIMEOUT_MS - 1) == []
     assert bench.tick(1) == [
-        Suspected(P1, "it does not give its state in time", point),
+        Suspected(P1, "it did not send its snapshot in time", point),
         RepairPoint([FRESH], 1, point),
     ]
     assert bench.told() == ["repair_retried"]
@@ -406,7 +406,7 @@ def test_a_donor_that_is_gone_is_not_suspected() -> None:
     bench.cell.table.change(bench.cell.domains[P1], Role.RETIRED, "killed", point)
     bench.tick()
     assert bench.tick(TIMEOUT_MS) == [
-        Suspected(A0, "it does not give its state in time", point),
+        Suspected(A0, "it did not send its snapshot in time", point),
         RepairPoint([FRESH], 1, point),
     ]
 
@@ -464,7 +464,7 @@ def test_copies_that_never_come_are_given_up_with_the_fresh_domain() -> None:
         rounds += 1
     assert rounds == 6
     assert [type(entry) for entry in ordered] == [Stopped]
-    assert "no copy of the agreed state can be read" in str(ordered[0])
+    assert "no copy of the agreed snapshot can be read" in str(ordered[0])
 
 
 def test_a_fresh_domain_that_takes_nothing_in_is_given_up() -> None:
@@ -478,7 +478,7 @@ def test_a_fresh_domain_that_takes_nothing_in_is_given_up() -> None:
     assert bench.tick(TIMEOUT_MS - 1) == []
     ordered = bench.tick(1)
     assert [type(entry) for entry in ordered] == [Stopped]
-    assert "does not take its state in" in str(ordered[0])
+    assert "timed out loading the snapshot" in str(ordered[0])
     bench.order(ordered[0])
     assert bench.repair.fresh is None
     assert bench.told()[-1] == "repair_retried", "nothing was repaired"
@@ -507,7 +507,7 @@ def test_a_fresh_domain_that_takes_its_state_in_by_drops_is_given_up() -> None:
                 bench.part(giver, wanted, state[wanted])
         ordered, taken = bench.tick(TIMEOUT_MS - 1), taken + 1
     assert isinstance(ordered[0], Stopped)
-    assert "does not take its state in" in ordered[0].reason
+    assert "timed out loading the snapshot" in ordered[0].reason
     assert taken < 10
 
 

@@ -61,9 +61,9 @@ def test_only_the_newest_checkpoints_are_kept() -> None:
 
 def test_parts_come_in_order_of_one_point_and_end_once() -> None:
     reader = StateReader(7)
-    with pytest.raises(StateOrderError, match="part 1 of point 7, expected 0 of 7"):
+    with pytest.raises(StateOrderError, match="part 1 of the snapshot at 7, expected part 0 of the one at 7"):
         reader.take(StatePart(7, 1, False, b"x"))
-    with pytest.raises(StateOrderError, match="part 0 of point 8"):
+    with pytest.raises(StateOrderError, match="part 0 of the snapshot at 8"):
         reader.take(StatePart(8, 0, False, b"x"))
     reader.take(StatePart(7, 0, False, b"x"))
     assert not reader.is_complete

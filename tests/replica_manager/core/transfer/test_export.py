@@ -193,7 +193,7 @@ def test_states_that_differ_are_given_once_more_by_everybody_and_then_it_fails()
     assert bench.cell.state_point is not None
     assert bench.cell.state_point.donors == (A0, P0, A1, P1)
     assert disagree(bench) == [PointClosed(bench.cell.open_point, [])]
-    assert bench.written() == [ExportFailed("more states differ than the bound allows")]
+    assert bench.written() == [ExportFailed("more snapshots differ than the cell tolerates")]
     assert not bench.export.is_under_way
 
 
@@ -251,7 +251,7 @@ def test_l10_an_export_whose_donor_stays_silent_while_another_one_differs_fails(
         bench.give(donor, parts)
     bench.tick()
     bench.tick(TIMEOUT_MS)
-    assert ExportFailed("states do not come in time") in bench.written()
+    assert ExportFailed("the donors' snapshots timed out") in bench.written()
 
 
 def test_l10_when_more_differ_than_the_bound_allows_nobody_is_convicted_and_it_is_said() -> None:
@@ -309,7 +309,7 @@ def test_a_point_that_is_not_ordered_in_time_fails_the_export() -> None:
     bench.tick(TIMEOUT_MS - 1)
     assert bench.export.is_under_way
     bench.tick(1)
-    assert bench.written() == [ExportFailed("its position was not ordered in time")]
+    assert bench.written() == [ExportFailed("the request for a snapshot was not ordered in time")]
     assert not bench.export.is_under_way
 
 
@@ -371,7 +371,7 @@ def test_a_file_that_takes_nothing_in_fails_the_export() -> None:
     bench.tick(TIMEOUT_MS - 1)
     assert bench.written() == []
     bench.tick(1)
-    assert bench.written() == [ExportFailed("the file does not take the state in")]
+    assert bench.written() == [ExportFailed("writing the state file timed out")]
 
 
 def test_a_lost_answer_is_asked_for_elsewhere_and_after_all_were_asked_everybody_gives_again() -> None:
@@ -413,7 +413,7 @@ def test_what_takes_its_place_is_named() -> None:
     bench.export.on_refused(TOKEN + 1, 9, bench.output)
     assert bench.export.is_under_way
     bench.export.on_refused(TOKEN, 9, bench.output)
-    assert bench.written() == [ExportFailed("a checkpoint, repair or recovery at 9 comes first", is_displaced=True)]
+    assert bench.written() == [ExportFailed("a checkpoint, repair or recovery at 9 takes precedence", is_displaced=True)]
 
 
 def test_a_point_that_nobody_reads_is_closed_again_and_again_until_that_is_ordered() -> None:
