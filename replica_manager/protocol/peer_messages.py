@@ -11,7 +11,7 @@ from agreement.interface import Message as AgreementMessage
 from agreement.progress import Progress, Seen
 
 NOT_SYNCED = "the log is not synced"
-"""A value of `LogReport.loss`: the log exists, but its end may be missing."""
+"""A value of `LogReport.loss`: the log exists, but its end may be missing. Do not reword: it is stored and compared."""
 DIGEST_BYTES = 32
 LINKS_SINCE = 3
 """The first link version on which `Links` is sent."""

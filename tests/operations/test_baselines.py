@@ -119,6 +119,6 @@ def test_a_cell_that_has_served_keeps_its_mode(make_cell: Callable[..., LiveCell
     cell.file.write_text(text.replace('mode = "crash"', 'mode = "spare"'))
     code, _, error = cell.spare("cell", "up")
     assert code == 1
-    assert 'holds the state of a cell with mode = "crash" and f = 1' in error
+    assert 'contains the state of a cell with mode = "crash" and f = 1' in error
     cell.file.write_text(text)
     cell.ok("cell", "up")

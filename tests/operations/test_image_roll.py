@@ -184,7 +184,7 @@ def test_an_operator_halts_a_roll_out_that_waits_for_votes(cell: LiveCell) -> No
     code, _, err = cell.spare("image", "roll", "--timeout", "1")
     assert (code, "has not ended after 1 s" in err) == (5, True)
     cell.wait("a domain that proves", lambda: "0 of 30 votes" in roll_out_text(look(cell.config)))
-    assert "proves the image" in cell.spare("status")[1]
+    assert "is proving the image" in cell.spare("status")[1]
     code, _, err = cell.spare("recover")
     assert (code, "under way" in err) == (1, True)
     code, out, _ = cell.spare("image", "roll", "--halt")

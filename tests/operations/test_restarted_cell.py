@@ -73,7 +73,7 @@ def test_a_whole_cell_without_complete_logs_refuses_unless_the_loss_is_accepted(
     cell.kill("server 0", "server 1", "witness 0")
     code, _, err = cell.spare("cell", "up")
     assert code == 1
-    assert "the logs of server 0, server 1 may miss the last requests" in err
+    assert "the logs of server 0, server 1 may lack the last acknowledged requests" in err
     cell.file.write_text(cell.file.read_text().replace('"async"', '"sync"'))
     assert cell.spare("cell", "up")[0] == 1, "what they were written with counts, not what the file says by now"
     assert "--accept-loss" in err

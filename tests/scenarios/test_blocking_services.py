@@ -198,4 +198,4 @@ def test_what_a_domain_is_told_while_it_gives_its_state_need_not_be_confirmed_be
     assert cell.cores[0].feeds[ACTIVE_0].applying_up_to
     assert not cell.told("domain_suspected")
     cell.pass_time(4_000)
-    assert "does not come in time" in str(cell.told("domain_suspected"))
+    assert "did not send its snapshot at" in str(cell.told("domain_suspected"))

@@ -70,7 +70,7 @@ def test_what_one_domain_lived_through_is_still_held_for_the_others_and_can_be_t
     assert stuck is not None
     assert (stuck["sequence"], stuck["held"]) == (number, True)
     resolving = cell.cores[1].resolving
-    assert "tried again" in resolving.objection_to(number, "skip")
+    assert "can be retried but not skipped" in resolving.objection_to(number, "skip")
     assert resolving.objection_to(number, "retry") == ""
     assert resolving.objection_to(number + 1, "retry") == "it is not open"
     sink = _write(cell)

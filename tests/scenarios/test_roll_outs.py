@@ -576,7 +576,7 @@ def test_where_repairs_wait_for_the_next_recovery_a_roll_out_waits_for_it_too() 
     bench.load(60_000, until=lambda: bench.state.roll_outs.settled[0] == NEW)
     bench.load(60_000, until=lambda: bench.state.recoveries.current is None)
     bench.cell.cores[1].on_domain_gone(PASSIVE_1, "killed")
-    bench.load(20_000, until=lambda: bench.cell.cores[0].rolling.describe().startswith("waits: server 1"))
+    bench.load(20_000, until=lambda: bench.cell.cores[0].rolling.describe().startswith("waiting: server 1"))
     recover(bench.cell)
     bench.load(120_000)
     assert bench.outcome() == ("complete", "")
@@ -588,7 +588,7 @@ def test_a_roll_out_waits_while_no_fault_is_tolerated() -> None:
     bench.cell.order_change(ServerLeft(1, True))
     bench.cell.cores[0].order_roll_out({0: NEW}, 7)
     bench.cell.pass_time(20_000)
-    assert bench.cell.cores[0].rolling.describe() == "waits: a server is away, and no fault is tolerated"
+    assert bench.cell.cores[0].rolling.describe() == "waiting: a server is away, and no fault is tolerated"
     assert set(bench.images().values()) == {OLD}
 
 

@@ -187,6 +187,6 @@ def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
     cell.file.write_text(held_back)
     code, _, err = cell.spare("server", "run", "--id", "1")
     assert code == ExitCode.OUTDATED, err
-    assert f"is of version {NEWEST_VERSION}, and this program goes up to version 1" in err
+    assert f"has protocol version {NEWEST_VERSION}, but this process supports only up to version 1" in err
     assert "Traceback" not in err
     assert cell.events("program_too_old")

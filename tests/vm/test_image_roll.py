@@ -171,4 +171,4 @@ def _proving(cell: VmCell) -> str | None:
     """Return the domain that proves a new image, when it is the only one of its server that serves."""
     roll_out = cell.status(0).get("roll_out")
     step = "" if not roll_out else str(roll_out["step"])
-    return step.split(": ")[1].split()[0] if step.endswith("proves the image") else None
+    return step.split(": ")[1].split()[0] if step.endswith("is proving the image") else None

@@ -62,13 +62,13 @@ def test_one_that_was_halted_has_exit_code_1_and_says_why(cell: FakeCell) -> Non
 
 
 def test_the_progress_is_told_by_who_counts_the_votes(cell: FakeCell) -> None:
-    step = {**row(outcome="under way"), "step": "server 1: s1.g3 proves the image", "votes_wanted": 100}
+    step = {**row(outcome="under way"), "step": "server 1: s1.g3 is proving the image", "votes_wanted": 100}
     cell.servers[0].more_status = {"roll_out": {**step, "votes": None}, "roll_outs": []}
     cell.servers[1].more_status = {"roll_out": {**step, "votes": 17}, "roll_outs": []}
     result = cell.run("image", "roll", "--timeout", "1")
     assert result.exit_code == 5
-    assert "server 1: s1.g3 proves the image, 17 of 100 votes" in result.stderr
-    assert "roll-out 4 server 1: s1.g3 proves the image, 17 of 100 votes" in cell.run("status").stdout
+    assert "server 1: s1.g3 is proving the image, 17 of 100 votes" in result.stderr
+    assert "roll-out 4 server 1: s1.g3 is proving the image, 17 of 100 votes" in cell.run("status").stdout
 
 
 def test_mistakes_are_usage_errors_and_refusals_are_told(cell: FakeCell) -> None:

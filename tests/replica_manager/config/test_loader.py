@@ -288,7 +288,11 @@ def with_cell(extra: str) -> str:
             (15, "server[1].private_address"),
             "is also server[0]",
         ),
-        (HOSTS.replace("198.51.100.3:7000", "198.51.100:7000"), (19, "witness[0].private_address"), "no IPv4 address"),
+        (
+            HOSTS.replace("198.51.100.3:7000", "198.51.100:7000"),
+            (19, "witness[0].private_address"),
+            "not a valid IPv4 address",
+        ),
         (HOSTS.replace("198.51.100.2:", "0.0.0.0:"), (15, "server[1].private_address"), "from other hosts"),
         (HOSTS.replace("198.51.100.3:", "127.0.0.1:"), (19, "witness[0].private_address"), "from other hosts"),
         ("fault_injection = true\n" + HOSTS, (1, "fault_injection"), "one-machine"),

@@ -166,7 +166,9 @@ def held_back(standing: MemberState = MemberState.SERVING, cell: CellState | Non
 
 def test_a_server_that_reads_in_the_order_that_the_cell_speaks_what_it_does_not_ends() -> None:
     """By an error of its own, with both versions."""
-    with pytest.raises(ReleaseTooOld, match="the agreed log has protocol version 2, but this process supports only up to version 1"):
+    with pytest.raises(
+        ReleaseTooOld, match="the agreed log has protocol version 2, but this process supports only up to version 1"
+    ):
         held_back().deliver(1, Entry(0, 1, 1, encode_entry(RAISED)))
 
 
@@ -191,7 +193,7 @@ def test_a_log_that_a_newer_program_wrote_is_refused() -> None:
     require_readable(storage, OLDEST_VERSION)
     storage.write([put_version(2), put_checkpoint(0, order(CellState(1, 10), RAISED))])
     require_readable(storage, 2)
-    with pytest.raises(ReleaseTooOld, match="the log on the disk is of version 2"):
+    with pytest.raises(ReleaseTooOld, match="the log on the disk has protocol version 2"):
         require_readable(storage, 1)
     assert read_checkpoint(storage) is None, "the log begins with the cell"
 

@@ -110,8 +110,8 @@ def test_every_outcome_reaches_the_client_as_it_is(outcome: Outcome) -> None:
 @pytest.mark.parametrize(
     ("garbage", "reason"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", "bytes, at most"),
-        ((REQUEST_BYTES_MAX + HEADER_BYTES_MAX + 1).to_bytes(4), "bytes, at most"),
+        (b"GET / HTTP/1.1\r\n\r\n", "bytes exceeds the limit of"),
+        ((REQUEST_BYTES_MAX + HEADER_BYTES_MAX + 1).to_bytes(4), "bytes exceeds the limit of"),
         (b"\x00\x00\x00\x00", "truncated"),
         (b"\x00\x00\x00\x01\xc1", ""),
         (b"\x00\x00\x00\x02\x91\x09", "Invalid value 9"),

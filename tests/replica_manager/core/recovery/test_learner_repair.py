@@ -134,7 +134,9 @@ def test_nobody_joins_with_an_image_that_was_rolled_back_since_it_booted() -> No
     assert bench.need.filled() == [first]
     bench.cell.roll_outs.settled[0] = "old"
     assert bench.need.filled() == []
-    assert bench.tick() == [Stopped(first, "left over from an earlier attempt to join, or on an outdated image", bench.cell.sequence)]
+    assert bench.tick() == [
+        Stopped(first, "left over from an earlier attempt to join, or on an outdated image", bench.cell.sequence)
+    ]
     assert len(bench.booted()) == 1, "another one takes its place"
 
 

@@ -263,12 +263,12 @@ def test_people_are_told_what_a_roll_out_does_now() -> None:
     current = bench.begin()
     assert bench.rolling.describe() == "server 0: its active domain is next"
     bench.cell.recoveries.begin_step(0, Role.ACTIVE, NEW, 1)
-    assert bench.rolling.describe() == "server 0: a domain on image-2 for the active one, booting"
+    assert bench.rolling.describe() == "server 0: replacing the active domain with one on image-2, booting"
     bench.cell.recoveries.current = None
     current.proving = A0
-    assert bench.rolling.describe() == "server 0: s0.g1 proves the image"
+    assert bench.rolling.describe() == "server 0: s0.g1 is proving the image"
     current.proving = ""
     bench.cell.table.change(bench.cell.domains[P0], Role.RETIRED, "killed", 1)
-    assert bench.rolling.describe() == "waits: server 0 has no clean passive domain"
+    assert bench.rolling.describe() == "waiting: server 0 has no clean passive domain"
     current.leave_out(0, "late")
     assert bench.rolling.describe() == "ends"

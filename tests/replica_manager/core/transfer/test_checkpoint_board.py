@@ -8,8 +8,8 @@ from hashlib import sha256
 import pytest
 
 from exec_wrapper.protocol.wire import StatePart
-from replica_manager.core.transfer import checkpoint_board as state_digests
 from replica_manager.core.transfer.checkpoint_board import POINTS_KEPT, CheckpointBoard
+from replica_manager.protocol import state_digest
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.state_digest import StateOrderError, StateReader, part_digest
 
@@ -70,7 +70,7 @@ def test_parts_come_in_order_of_one_point_and_end_once() -> None:
     reader.take(StatePart(7, 1, True, b"yz"))
     assert reader.is_complete
     assert reader.part_digests == [part_digest(7, 0, False, b"x"), part_digest(7, 1, True, b"yz")]
-    with pytest.raises(StateOrderError, match="expected 2"):
+    with pytest.raises(StateOrderError, match="expected part 2"):
         reader.take(StatePart(7, 2, True, b""))
 
 
@@ -88,7 +88,7 @@ def test_a_content_digest_is_of_the_bytes_with_their_lengths_whatever_the_point(
 
 def test_a_state_has_at_most_so_many_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Their digests must fit into one message between servers."""
-    monkeypatch.setattr(state_digests, "PARTS_MAX", 2)
+    monkeypatch.setattr(state_digest, "PARTS_MAX", 2)
     reader = StateReader(7)
     reader.take(StatePart(7, 0, False, b""))
     reader.take(StatePart(7, 1, False, b""))

@@ -413,7 +413,9 @@ def test_what_takes_its_place_is_named() -> None:
     bench.export.on_refused(TOKEN + 1, 9, bench.output)
     assert bench.export.is_under_way
     bench.export.on_refused(TOKEN, 9, bench.output)
-    assert bench.written() == [ExportFailed("a checkpoint, repair or recovery at 9 takes precedence", is_displaced=True)]
+    assert bench.written() == [
+        ExportFailed("a checkpoint, repair or recovery at 9 takes precedence", is_displaced=True)
+    ]
 
 
 def test_a_point_that_nobody_reads_is_closed_again_and_again_until_that_is_ordered() -> None:

@@ -121,7 +121,7 @@ def test_the_newest_of_several_alarms_is_told_when_their_interval_ends(tmp_path:
 
 @pytest.mark.parametrize(
     ("text", "reason"),
-    [("echo no route; exit 4", "ended with exit code 4: no route"), ("kill -9 $$", "ended by signal 9")],
+    [("echo no route; exit 4", "failed with exit code 4: no route"), ("kill -9 $$", "was killed by signal 9")],
 )
 def test_a_command_that_fails_is_an_event(tmp_path: Path, text: str, reason: str) -> None:
     """Not an alarm of its own: that would never end."""
@@ -160,7 +160,7 @@ def test_a_command_that_hangs_is_killed_with_what_it_started(tmp_path: Path, run
     """Its children hold its pipe open."""
     command = script(tmp_path, f"sleep 1000 & echo $! > {tmp_path}/child; wait")
     failure = run(run_command([command], {}, b"", 1.0))
-    assert "did not end within 1 s" in failure
+    assert "timed out after 1 s" in failure
     child = int((tmp_path / "child").read_text())
     deadline_s = time.monotonic() + 30
     while identify(child) is not None:  # it was sent SIGKILL, and dies when the system comes to it

@@ -118,7 +118,7 @@ def test_when_no_state_is_agreed_on_nothing_is_left_and_the_reason_is_told(cell:
     for number, domain in enumerate(cell.domains.values()):
         domain.rows[b"a"] = b"%d" % number
     why = refusal(cell, tmp_path / "f")
-    assert str(why) == "no state was exported: more states differ than the bound allows"
+    assert str(why) == "no state was exported: more snapshots differ than the cell tolerates"
     assert os.listdir(tmp_path) == []
     assert [kind for kind, _ in cell.recorded] == ["export_failed"]
 

@@ -226,7 +226,7 @@ class TalksOn(FakeDomain):
         (IsSilent, "it answers nothing for 0.05 s"),
         (SyncsNothing, "it does not make the state durable"),
         (MixesUp, "it answers Pong out of turn"),
-        (GivesPartsOutOfOrder, "expected 0 of 1"),
+        (GivesPartsOutOfOrder, "expected part 0 of the one at 1"),
         (TalksOn, "it says what it was not asked: Synced(cursor=1)"),
     ],
 )
