@@ -29,7 +29,7 @@ _fields_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 class ValueBuffer(Protocol):
-    """Collects one value.  No method raises."""
+    """Collects one value. No method raises."""
 
     def __len__(self) -> int:
         """Return the number of bytes collected."""

@@ -16,7 +16,7 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The machine's clock.  Implements `Clock`."""
+    """The machine's clock. Implements `Clock`."""
 
     def wall_us(self) -> int:
         """See `Clock.wall_us`."""
