@@ -171,30 +171,6 @@ STATE_FORMAT_TOO_OLD = _reason(
 BUFFER_EXCEEDED = _reason(
     "it takes no {kind}: {count} wait for it", "it fell too far behind: {count} {kind} are waiting for it"
 )
-EXECUTION_LIMIT = _reason(
-    "request {sequence} exceeded the execution limit", "request {sequence} exceeded the execution time limit"
-)
-SILENT_AFTER_FILLING = _reason(
-    "it was filled, and answers nothing any more", "it stopped responding after it had received its state"
-)
-JOINER_VANISHED = _reason(
-    "server {server}, which was to join, has vanished", "server {server} became unreachable while it was joining"
-)
-NAME_REUSED = _reason(
-    "a former life of its server has used its name", "an earlier process of its server had already used its name"
-)
-NOT_ADMISSIBLE = _reason("the cell can never take it in", "the cell can no longer accept it")
-NOT_NEEDED = _reason("not needed any more", "it is no longer needed")
-IMAGE_CHANGED = _reason(
-    "another image is wanted since it was booted", "its server changed to another image after it was booted"
-)
-NOT_CAUGHT_UP = _reason(
-    "it did not catch up to take over from {domain}", "it did not catch up in time to take over from {domain}"
-)
-RECOVERY_ENDED_FIRST = _reason(
-    "the recovery ended before it was filled", "the recovery ended before the domain had received its state"
-)
-REPAIR_FAILED = _reason("repair failed: {reason}", "the repair failed: {reason}")
 
 # -- proposed by a server: how a domain violated the wrapper protocol --------------------------------------------
 
@@ -229,44 +205,47 @@ ANSWERS_TOO_LARGE = _reason(
     "its answers to requests that are not yet stable occupy {count} bytes",
 )
 
-# -- proposed by a server: why a domain is proven faulty or suspected --------------------------------------------
-
-VOTE_DIFFERS = _reason("its vote on {sequence} differs", "its vote on request {sequence} differs from the stable one")
-VOTE_EQUIVOCATES = _reason("its vote on {sequence} equivocates", "it cast two different votes on request {sequence}")
-STATE_DIFFERS = _reason("its state at {point} differs", "its snapshot at position {point} differs from the agreed one")
-LATE_VOTE = _reason(
-    "no vote on {sequence}, which others have agreed on",
-    "it did not vote on request {sequence}, which is already stable",
-)
-LATE_SNAPSHOT = _reason(
-    "its state at {point} does not come in time", "it did not send its snapshot at position {point} in time"
-)
-LATE_DONOR = _reason("it does not give its state in time", "it did not send its snapshot in time")
-LATE_REWIND = _reason(
-    "rewinding to {cursor} not confirmed in time", "it did not confirm the rewind to {cursor} in time"
-)
-LATE_UPDATES = _reason(
-    "updates up to {sequence} not confirmed in time", "it did not confirm the updates up to {sequence} in time"
-)
-LATE_SYNC = _reason("its state is not on its disk in time", "it did not sync its state to disk in time")
-
-# -- proposed by a server: why a repair, recovery or roll-out failed ---------------------------------------------
+# -- proposed by a server: why a recovery is aborted -------------------------------------------------------------
 
 DONOR_ACTIVATED = _reason(
     "{domain} steps in, and cannot give its state meanwhile",
     "{domain} was activated and cannot send a snapshot while it executes requests",
 )
-NO_PROGRESS = _reason("nothing moved for {count} s", "no progress for {count} s")
-TOO_MANY_SNAPSHOTS_DIFFER = _reason(
-    "more states differ than the bound allows", "more snapshots differ than the cell tolerates faults"
+
+# -- translated only ---------------------------------------------------------------------------------------------
+
+# `core.faults`, `core.recovery`, `core.transfer` and `core.membership` word their own reasons. An entry carries such a
+# text to every server, so releases may differ in it. These are the texts of release 0.1.0, which older servers still
+# propose and existing cell states still contain.
+_reason("request {sequence} exceeded the execution limit", "request {sequence} exceeded the execution time limit")
+_reason("it was filled, and answers nothing any more", "it stopped responding after it had received its state")
+_reason("server {server}, which was to join, has vanished", "server {server} became unreachable while it was joining")
+_reason("a former life of its server has used its name", "an earlier process of its server had already used its name")
+_reason("the cell can never take it in", "the cell can no longer accept it")
+_reason("not needed any more", "it is no longer needed")
+_reason("another image is wanted since it was booted", "its server changed to another image after it was booted")
+_reason("it did not catch up to take over from {domain}", "it did not catch up in time to take over from {domain}")
+_reason("the recovery ended before it was filled", "the recovery ended before the domain had received its state")
+_reason("repair failed: {reason}", "the repair failed: {reason}")
+_reason("its vote on {sequence} differs", "its vote on request {sequence} differs from the stable one")
+_reason("its vote on {sequence} equivocates", "it cast two different votes on request {sequence}")
+_reason("its state at {point} differs", "its snapshot at position {point} differs from the agreed one")
+_reason(
+    "no vote on {sequence}, which others have agreed on",
+    "it did not vote on request {sequence}, which is already stable",
 )
-SNAPSHOTS_DISAGREE = _reason("the states that were given differ, or are too few", "too few of the snapshots match")
-SNAPSHOTS_TIMED_OUT = _reason("states do not come in time", "the snapshots did not arrive in time")
-SNAPSHOT_UNREADABLE = _reason("no copy of the agreed state can be read", "no copy of the agreed snapshot can be read")
-SNAPSHOT_NOT_LOADED = _reason(
-    "the fresh domain does not take its state in", "the new domain did not load its snapshot in time"
-)
-FAILED_ON_IMAGE = _reason("{domain} on {image}: {reason}", "{domain} on image {image}: {reason}")
+_reason("its state at {point} does not come in time", "it did not send its snapshot at position {point} in time")
+_reason("it does not give its state in time", "it did not send its snapshot in time")
+_reason("rewinding to {cursor} not confirmed in time", "it did not confirm the rewind to {cursor} in time")
+_reason("updates up to {sequence} not confirmed in time", "it did not confirm the updates up to {sequence} in time")
+_reason("its state is not on its disk in time", "it did not sync its state to disk in time")
+_reason("nothing moved for {count} s", "no progress for {count} s")
+_reason("more states differ than the bound allows", "more snapshots differ than the cell tolerates faults")
+_reason("the states that were given differ, or are too few", "too few of the snapshots match")
+_reason("states do not come in time", "the snapshots did not arrive in time")
+_reason("no copy of the agreed state can be read", "no copy of the agreed snapshot can be read")
+_reason("the fresh domain does not take its state in", "the new domain did not load its snapshot in time")
+_reason("{domain} on {image}: {reason}", "{domain} on image {image}: {reason}")
 
 
 def display_reason(reason: str) -> str:

@@ -139,4 +139,6 @@ def _name(killed_by: str) -> str:
 
 def attempt(one: Reached) -> Attempt:
     """Return a test or seed with its time limits."""
-    return Attempt(one.name, round(CPU_S_MIN + TIMEOUT_FACTOR * one.cpu_s), round(WALL_S_MIN + PATIENCE * one.wall_s))
+    return Attempt(
+        one.name, round(CPU_S_MIN + TIMEOUT_FACTOR * one.cpu_s), round(WALL_S_MIN + TIMEOUT_FACTOR * one.wall_s)
+    )
