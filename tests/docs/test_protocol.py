@@ -1,0 +1,84 @@
+"""The rules and decisions that the code cites exist, and so do the files that their pages name."""
+
+import re
+from functools import cache
+from pathlib import Path
+
+PROJECT = Path(__file__).parents[2]
+PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
+RULE_ID = r"[ADLMSV]\d{1,2}"
+
+
+def page(name: str) -> str:
+    return (PROJECT / "docs" / name).read_text()
+
+
+def sections(name: str, heading: str) -> dict[str, str]:
+    """Return the text below each heading, by the id that the pattern `heading` captures."""
+    found = re.findall(rf"^{heading}: .*\n((?:(?!#).*\n)*)", page(name), re.MULTILINE)
+    assert len(found) == len(dict(found)), f"{name} uses an id twice"
+    return dict(found)
+
+
+def rules() -> dict[str, str]:
+    return sections("protocol.md", f"### ({RULE_ID})")
+
+
+@cache
+def sources() -> dict[str, str]:
+    """Return each source file as one line, so that a citation may wrap."""
+    paths = [path for package in PACKAGES for path in (PROJECT / package).rglob("*")]
+    return {
+        str(path.relative_to(PROJECT)): " ".join(path.read_text().split())
+        for path in paths
+        if path.suffix in {".py", ".c", ".toml"}
+    }
+
+
+def cited_rules(text: str) -> set[str]:
+    """Return the ids in the sentences that cite the page, and those that stand alone in backticks."""
+    citations = re.findall(r"docs/protocol\.md`?,([^.]*)", text)
+    return {*re.findall(rf"\b{RULE_ID}\b", " ".join(citations)), *re.findall(rf"`({RULE_ID})`", text)}
+
+
+def test_every_id_of_a_citation_is_found() -> None:
+    text = "See docs/protocol.md, L2: rounds; L5: stale role changes. S0 is a variable, but `M1` is a rule."
+    assert cited_rules(text) == {"L2", "L5", "M1"}
+
+
+def test_every_cited_rule_is_in_the_page() -> None:
+
+    cited = {(rule, path) for path, text in sources().items() for rule in cited_rules(text)}
+    for name in ("protocol.md", "decisions.md"):
+        cited |= {(rule, name) for rule in re.findall(rf"\b{RULE_ID}\b", page(name))}
+    known = rules()
+    assert any(path.startswith("replica_manager/") for _, path in cited)
+    assert {(rule, path) for rule, path in cited if rule not in known} == set()
+
+
+def test_every_rule_names_a_file_with_tests() -> None:
+    for rule, text in rules().items():
+        files = re.findall(r"`(tests/\S+)`", text)
+        assert files, f"{rule} names no test"
+        for file in files:
+            assert "def test_" in sources().get(file, ""), f"{rule} names {file}"
+
+
+def test_every_cited_decision_is_in_the_page() -> None:
+    cited = {
+        (number, path)
+        for path, text in sources().items()
+        for citation in re.findall(r"docs/decisions\.md`?,([^.]*)", text)
+        for number in re.findall(r"\b0\d{3}\b", citation)
+    }
+    known = sections("decisions.md", r"## (\d{4})")
+    assert cited
+    assert {(number, path) for number, path in cited if number not in known} == set()
+
+
+def test_every_source_path_in_the_pages_exists() -> None:
+    text = page("protocol.md") + page("decisions.md") + page("architecture.md")
+    paths = re.findall(r"`([a-z_/]+(?:/|\.py))`", text)
+    roots = (PROJECT, PROJECT / "replica_manager")
+    assert paths
+    assert [path for path in paths if not any((root / path).exists() for root in roots)] == []
