@@ -5,5 +5,5 @@ Out:    that a cell can go over from version N to this one while it serves; that
         interfaces of each release still work.
 Owns:   the recordings.
 Never:  looks into the history of the repository: a shallow checkout has none.
-Source: `docs/decisions/0026-manager-upgrade.md`.
+Source: docs/decisions.md, 0026.
 """

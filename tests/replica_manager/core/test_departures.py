@@ -1,6 +1,6 @@
 """A living server is let go only with every other departure in view.
 
-Source: `docs/decisions/0027-lagging-servers.md`, "Not at the price of answers".
+Source: docs/decisions.md, 0027.
 """
 
 import asyncio

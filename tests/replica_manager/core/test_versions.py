@@ -1,6 +1,6 @@
 """A cell goes over to a newer version when every member speaks it, never before, and never back.
 
-Source: `docs/decisions/0026-manager-upgrade.md`.
+Source: docs/decisions.md, 0026.
 """
 
 from dataclasses import replace

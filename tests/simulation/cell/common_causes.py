@@ -1,6 +1,6 @@
 """Failures beyond the bound: one cause ends the domains of all servers, and is gone after a while.
 
-Source: `docs/decisions/0030-keeping-state.md`.
+Source: docs/decisions.md, 0030.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,6 +1,6 @@
 """One cause ends the domains of all servers: once it is gone the cell serves again, with every acknowledged write.
 
-Source: `docs/decisions/0030-keeping-state.md`.
+Source: docs/decisions.md, 0030.
 """
 
 from dataclasses import replace
