@@ -1,9 +1,8 @@
-"""The operator's side: the `spare` command, the control socket of every process, events, metrics.
+"""The operator's library: the functions behind the `spare` commands that inspect and control a cell.
 
-In:     the operator's commands, scrapes of `/metrics`; snapshots and named events of the replica manager.
-Out:    started and stopped processes, answers of the control socket, event files, metrics, calls of the alarm command.
-Owns:   the event log of a server, the records of started processes, the keeper that starts them again, the list of
-        alarms, the command line and its exit codes.
-Never:  decides anything about requests, votes or roles; blocks the event loop of a replica manager; shows secrets.
-Source: SPARE §4.9; design "Operator's view".
+In:     a cell's configuration; responses from the servers' control sockets; event files and audit logs.
+Out:    commands to the servers; a merged view of the cell; findings, keys and certificates, state files.
+Owns:   the control socket client, `audit` (history and verification), `checks`, `pki` and `services`.
+Never:  decides anything about requests, votes or roles; runs inside a server; parses the command line.
+Source: SPARE §4.9.
 """

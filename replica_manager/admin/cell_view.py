@@ -1,4 +1,4 @@
-"""What the servers of a cell say of themselves, put together into one view of the cell."""
+"""Queries the status of every server and merges the responses into one view of the cell."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,28 +14,28 @@ from replica_manager.records.processes import ProcessRecords, find_supervisor
 
 ASK_TIMEOUT_S = 5.0
 COMING = ("starting", "restarting", "returning", "learning")
-"""States of a server on its way to serve."""
+"""States of a server that is not serving yet but is expected to."""
 
 
 @dataclass(frozen=True, slots=True)
 class CellView:
-    """One look at a cell."""
+    """The status of a cell at one moment."""
 
     config: Config
     answers: Mapping[int, Mapping[str, Any]]
-    """`status` by server."""
+    """The response to `status`, by server id."""
     silent: Mapping[int, ControlError]
-    """Why a server did not answer, by server."""
+    """The error for each server that did not respond, by server id."""
     witnesses: Mapping[int, str] = field(default_factory=dict)
-    """`running`, `ended`, or `elsewhere`: not started on this machine by `spare cell up`; by witness."""
+    """By witness id: `running`, `ended`, or `elsewhere` if `spare cell up` did not start it on this machine."""
     elsewhere: Sequence[int] = ()
-    """Servers on other hosts: what is known of them is what the others say."""
+    """Servers on other hosts. They cannot be queried, so their state comes from the local servers' responses."""
     keeper: str = "none"
-    """`running`, or `none`: members that end stay so."""
+    """State of the supervisor: `running`, or `none`, in which case members that exit are not restarted."""
 
     @property
     def state(self) -> str:
-        """`serving`, `degraded`, one of `COMING`, or `not_serving`, as a client sees the whole cell."""
+        """The state of the whole cell as a client sees it: `serving`, `degraded`, one of `COMING`, or `not_serving`."""
         states = [str(answer.get("state")) for answer in self.answers.values()]
         is_whole = not self.silent and "ended" not in self.witnesses.values() and not self._lost_elsewhere()
         if states and is_whole and all(state == "serving" for state in states):
@@ -46,18 +46,21 @@ class CellView:
 
     @property
     def faults_tolerated_now(self) -> int | None:
-        """The lowest figure of the servers that serve; None: they are of a release that gives none."""
+        """The lowest fault tolerance that any serving server reports.
+
+        The value is 0 if no server is serving, and None if the serving servers run a release that does not report it.
+        """
         serving = [answer for answer in self.answers.values() if answer.get("state") in SERVES]
         figures: list[int] = [answer["faults_tolerated_now"] for answer in serving if "faults_tolerated_now" in answer]
         return min(figures, default=None if serving else 0)
 
     def conditions(self) -> list[Mapping[str, str]]:
-        """Return what the servers find wrong, each thing once, the worst first."""
+        """Return the health conditions that the servers report, without duplicates, most severe first."""
         found = {one["text"]: one for answer in self.answers.values() for one in answer.get("conditions", ())}
         return [one for effect in Effect for one in found.values() if one["effect"] == effect]
 
     def state_of(self, server: int) -> str:
-        """Return a server's own word; `elsewhere` or `not live` for one on another host; `no answer`."""
+        """Return the state that a server reports, or `no answer`. A remote server is `elsewhere` or `not live`."""
         if server in self.elsewhere:
             return "not live" if server in self._lost_elsewhere() else "elsewhere"
         return str(self.answers.get(server, {}).get("state", "no answer"))
@@ -68,16 +71,16 @@ class CellView:
 
     @property
     def is_timeout(self) -> bool:
-        """Whether nobody answered, and somebody was there to."""
+        """Whether no server responded and at least one timed out, rather than refusing the connection."""
         return not self.answers and any(isinstance(error, ControlTimeout) for error in self.silent.values())
 
     @property
     def newest(self) -> Mapping[str, Any]:
-        """The answer of the server that has delivered most; empty if nobody answered."""
+        """The status of the server that has delivered the most log entries; empty if no server responded."""
         return max(self.answers.values(), key=lambda answer: int(answer.get("delivered") or 0), default={})
 
     def domains(self) -> Sequence[Mapping[str, Any]]:
-        """Return every domain once, in the words of the server that hosts it if that answered."""
+        """Return one row per domain, taken from the server that hosts the domain if that server responded."""
         rows: dict[str, Mapping[str, Any]] = {}
         for server, answer in self.answers.items():
             for row in answer.get("domains", ()):
@@ -87,7 +90,7 @@ class CellView:
 
 
 def look(config: Config) -> CellView:
-    """Ask all servers of the cell that run on this machine, at the same time."""
+    """Query the status of all of the cell's servers on this machine, in parallel."""
     paths = CellPaths.of(config)
     servers = servers_here(config)
 
@@ -97,7 +100,7 @@ def look(config: Config) -> CellView:
                 answer = client.call("status")
         except ControlError as error:
             return error
-        return answer if isinstance(answer, dict) else ControlUnavailable(f"server {server} gives no status")
+        return answer if isinstance(answer, dict) else ControlUnavailable(f"server {server} returned an invalid status")
 
     with ThreadPoolExecutor(max_workers=max(1, len(servers))) as pool:
         results = dict(zip(servers, pool.map(ask, servers), strict=True))
@@ -112,7 +115,7 @@ def look(config: Config) -> CellView:
 
 
 def servers_here(config: Config) -> Sequence[int]:
-    """Return the servers that run on this machine, or ever did: only they can be asked, or have left files."""
+    """Return the servers that run or have run on this machine. Only these have a control socket or files here."""
     paths, known = CellPaths.of(config), [server.id for server in config.server]
     if config.cell.kind == "one-machine":
         return known
@@ -120,7 +123,7 @@ def servers_here(config: Config) -> Sequence[int]:
 
 
 def _witnesses(config: Config, paths: CellPaths) -> Mapping[int, str]:
-    """A witness has no control socket: its process is all that can be seen."""
+    """Return the state of each witness from its process record, because a witness has no control socket."""
     found = {one.id: "elsewhere" for one in config.witness}
     for record in ProcessRecords(paths.processes).read():
         if record.kind == "witness" and record.member in found:
@@ -129,22 +132,23 @@ def _witnesses(config: Config, paths: CellPaths) -> Mapping[int, str]:
 
 
 def find_hung(config: Config) -> Mapping[int, ControlError]:
-    """Return the servers that take a connection and do not even say how they are, and what came of it."""
+    """Return the servers whose status query times out, each with its error."""
     return {server: error for server, error in look(config).silent.items() if isinstance(error, ControlTimeout)}
 
 
 def connect_to_servers(
     config: Config, timeout_s: float, hung: Mapping[int, ControlError] | None = None
 ) -> Iterator[tuple[int, ControlClient]]:
-    """Yield a connection to every server that answers, one after the other; each is closed when the next is asked for.
+    """Yield a connection to each reachable server in turn. Each connection is closed before the next is opened.
 
     Args:
-        config: complete configuration.
-        timeout_s: for each answer.
-        hung: who is asked last, since it may take an order and nobody hear of it; None: look for them now.
+        config: the complete configuration.
+        timeout_s: the timeout for each response.
+        hung: unresponsive servers. They are tried last, because one could accept a command and never report the result.
+            If None, they are detected now.
 
     Raises:
-        ControlUnavailable: no server answers.
+        ControlUnavailable: no server accepts a connection.
     """
     paths = CellPaths.of(config)
     is_answered = False
@@ -158,4 +162,6 @@ def connect_to_servers(
             is_answered = True
             yield server.id, client
     if not is_answered:
-        raise ControlUnavailable(f"no server of cell {config.cell.name} answers", "start it: spare cell up")
+        raise ControlUnavailable(
+            f"no server of cell {config.cell.name} responds", "start the cell with `spare cell up`"
+        )

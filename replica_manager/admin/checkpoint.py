@@ -1,4 +1,4 @@
-"""Orders a checkpoint and collects the state digests of all domains."""
+"""Requests a checkpoint and collects the state digests of all domains."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,26 +10,26 @@ from replica_manager.protocol.control_errors import ControlUnavailable, RequestR
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The states at one position."""
+    """The state digests of all domains at one log position."""
 
     point: int
-    """Sequence number of the checkpoint's own entry: states are as of everything before it."""
+    """The snapshot position: the checkpoint entry's sequence number. The states include all earlier entries."""
     digests: Mapping[str, str]
-    """Hexadecimal digest of the state by domain."""
+    """The hexadecimal state digest, by domain id."""
 
     @property
     def is_equal(self) -> bool:
-        """Whether there are states and none differs."""
+        """Whether there is at least one digest and all digests are equal."""
         return len(set(self.digests.values())) == 1
 
 
 def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
-    """Have every domain give its state at one agreed position.
+    """Make every domain take a snapshot at the same agreed position, and return the digests.
 
     Raises:
-        ControlTimeout: a domain does not give its state in time.
-        ControlUnavailable: no server answers.
-        RequestRefused: the cell cannot, for example because it still starts.
+        ControlTimeout: a domain did not send its snapshot in time.
+        ControlUnavailable: no server responds.
+        RequestRefused: the cell cannot take a checkpoint now, for example because it is still starting.
     """
     refusal: Exception | None = None
     for _, client in connect_to_servers(config, timeout_s):
@@ -38,4 +38,4 @@ def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
             return Checkpoint(int(answer["point"]), answer["digests"])
         except RequestRefused as error:
             refusal = error
-    raise refusal or ControlUnavailable(f"no server of cell {config.cell.name} answers")
+    raise refusal or ControlUnavailable(f"no server of cell {config.cell.name} responds")

@@ -1,4 +1,4 @@
-"""An operator's orders to a cell: to whichever server can take them."""
+"""Sends operator commands to a cell, either to any server that is ready or to one particular server."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -11,7 +11,7 @@ from replica_manager.protocol.control_errors import ControlError, ControlUnavail
 
 TIMEOUT_S = 30.0
 TOLD_EVERY = 100
-"""Decisions between two lines of progress."""
+"""`resolve_all` reports its progress after this many requests."""
 
 
 def order(
@@ -22,12 +22,14 @@ def order(
     timeout_s: float = TIMEOUT_S,
     **parameters: Any,
 ) -> Mapping[str, Any]:
-    """Give an order to the first server that serves; `hung`: see `connect_to_servers`.
+    """Send a command to the first server that is ready for it, and return the result.
+
+    For `hung`, see `connect_to_servers`.
 
     Raises:
-        RequestRefused: it had no effect, and why.
-        ControlTimeout: it was taken, and nobody knows what came of it.
-        ControlUnavailable: no server answers.
+        RequestRefused: the command had no effect; the error has the reason.
+        ControlTimeout: the server did not respond in time. The command may still take effect.
+        ControlUnavailable: no server responds.
     """
     refusal: RequestRefused | None = None
     for _, client in connect_to_servers(config, timeout_s, hung):
@@ -39,16 +41,18 @@ def order(
             refusal = error
             continue
         return answer
-    raise refusal or ControlUnavailable(f"no server of cell {config.cell.name} answers")
+    raise refusal or ControlUnavailable(f"no server of cell {config.cell.name} responds")
 
 
 def resolve_all(config: Config, first: int, last: int, action: str, tell: Callable[[str], None]) -> list[int]:
-    """Decide alike about every open request from `first` to `last`; return which these were.  Tells how far it is.
+    """Apply `action` to every open request from `first` to `last`, and return the resolved sequence numbers.
 
-    From the last one down: while the first one waits no domain meets what is behind it.
+    Requests are resolved in descending order. As long as the first one blocks execution, no domain can reach a later
+    one that is still unresolved. `tell` receives progress lines.
 
     Raises:
-        RequestRefused: none of them is open, or the cell can do without none; why is said of `first`.
+        RequestRefused: no request was resolved, because none is open or the cell cannot skip any. The error has the
+            reason for `first`.
         ControlTimeout, ControlUnavailable: as for `order`.
     """
     resolved: list[int] = []
@@ -71,7 +75,7 @@ def resolve_all(config: Config, first: int, last: int, action: str, tell: Callab
 
 
 def send_command(config: Config, server: int, method: str, **parameters: Any) -> Mapping[str, Any]:
-    """Give an order to one server.
+    """Send a command to one particular server, and return the result.
 
     Raises:
         RequestRefused, ControlTimeout, ControlUnavailable: as for `order`.

@@ -1,4 +1,4 @@
-"""The operator's end of a control socket; blocking, for commands."""
+"""A blocking client for a server's control socket, used by the `spare` commands."""
 
 import socket
 import time
@@ -17,17 +17,17 @@ CHUNK_BYTES = 64 * 1024
 
 
 class ControlClient:
-    """One connection to one process; a context manager."""
+    """A connection to the control socket of one process. Use it as a context manager."""
 
     def __init__(self, path: Path, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
-        """Connect to the process behind `path`.
+        """Connect to a control socket.
 
         Args:
-            path: its control socket.
-            timeout_s: how long an answer may take.
+            path: the path of the socket.
+            timeout_s: the timeout for each response.
 
         Raises:
-            ControlUnavailable: nobody listens there, or it is not ours to ask.
+            ControlUnavailable: no process listens on the socket, or the socket belongs to another user.
         """
         self._path = path
         self._timeout_s = timeout_s
@@ -50,27 +50,27 @@ class ControlClient:
         self.close()
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self._socket.close()
 
     def call(self, method: str, **params: Any) -> Any:
-        """Return what the process answers to `method`.
+        """Call `method` and return its result.
 
         Raises:
-            RequestRefused: it answers that it will not or cannot.
-            ControlTimeout: it does not answer in time.
-            ControlUnavailable: it ended meanwhile.
+            RequestRefused: the process responded with an error.
+            ControlTimeout: the process did not respond in time.
+            ControlUnavailable: the process closed the connection or exited.
         """
         self._send(method, params)
         response = self._receive(time.monotonic() + self._timeout_s)
         return _value(response, response.result)
 
     def stream(self, method: str, **params: Any) -> Iterator[Any]:
-        """Yield the items of a stream as they come, without a time limit.
+        """Call a streaming method and yield its items as they arrive. There is no timeout.
 
         Raises:
-            RequestRefused: the process ends the stream with an error.
-            ControlUnavailable: it ended meanwhile.
+            RequestRefused: the process ended the stream with an error.
+            ControlUnavailable: the process closed the connection or exited.
         """
         self._send(method, params)
         while True:
@@ -85,24 +85,26 @@ class ControlClient:
             self._socket.settimeout(self._timeout_s)
             self._socket.sendall(encode(Request(self._next_id, method, params)))
         except TimeoutError as error:
-            raise ControlTimeout(f"{self._path} takes no requests") from error
+            raise ControlTimeout(f"sending a request to {self._path} timed out") from error
         except OSError as error:
-            raise ControlUnavailable(f"{self._path} hung up: {error.strerror}") from error
+            raise ControlUnavailable(f"the connection to {self._path} was lost: {error.strerror}") from error
 
     def _receive(self, deadline_s: float | None) -> Response:
-        """Return the next response; `deadline_s` is monotonic, `None` waits for ever."""
+        """Return the next response. `deadline_s` is a monotonic time; `None` means no timeout."""
         while (end := self._received.find(b"\n")) < 0:
             if len(self._received) > RESPONSE_BYTES_MAX:
-                raise ControlUnavailable(f"{self._path} answers with more than {RESPONSE_BYTES_MAX} bytes")
+                raise ControlUnavailable(f"the response from {self._path} exceeds {RESPONSE_BYTES_MAX} bytes")
             self._received += self._receive_chunk(deadline_s)
         line = bytes(self._received[:end])
         del self._received[: end + 1]
         try:
             response = msgspec.json.decode(line, type=Response)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise ControlUnavailable(f"{self._path} does not speak the control protocol: {error}") from error
+            raise ControlUnavailable(
+                f"the response from {self._path} is not a valid control message: {error}"
+            ) from error
         if response.id not in (0, self._next_id):
-            raise ControlUnavailable(f"{self._path} answers request {response.id} instead of {self._next_id}")
+            raise ControlUnavailable(f"{self._path} responded to request {response.id} instead of {self._next_id}")
         return response
 
     def _receive_chunk(self, deadline_s: float | None) -> bytes:
@@ -111,17 +113,20 @@ class ControlClient:
         try:
             chunk = self._socket.recv(CHUNK_BYTES)
         except TimeoutError as error:
-            hint = "its event loop may be blocked; see its log"
-            raise ControlTimeout(f"{self._path} did not answer within {self._timeout_s:g} s", hint) from error
+            hint = "the server's event loop may be blocked; see its log"
+            raise ControlTimeout(f"{self._path} did not respond within {self._timeout_s:g} s", hint) from error
         except OSError as error:
-            raise ControlUnavailable(f"{self._path} hung up: {error.strerror}") from error
+            raise ControlUnavailable(f"the connection to {self._path} was lost: {error.strerror}") from error
         if not chunk:
-            raise ControlUnavailable(f"{self._path} hung up", "the process ended or was full; see its log")
+            raise ControlUnavailable(
+                f"{self._path} closed the connection",
+                "the process exited or has too many control connections; see its log",
+            )
         return chunk
 
 
 def _value(response: Response, value: Any) -> Any:
-    """Return the wanted field of a response, or raise its error."""
+    """Return `value`, a field of `response`, or raise `RequestRefused` if the response is an error."""
     if not isinstance(response.error, msgspec.UnsetType):
         raise RequestRefused(response.error.code, response.error.message, response.error.hint)
     return None if value is msgspec.UNSET else value
@@ -131,5 +136,7 @@ def _unavailable(path: Path, error: OSError) -> ControlUnavailable:
     if isinstance(error, PermissionError):
         return ControlUnavailable(f"{path} belongs to another user", "run as the user that started the cell")
     if isinstance(error, TimeoutError):
-        return ControlTimeout(f"{path} takes no connections")
-    return ControlUnavailable(f"nobody answers on {path}", "is the server running? spare status, spare cell up")
+        return ControlTimeout(f"connecting to {path} timed out")
+    return ControlUnavailable(
+        f"no process is listening on {path}", "check the server with `spare status`, or start it with `spare cell up`"
+    )

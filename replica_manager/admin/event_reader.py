@@ -1,4 +1,4 @@
-"""Events of several servers in one order: from the servers that run, and older ones from their files."""
+"""Merges the events of several servers by time. Recent events come from running servers, older ones from files."""
 
 import math
 import queue
@@ -17,50 +17,53 @@ from replica_manager.protocol.control_errors import ControlError, ControlUnavail
 
 ANSWER_TIMEOUT_S = 10.0
 FILE_TAIL_BYTES = 4 * 1024 * 1024
-"""Read from the end of an event file."""
+"""Only this many bytes at the end of an event file are read."""
 QUEUE_EVENTS_MAX = 10_000
 
 
 class EventQuery(NamedTuple):
-    """Which events are wanted."""
+    """Selects the newest `limit` events of the given kinds."""
 
     limit: int
     kinds: Sequence[str] | None
-    """`None`: all."""
+    """`None` selects all kinds."""
 
 
 def read_events(config: Config, servers: Sequence[int], query: EventQuery) -> Sequence[Mapping[str, Any]]:
-    """Return the newest events of all `servers`, and of the keeper if those are all there are, oldest first.
+    """Return the newest events of `servers`, oldest first.
 
-    Of a cell on several hosts only the servers of this one have theirs here.
+    The supervisor's events are included if `servers` lists every server. In a multi-host cell, only the events of
+    servers on this host are available.
 
     Raises:
-        ControlUnavailable: a server neither runs nor has left a file; all are on other hosts.
+        ControlUnavailable: a server is not running and has no event file, or all `servers` are on other hosts.
     """
     found: list[Mapping[str, Any]] = []
     here = [server for server in servers if server in servers_here(config)]
     if not here:
         names = ", ".join(f"server {server}" for server in servers)
-        raise ControlUnavailable(f"{names}: not on this machine", "ask on its own host")
+        raise ControlUnavailable(f"{names}: not on this machine", "run this command on the server's own host")
     for server in here:
-        found += _of_server(CellPaths.of(config), server, query)
-    keeper_file = CellPaths.of(config).supervisor_event_file
-    if len(servers) == len(config.server) and keeper_file.exists():
-        found += _from_file(keeper_file, query)
-    return sorted(found, key=_order)[-query.limit :]
+        found += _from_server(CellPaths.of(config), server, query)
+    supervisor_file = CellPaths.of(config).supervisor_event_file
+    if len(servers) == len(config.server) and supervisor_file.exists():
+        found += _from_file(supervisor_file, query)
+    return sorted(found, key=_sort_key)[-query.limit :]
 
 
 def follow_events(config: Config, servers: Sequence[int], query: EventQuery) -> Iterator[Mapping[str, Any]]:
-    """Yield the newest events and then new ones as they come, until no server is left.
+    """Yield the newest events, then new events as they occur, until every server has closed its stream.
 
     Raises:
-        ControlUnavailable: no server answers.
+        ControlUnavailable: no server responds.
     """
     paths = CellPaths.of(config)
     arrived: queue.Queue[Mapping[str, Any] | None] = queue.Queue(QUEUE_EVENTS_MAX)
     clients = [client for server in servers if (client := _connect(paths.control_socket(server))) is not None]
     if not clients:
-        raise ControlUnavailable(f"no server of cell {config.cell.name} answers", "start it: spare cell up")
+        raise ControlUnavailable(
+            f"no server of cell {config.cell.name} responds", "start the cell with `spare cell up`"
+        )
     for client in clients:
         threading.Thread(target=_pump, args=(client, query, arrived), daemon=True).start()
     remaining = len(clients)
@@ -80,30 +83,31 @@ def _connect(socket: Path) -> ControlClient | None:
 
 
 def _pump(client: ControlClient, query: EventQuery, arrived: "queue.Queue[Mapping[str, Any] | None]") -> None:
-    """Carry one server's stream into the queue; `None` at its end."""
+    """Copy one server's event stream into the queue, followed by `None` when the stream ends."""
     try:
         for event in client.stream("events", limit=query.limit, kinds=query.kinds, follow=True):
             arrived.put(event)
     except ControlError:
-        pass  # the server ended; the others go on
+        pass  # This server exited; keep following the others.
     finally:
         client.close()
         arrived.put(None)
 
 
-def _of_server(paths: CellPaths, server: int, query: EventQuery) -> Sequence[Mapping[str, Any]]:
+def _from_server(paths: CellPaths, server: int, query: EventQuery) -> Sequence[Mapping[str, Any]]:
     path = paths.event_file(server)
     try:
         with ControlClient(paths.control_socket(server), ANSWER_TIMEOUT_S) as client:
             events = client.call("events", limit=query.limit, kinds=query.kinds)
-            assert isinstance(events, list), "the control socket's contract"
+            assert isinstance(events, list), "the `events` method returns a list"
     except ControlUnavailable as error:
         if not path.exists():
-            raise ControlUnavailable(f"server {server} does not answer and has left no events", error.hint) from error
+            raise ControlUnavailable(f"server {server} does not respond and has no event file", error.hint) from error
         return _from_file(path, query)
     if len(events) == query.limit or not path.exists():
         return events
-    # A server knows what happened since its process began; why the one before it ended is what people look for.
+    # A server holds only the events of its current process run. Add older ones from the file, because operators often
+    # want to know why the previous process exited.
     first = events[0]["id"] if events else math.inf
     return [*(event for event in _from_file(path, query) if event["id"] < first), *events][-query.limit :]
 
@@ -117,12 +121,12 @@ def _from_file(path: Path, query: EventQuery) -> Sequence[Mapping[str, Any]]:
         try:
             event = msgspec.json.decode(line, type=dict[str, Any])
         except (msgspec.DecodeError, UnicodeDecodeError):
-            continue  # cut at the begin of what was read, or by a crash
+            continue  # A partial line: the read started in the middle of it, or a crash truncated it.
         if {"at_us", "server", "id", "kind", "text"} <= event.keys():
             events.append(event)
     wanted = [event for event in events if query.kinds is None or event["kind"] in query.kinds]
     return wanted[-query.limit :]
 
 
-def _order(event: Mapping[str, Any]) -> tuple[int, int, int]:
+def _sort_key(event: Mapping[str, Any]) -> tuple[int, int, int]:
     return event["at_us"], event["server"], event["id"]

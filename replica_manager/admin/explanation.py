@@ -1,4 +1,4 @@
-"""Who said what about one sequence number, put together from all servers."""
+"""Collects the votes on one sequence number from all servers, for `spare explain`."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,13 +9,14 @@ from replica_manager.protocol.control_errors import ControlUnavailable, RequestR
 
 
 def explain_sequence(config: Config, sequence: int, timeout_s: float) -> dict[str, Any]:
-    """Return the explanation of `sequence`.
+    """Return what the servers know about `sequence`, including each domain's vote.
 
-    Every server knows the digests of all votes, but the sizes only of values that it has itself: rows are merged.
+    Every server knows the digests of all votes, but knows sizes only for the values that it holds. The servers'
+    responses are therefore merged.
 
     Raises:
-        RequestRefused: no server knows the number (any more, or yet).
-        ControlUnavailable: no server answers.
+        RequestRefused: no server knows the sequence number; it is too old or has not been reached.
+        ControlUnavailable: no server responds.
     """
     found: dict[str, Any] | None = None
     refusal: Exception | None = None
@@ -28,12 +29,12 @@ def explain_sequence(config: Config, sequence: int, timeout_s: float) -> dict[st
         found = answer if found is None else _merge(found, answer)
     if found is not None:
         return found
-    assert refusal is not None, "a server that neither answers nor refuses is unavailable"
+    assert refusal is not None, "connect_to_servers raises if no server is reachable"
     raise refusal
 
 
 def _merge(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:
-    """Return one explanation with the votes of both, each in the words that say more."""
+    """Merge two explanations. For each domain, keep the vote row with more known fields."""
     votes: dict[str, Mapping[str, Any]] = {vote["domain"]: vote for vote in first.get("votes", ())}
     for vote in second.get("votes", ()):
         known = votes.get(vote["domain"])

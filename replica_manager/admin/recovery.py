@@ -1,4 +1,4 @@
-"""Orders a proactive recovery, tells its progress, and waits for its end."""
+"""Starts a proactive recovery, reports its progress, and waits for it to finish."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -16,17 +16,17 @@ POLL_S = 0.3
 def recover_and_wait(
     config: Config, *, is_resilient: bool, report: Callable[[str], None], limit_s: float, is_fixed: bool = True
 ) -> Mapping[str, Any]:
-    """Have the cell renew its domains; return what came of it: `number`, `recovery`, `renewed`, `given_up`.
+    """Make the cell replace its domains. The result has the keys `number`, `recovery`, `renewed` and `given_up`.
 
-    Unless `is_fixed`, progress restarts `limit_s`, and an overloaded host extends it.
+    Unless `is_fixed` is set, progress restarts the timeout `limit_s`, and an overloaded host extends it.
 
     Raises:
-        ControlTimeout: it has not ended in time; it goes on.
-        ControlUnavailable: no server answers.
-        RequestRefused: another recovery is under way.
+        ControlTimeout: the recovery did not finish in time. It continues in the cell.
+        ControlUnavailable: no server responds.
+        RequestRefused: another recovery is in progress.
     """
     number = int(order(config, "recover", kind="resilient" if is_resilient else "lightweight")["number"])
-    report(f"recovery {number} has begun")
+    report(f"recovery {number} has started")
     timer = LoadTimer(limit_s, is_fixed=is_fixed)
     shown = ""
     while timer.left_s():
@@ -41,11 +41,13 @@ def recover_and_wait(
             shown = text
             timer.restart()
         time.sleep(POLL_S)
-    raise ControlTimeout(f"recovery {number} has not ended after {limit_s:g} s: {shown}", "see spare status")
+    raise ControlTimeout(
+        f"recovery {number} has not finished after {limit_s:g} s: {shown}", "the recovery continues; see `spare status`"
+    )
 
 
 def merged_recovery(view: CellView) -> Mapping[str, Any] | None:
-    """Return the recovery that is under way, each server's step in its own words; None: none is."""
+    """Return the recovery in progress, or None. Each server's step comes from that server's own status."""
     recovery = view.newest.get("recovery")
     if not recovery:
         return None
@@ -59,10 +61,10 @@ def merged_recovery(view: CellView) -> Mapping[str, Any] | None:
 
 
 def recovery_text(recovery: Mapping[str, Any] | None) -> str:
-    """Return how far a recovery is, in a line; empty: none is under way."""
+    """Return one line that describes the progress of a recovery; empty if there is none."""
     if not recovery:
         return ""
     steps = [f"s{row['server']} {row['next'] + ' ' if row['next'] else ''}{row['step']}" for row in recovery["servers"]]
     done = [f"s{server} is renewed" for server in recovery["renewed"]]
-    left = [f"s{server} is left out: {reason}" for server, reason in recovery["given_up"].items()]
+    left = [f"s{server} is skipped: {reason}" for server, reason in recovery["given_up"].items()]
     return f"{recovery['stage']}: " + "; ".join((*steps, *done, *left))

@@ -1,4 +1,4 @@
-"""Orders a roll-out of images, tells its progress, and waits for its end."""
+"""Starts or halts an image roll-out, reports its progress, and waits for it to finish."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -15,16 +15,16 @@ POLL_S = 0.3
 
 
 def images_to_roll(config: Config, wanted: str, servers: Sequence[int]) -> Mapping[int, str]:
-    """Return the image that each server is to change to, from the catalog and the approvals of this machine.
+    """Return the target image for each server, using this machine's image catalog and approvals.
 
     Args:
-        config: of the cell.
-        wanted: a name (its newest image, or newest approved one), `NAME-DIGEST`, or a digest; empty: what the
-            configuration names for each server.
-        servers: which of them; empty: all.
+        config: the cell's configuration.
+        wanted: `NAME-DIGEST`, a digest, or a name, which selects its newest (approved) image. If empty, each server
+            gets the image that the configuration names for it.
+        servers: the servers to update; empty means all.
 
     Raises:
-        ImageError: there is none, or it is not approved for one of these servers.
+        ImageError: the image does not exist, or is not approved for one of the servers.
     """
     chosen = [one for one in config.server if not servers or one.id in servers]
     return {one.id: image_name(config, one.id, wanted or one.image) for one in chosen}
@@ -33,26 +33,26 @@ def images_to_roll(config: Config, wanted: str, servers: Sequence[int]) -> Mappi
 def roll_and_wait(
     config: Config, images: Mapping[int, str], report: Callable[[str], None], limit_s: float, *, is_fixed: bool = True
 ) -> Mapping[str, Any]:
-    """Have the cell change to other images; return what came of it, as a row of `roll_outs` of the status.
+    """Roll out `images` and return the result, which is a row of `roll_outs` in the status.
 
     Raises:
-        ControlTimeout: it has not ended in time; it goes on.
-        ControlUnavailable: no server answers.
-        RequestRefused: it was not begun, and why.
+        ControlTimeout: the roll-out did not finish in time. It continues in the cell.
+        ControlUnavailable: no server responds.
+        RequestRefused: the roll-out did not start; the error has the reason.
     """
     number = int(order(config, "roll", images={str(server): image for server, image in images.items()})["number"])
-    report(f"roll-out {number} has begun")
+    report(f"roll-out {number} has started")
     return wait_for_end(config, number, report, limit_s, is_fixed=is_fixed)
 
 
 def halt_and_wait(
     config: Config, reason: str, report: Callable[[str], None], limit_s: float, *, is_fixed: bool = True
 ) -> Mapping[str, Any]:
-    """Halt the roll-out that is under way, and wait until the former images are back.
+    """Halt the roll-out in progress, and wait until the previous images are restored.
 
     Raises:
         ControlTimeout, ControlUnavailable: as for `roll_and_wait`.
-        RequestRefused: none is under way.
+        RequestRefused: no roll-out is in progress.
     """
     number = int(order(config, "halt_roll", reason=reason)["number"])
     report(f"roll-out {number} is halted")
@@ -62,12 +62,12 @@ def halt_and_wait(
 def wait_for_end(
     config: Config, number: int, report: Callable[[str], None], limit_s: float, *, is_fixed: bool = True
 ) -> Mapping[str, Any]:
-    """Wait until a roll-out has ended, and tell what it does.
+    """Wait until a roll-out has finished, and report its progress meanwhile.
 
-    Unless `is_fixed`, progress restarts `limit_s`, and an overloaded host extends it.
+    Unless `is_fixed` is set, progress restarts the timeout `limit_s`, and an overloaded host extends it.
 
     Raises:
-        ControlTimeout: it has not ended in time; it goes on.
+        ControlTimeout: the roll-out did not finish in time. It continues in the cell.
     """
     timer = LoadTimer(limit_s, is_fixed=is_fixed)
     shown = ""
@@ -83,11 +83,13 @@ def wait_for_end(
             shown = text
             timer.restart()
         time.sleep(POLL_S)
-    raise ControlTimeout(f"roll-out {number} has not ended after {limit_s:g} s: {shown}", "see spare status")
+    raise ControlTimeout(
+        f"roll-out {number} has not finished after {limit_s:g} s: {shown}", "the roll-out continues; see `spare status`"
+    )
 
 
 def roll_outs_of(config: Config) -> Sequence[Mapping[str, Any]] | None:
-    """Return the roll-outs that the cell remembers, the newest first, with one under way; None: nobody answers."""
+    """Return the current and past roll-outs, newest first, or None if no server responds."""
     newest = look(config).newest
     if not newest:
         return None
@@ -96,14 +98,14 @@ def roll_outs_of(config: Config) -> Sequence[Mapping[str, Any]] | None:
 
 
 def roll_out_text(view: CellView) -> str:
-    """Return how far the roll-out that is under way is, in a line; empty: none is.
+    """Return one line that describes the roll-out in progress; empty if there is none.
 
-    The server whose domain proves the image knows best.
+    The status of the server whose domain is proving the image is preferred, because it has the vote count.
     """
     found = [answer["roll_out"] for answer in view.answers.values() if answer.get("roll_out")]
     if not found:
         return ""
     roll_out = next((one for one in found if one.get("votes") is not None), view.newest.get("roll_out") or found[0])
     votes = "" if roll_out.get("votes") is None else f", {roll_out['votes']} of {roll_out['votes_wanted']} votes"
-    back = f"goes back ({roll_out['halted']}); " if roll_out["halted"] else ""
+    back = f"rolling back ({roll_out['halted']}); " if roll_out["halted"] else ""
     return f"{back}{roll_out['step']}{votes}"

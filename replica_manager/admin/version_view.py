@@ -1,6 +1,7 @@
-"""Which version a cell speaks, and why not the newest one, from what its servers say of themselves.  Pure.
+"""Derives from the servers' status which protocol version a cell uses, and why it is not the newest. No I/O.
 
-A server of version 1 says nothing of it; so during an upgrade a program understands the answers of older servers too.
+Servers of protocol version 1 report no version. A missing version is read as 1, so that these functions also work with
+older servers during an upgrade.
 """
 
 from collections.abc import Mapping
@@ -9,35 +10,43 @@ from typing import Any
 from replica_manager.admin.cell_view import CellView
 
 Answer = Mapping[str, Any]
-"""Of a server to `status`."""
+"""A server's response to `status`."""
 
 
 def version_of(answer: Answer) -> int:
-    """Return the version that the cell speaks in the words of one server."""
+    """Return the cell's protocol version as one server reports it."""
     return int((answer.get("version") or {}).get("cell", 1))
 
 
 def version_lines(view: CellView) -> list[str]:
-    """Return why the cell does not speak the newest version that one of its servers could; none if it does."""
-    spoken = version_of(view.newest)
+    """Explain why the cell does not use the newest protocol version that a server supports; empty if it does."""
+    current = version_of(view.newest)
     newest = max((_newest(answer) for answer in view.answers.values()), default=1)
-    if newest <= spoken:
+    if newest <= current:
         return []
     older = {f"s{server}" for server, answer in view.answers.items() if _newest(answer) < newest}
-    away = {f"s{server}" for server in view.silent}
+    unreachable = {f"s{server}" for server in view.silent}
     for answer in view.answers.values():
         for row in (answer.get("version") or {}).get("members", ()):
             if row["version"] is None:
-                away.add(row["member"])
+                unreachable.add(row["member"])
             elif row["version"] < _newest(answer):
                 older.add(row["member"])
-    reasons = [_reason(older, "an older program, or held back"), _reason(away - older, "not heard")]
-    return [f"the cell speaks version {spoken}, not {newest}: {'; '.join(filter(None, reasons)) or 'about to change'}"]
+    reasons = [
+        _reason(older, "on an older release or with a version limit"),
+        _reason(unreachable - older, "not reachable"),
+    ]
+    return [
+        (
+            f"the cell uses protocol version {current}, not {newest}: "
+            f"{'; '.join(filter(None, reasons)) or 'about to change'}"
+        )
+    ]
 
 
 def _newest(answer: Answer) -> int:
     return int((answer.get("version") or {}).get("newest", 1))
 
 
-def _reason(members: set[str], words: str) -> str:
-    return f"{', '.join(sorted(members))} {words}" if members else ""
+def _reason(members: set[str], text: str) -> str:
+    return f"{', '.join(sorted(members))} {text}" if members else ""

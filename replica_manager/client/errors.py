@@ -1,42 +1,42 @@
-"""Errors of the client library; the outcome of a request is no error, see `intake.port.Outcome`."""
+"""Errors of the client library. A request that the cell refuses is not an error; it has an `Outcome`."""
 
 
 class ClientError(Exception):
-    """Root of these errors; the message is one sentence, `hint` says what to do."""
+    """The base class of client errors. The message is one sentence, and `hint` has the next step."""
 
     hint = ""
 
 
 class CellUnreachable(ClientError):
-    """Raised when no server issued a client id in time: an operating error, nothing was executed, try again later."""
+    """Raised when no server issued a client id in time. Nothing was executed, so it is safe to retry later."""
 
 
 class SessionBusy(ClientError):
-    """Raised when a session is given a request before its former one is decided: the caller's mistake.
+    """Raised when a request is submitted before the session's previous request has an outcome. A caller error.
 
-    A client has one request at a time, by the protocol; open a session per strand of requests.
+    The protocol allows one request at a time per client id. Open one session for each concurrent task.
     """
 
 
 class ClientClosed(ClientError):
-    """Raised when the client was closed while a request waited: its outcome is unknown."""
+    """Raised when the client is closed while a request is pending. The request may have been executed."""
 
 
 class NoFramedPort(ClientError):
-    """Raised when the servers of a cell have no port for the framed protocol: the operator's choice."""
+    """Raised when a cell's servers are configured without a port for the framed protocol."""
 
-    hint = "give every [[server]] a `framed_address`, and start the servers again"
+    hint = "set `framed_address` in every [[server]], and restart the servers"
 
     def __init__(self, cell: str) -> None:
-        """`cell` is its name."""
-        super().__init__(f"the cell {cell} speaks HTTP only: its servers have no port for the framed protocol")
+        """`cell` is the name of the cell."""
+        super().__init__(f"the cell {cell} accepts HTTP only: its servers have no port for the framed protocol")
 
 
 class CellNotHere(ClientError):
-    """Raised when the network namespaces of a one-machine cell are not there: an operating error."""
+    """Raised when the network namespaces of a one-machine cell do not exist. An operating error."""
 
-    hint = "start it with 'spare cell up'; the cell of another machine is described with kind = \"hosts\""
+    hint = "start it with 'spare cell up'; for a cell on other machines, use a configuration with kind = \"hosts\""
 
     def __init__(self, cell: str) -> None:
-        """`cell` is its name."""
-        super().__init__(f"the cell {cell} does not run on this machine")
+        """`cell` is the name of the cell."""
+        super().__init__(f"the cell {cell} is not running on this machine")

@@ -1,4 +1,4 @@
-"""A client of a cell that fails over, for asyncio programs: the shell around `FailoverCore`.
+"""An asyncio client that fails over between a cell's servers. It performs the I/O for `FailoverCore`.
 
 Example:
     async with FailoverClient(addresses) as cell:
@@ -41,7 +41,7 @@ def monotonic_ms() -> float:
 
 
 class FailoverClient:
-    """Connections to all servers of a cell, and the requests under way."""
+    """Keeps connections to all servers of a cell, and retries pending requests until they have an outcome."""
 
     def __init__(
         self,
@@ -52,14 +52,14 @@ class FailoverClient:
         on_note: Callable[[Noted], None] = lambda note: None,
         new_buffer: NewBuffer = MemoryBuffer,
     ) -> None:
-        """Make a client; `open` (or `async with`) starts it.
+        """Create a client. Start it with `open` or `async with`.
 
         Args:
-            addresses: where framed clients connect, one per server.
-            settings: times and bounds.
-            generator: draws pauses; clients must not share a seed.
-            on_note: hears what happens to servers.
-            new_buffer: collects large replies.
+            addresses: the framed-protocol address of each server.
+            settings: timeouts and limits.
+            generator: the random source for back-off delays. Clients must not share a seed.
+            on_note: called when a connection changes state or a server refuses a request.
+            new_buffer: creates the buffers for large replies.
         """
         self._new_buffer = new_buffer
         self._addresses = list(addresses)
@@ -78,21 +78,21 @@ class FailoverClient:
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
-        """Start."""
+        """Start the client."""
         self.open()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Close."""
+        """Close the client."""
         await self.close()
 
     def open(self) -> None:
-        """Begin to connect; requests may be submitted at once and wait for a server."""
+        """Start connecting. Requests can be submitted immediately; they wait until a server is connected."""
         self._loop = asyncio.get_running_loop()
         self._on_timer()
 
     async def close(self) -> None:
-        """End all connections; who waits gets `ClientClosed`, callbacks are never called."""
+        """Close all connections. Waiting coroutines get `ClientClosed`; pending callbacks are never called."""
         self._is_closed = True
         for handle in (self._timer, self._pump_handle):
             if handle is not None:
@@ -107,10 +107,10 @@ class FailoverClient:
             if not future.done():
                 future.set_exception(ClientClosed("the client was closed; the outcome of the request is unknown"))
 
-    # -- for programs with callbacks ---------------------------------------------------------------------------
+    # -- callback interface ------------------------------------------------------------------------------------
 
     def open_client(self, on_opened: OnOpened) -> None:
-        """Ask for a client id; `on_opened` gets it, or `None` if the cell issued none in time."""
+        """Request a client id. `on_opened` receives it, or `None` if the cell did not issue one in time."""
         token = self._next_token
         self._next_token += 1
         self._opening[token] = on_opened
@@ -118,9 +118,9 @@ class FailoverClient:
         self._touch()
 
     def submit(self, client: ClientId, payload: bytes, on_decided: OnDecided) -> int:
-        """Send the next request of an id whose former one is decided; return its number.
+        """Send a client's next request and return its number. The previous request must have an outcome.
 
-        `on_decided` gets outcome and reply, exactly once and never before this returns.
+        `on_decided` receives the outcome and the reply exactly once, and never before this method returns.
         """
         number = self.core.submit(client, payload, monotonic_ms())
         self._deciding[client] = on_decided
@@ -128,33 +128,33 @@ class FailoverClient:
         return number
 
     def retire(self, client: ClientId) -> None:
-        """Use an id no more; its last request is decided."""
+        """Stop using a client id. Its last request must have an outcome."""
         self.core.retire(client)
 
-    # -- for programs with coroutines --------------------------------------------------------------------------
+    # -- coroutine interface -----------------------------------------------------------------------------------
 
     async def open_session(self) -> "ClientSession":
-        """Return a session with a client id of its own.
+        """Open a session with a new client id.
 
         Raises:
-            CellUnreachable: no server issued one before the deadline.
+            CellUnreachable: no server issued an id before the deadline.
             ClientClosed: the client was closed meanwhile.
         """
         future: asyncio.Future[ClientId | None] = self._loop.create_future()
-        self.open_client(lambda client: _give(future, client))
+        self.open_client(lambda client: _resolve(future, client))
         client = await self._awaited(future)
         if client is None:
             raise CellUnreachable("no server of the cell issued a client id in time")
         return ClientSession(self, client)
 
     async def decision(self, client: ClientId, payload: bytes) -> tuple[Outcome, bytes]:
-        """Submit, and return outcome and reply; see `ClientSession.request`.
+        """Submit a request and return its outcome and reply; see `ClientSession.request`.
 
         Raises:
             ClientClosed: the client was closed meanwhile.
         """
         future: asyncio.Future[tuple[Outcome, bytes]] = self._loop.create_future()
-        self.submit(client, payload, lambda outcome, reply: _give(future, (outcome, reply)))
+        self.submit(client, payload, lambda outcome, reply: _resolve(future, (outcome, reply)))
         return await self._awaited(future)
 
     async def _awaited(self, future: "asyncio.Future[ResultT]") -> ResultT:
@@ -164,7 +164,7 @@ class FailoverClient:
         finally:
             self._waiting.discard(future)
 
-    # -- doing what the core wants -----------------------------------------------------------------------------
+    # -- executing the core's actions --------------------------------------------------------------------------
 
     def _touch(self) -> None:
         if self._pump_handle is None and not self._is_closed:
@@ -195,7 +195,8 @@ class FailoverClient:
 
     def _send(self, server: int, message: ToServer) -> None:
         line = self._lines.get(server)
-        # None: it has ended since; the core knows by now and has counted the attempt as one that may have been taken.
+        # The connection may have closed since the core queued this message. The core has then already seen the loss,
+        # and treats the attempt as possibly accepted.
         if line is not None:
             line.send(message)
 
@@ -240,7 +241,7 @@ class FailoverClient:
             return
         self._lines[server] = line
         if line.has_ended:
-            # Accepted and dropped before this task went on.
+            # The server accepted and closed the connection before this task resumed.
             self._on_end(server, line, "the server closed the connection")
         self._touch()
 
@@ -269,7 +270,7 @@ class FailoverClient:
 
 
 class ClientSession:
-    """One client id: one request at a time, each executed at most once however often it is repeated."""
+    """One client id with one request at a time. A request is executed at most once, however often it is retried."""
 
     def __init__(self, client: FailoverClient, client_id: ClientId) -> None:
         """Use `FailoverClient.open_session` instead."""
@@ -277,20 +278,21 @@ class ClientSession:
         self.client_id = client_id
 
     async def request(self, payload: bytes) -> tuple[Outcome, bytes]:
-        """Return what became of a request, and the stable reply.
+        """Send a request, and return its outcome and the stable reply.
 
-        `UNKNOWN_CLIENT` ends the session: open another one.  After `UNDECIDED` the next request fences this one off.
-        When the awaiting task is cancelled the request goes on, and the session stays busy until it is decided.
+        After `UNKNOWN_CLIENT` the session is unusable; open a new one. After `UNDECIDED` the request may have been
+        executed, but once the session's next request is agreed, it can no longer start. If the awaiting task is
+        cancelled, the request continues, and the session stays busy until it has an outcome.
 
         Raises:
-            SessionBusy: the former request is not decided.
+            SessionBusy: the previous request has no outcome yet.
             ClientClosed: the client was closed meanwhile.
         """
         if self._client.core.has_open_request(self.client_id):
-            raise SessionBusy("the session's former request is not decided yet")
+            raise SessionBusy("the session's previous request is still pending; wait for it, or open another session")
         return await self._client.decision(self.client_id, payload)
 
 
-def _give(future: "asyncio.Future[ResultT]", result: ResultT) -> None:
+def _resolve(future: "asyncio.Future[ResultT]", result: ResultT) -> None:
     if not future.done():
         future.set_result(result)

@@ -1,18 +1,21 @@
-"""Repeats requests safely until a server of the cell has answered: events in, actions out, time as an argument.  Pure.
+"""Retries requests safely until a server answers. No I/O: it takes events and the time, and returns actions.
 
-A request keeps its client id, number and payload over all attempts; the cell's client table sees to it that it is
-executed once.  What is told to the caller is exact: a refusal means "surely not executed" only while no earlier
-attempt may have been taken by a server, otherwise the outcome is `UNDECIDED`.  A numbered list of what that needs:
+A request keeps its client id, number and payload across all attempts, so the cell's client table executes it at most
+once. A refusal promises the caller that the request was not executed. It is therefore passed on only if no earlier
+attempt may have been accepted by a server; otherwise the outcome is `UNDECIDED`. These rules keep the promise:
 
-1. An attempt whose connection broke, or that was given up for another server, may have been taken, for ever.
-2. An attempt that was answered `UNAVAILABLE` was not, if it was the only one on its way; the next one is as the first.
-3. `ANSWERED`, `SKIPPED`, `REPLY_LOST`, `VOID` and `DISPUTED` are facts of the agreed order, from any attempt.
-4. Any other refusal counts only from the server that has the latest attempt: one that is late says nothing of the rest.
+1. If an attempt's connection broke, or the attempt was abandoned for another server, it may have been accepted. No
+   later refusal changes that.
+2. An attempt that was answered with `UNAVAILABLE` was not accepted. If it was the only attempt outstanding, the next
+   one counts as a first attempt.
+3. `ANSWERED`, `SKIPPED`, `REPLY_LOST`, `VOID` and `DISPUTED` follow from the agreed log, so they are final, whichever
+   attempt they answer.
+4. Any other refusal counts only if it comes from the server with the latest attempt. A late refusal of an earlier
+   attempt proves nothing about the others.
 
-After `UNDECIDED` the id's next number may be submitted.  It fences the former one off: once it is recorded, the cell
-refuses the lower number, so a request whose client has been told "unknown" is not executed behind its successor.
-
-Source: design "Client table", "Server crash, leave, join".
+After `UNDECIDED`, the caller may submit the id's next request, which fences off the undecided one. Once the higher
+number is in the client table, the cell refuses the lower number. An undecided request is thus never executed after its
+successor.
 """
 
 import heapq
@@ -33,16 +36,16 @@ from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.protocol.large_values import is_view
 from replica_manager.protocol.requests import Outcome
 
-_FACTS = frozenset((Outcome.ANSWERED, Outcome.SKIPPED, Outcome.REPLY_LOST, Outcome.VOID, Outcome.DISPUTED))
+_FINAL_OUTCOMES = frozenset((Outcome.ANSWERED, Outcome.SKIPPED, Outcome.REPLY_LOST, Outcome.VOID, Outcome.DISPUTED))
 _OUTCOMES = frozenset(Outcome)
 _ATTEMPT_JITTER = 0.25
 
 _Key = ClientId | int
-"""Of a request: its client, who has one at a time; of an opening: its token."""
+"""Identifies an operation: the client id for a request (one at a time per id), or the token for an `OpenClient`."""
 
 
-class _Errand:
-    """A request or an opening that is not decided."""
+class _Operation:
+    """A request or an `OpenClient` that has no outcome yet."""
 
     __slots__ = (
         "attempts",
@@ -50,7 +53,7 @@ class _Errand:
         "drops",
         "due_ms",
         "key",
-        "may_be_taken",
+        "may_be_accepted",
         "message",
         "payload_bytes",
         "server",
@@ -63,77 +66,76 @@ class _Errand:
         self.deadline_ms = deadline_ms
         self.attempts = 0
         self.drops = 0
-        """Attempts that ended because the server dropped the connection, or broke the protocol."""
+        """The number of attempts that failed because the server closed the connection or violated the protocol."""
         self.server: int | None = None
-        """Where the latest attempt is on its way; `None`: it waits for its time, or for a server."""
-        self.may_be_taken = False
-        """Whether an attempt before the latest one may have been taken by its server."""
+        """The server with the latest attempt; `None` while waiting for a back-off delay or for a connection."""
+        self.may_be_accepted = False
+        """Whether a server may have accepted an attempt before the latest one."""
         self.due_ms = deadline_ms
-        """When something has to be done about it."""
+        """The time of the next timeout or retry."""
 
 
 class FailoverCore:
-    """All requests of one process to one cell."""
+    """Tracks all requests from one process to one cell."""
 
     def __init__(self, server_count: int, settings: FailoverSettings, generator: random.Random, now_ms: float) -> None:
-        """Talk to servers 0 to `server_count` - 1; the first `on_timer` connects."""
+        """Use the servers 0 to `server_count` - 1. The first call of `on_timer` starts connecting."""
         self._settings = settings
         self._generator = generator
         self._choice = ServerChoice(server_count, settings, generator, now_ms)
-        self._errands: dict[_Key, _Errand] = {}
+        self._operations: dict[_Key, _Operation] = {}
         self._parked: dict[_Key, None] = {}
-        """Errands that wait for any server, oldest first."""
+        """Operations that wait for a connection to any server, oldest first."""
         self._numbers: dict[ClientId, int] = {}
         self._timers: list[tuple[float, int, _Key]] = []
-        """A heap of times, with a counter that keeps keys from being compared; an entry is stale unless its errand is
-        due at exactly this time."""
+        """A heap of (due time, tie-breaker, key). An entry is stale unless its time equals the operation's `due_ms`."""
         self._timer_count = 0
         self._output: list[Action] = []
         self._payload_bytes = 0
         self.repeated = 0
-        """Attempts after the first one."""
+        """The total number of retries."""
 
     @property
     def open_count(self) -> int:
-        """Requests and openings that are not decided."""
-        return len(self._errands)
+        """The number of requests and client id requests that have no outcome yet."""
+        return len(self._operations)
 
     @property
     def client_count(self) -> int:
-        """Client ids in use."""
+        """The number of client ids in use."""
         return len(self._numbers)
 
     def has_open_request(self, client: ClientId) -> bool:
-        """Whether a request of this id is not decided."""
-        return client in self._errands
+        """Return whether this client id has a request without an outcome."""
+        return client in self._operations
 
     def take_output(self) -> list[Action]:
-        """Return what is to be done, in this order, and forget it."""
+        """Return and clear the queued actions. The caller must execute them in order."""
         output, self._output = self._output, []
         return output
 
     # -- the caller's side -------------------------------------------------------------------------------------
 
     def open_client(self, token: int, now_ms: float) -> None:
-        """Ask for a client id; `Opened(token, …)` follows.
+        """Request a client id. The result is an `Opened` action with the same token.
 
         Args:
-            token: any number that is never used again.
-            now_ms: monotonic time.
+            token: a number that is unique to this call.
+            now_ms: the monotonic time.
         """
-        assert token not in self._errands, "a token is used once"
+        assert token not in self._operations, "a token must not be reused"
         if self._is_full(0):
             self._output.append(Opened(token, None))
             return
-        self._begin(_Errand(token, OpenClient(token), 0, now_ms + self._settings.deadline_ms), now_ms)
+        self._begin(_Operation(token, OpenClient(token), 0, now_ms + self._settings.deadline_ms), now_ms)
 
     def submit(self, client: ClientId, payload: bytes, now_ms: float) -> int:
-        """Send the next request of `client`; return its number.  `Decided(client, number, …)` follows.
+        """Send the next request of `client` and return its number. The result is a `Decided` action.
 
-        The id is one that `Opened` has given; its former request is decided.
+        The id must come from an `Opened` action, and its previous request must have an outcome.
         """
         assert client in self._numbers, "the id was not opened here, or is retired"
-        assert client not in self._errands, "a client has one request at a time"
+        assert client not in self._operations, "a client has one request at a time"
         number = self._numbers[client] = self._numbers[client] + 1
         memory_bytes = 0 if is_view(payload) else len(payload)
         if self._is_full(memory_bytes):
@@ -141,37 +143,37 @@ class FailoverCore:
             return number
         message = Request(client, number, payload)
         deadline_ms = now_ms + self._settings.deadline_ms + 2 * self._transfer_ms(message)
-        self._begin(_Errand(client, message, memory_bytes, deadline_ms), now_ms)
+        self._begin(_Operation(client, message, memory_bytes, deadline_ms), now_ms)
         return number
 
     def retire(self, client: ClientId) -> None:
-        """The caller uses the id no more; its last request is decided."""
-        assert client not in self._errands, "its request is under way"
+        """Forget a client id. Its last request must have an outcome."""
+        assert client not in self._operations, "the client still has a pending request"
         del self._numbers[client]
 
     def _is_full(self, payload_bytes: int) -> bool:
         is_over_bytes = self._payload_bytes + payload_bytes > self._settings.open_bytes_max
-        return is_over_bytes or len(self._errands) >= self._settings.open_requests_max
+        return is_over_bytes or len(self._operations) >= self._settings.open_requests_max
 
-    def _begin(self, errand: _Errand, now_ms: float) -> None:
-        self._errands[errand.key] = errand
-        self._payload_bytes += errand.payload_bytes
-        self._attempt(errand, None, now_ms)
+    def _begin(self, operation: _Operation, now_ms: float) -> None:
+        self._operations[operation.key] = operation
+        self._payload_bytes += operation.payload_bytes
+        self._attempt(operation, None, now_ms)
 
     # -- connections -------------------------------------------------------------------------------------------
 
     def on_connected(self, server: int, now_ms: float) -> bool:
-        """The connection that `Connect` asked for is open; return whether it is still wanted."""
+        """Handle a successful `Connect`. Return whether the connection is still needed."""
         if not self._choice.is_connecting(server):
             return False
         self._output.extend(self._choice.note_connected(server))
-        parked = [self._errands[key] for key in self._parked]
+        parked = [self._operations[key] for key in self._parked]
         self._parked.clear()
-        self._repeat_spread(parked, now_ms)
+        self._spread_retries(parked, now_ms)
         return True
 
     def on_lost(self, server: int, reason: str, now_ms: float) -> None:
-        """The connection has ended, or could not be opened."""
+        """Handle a connection that has closed or could not be opened."""
         if self._choice.is_up(server) or self._choice.is_connecting(server):
             kind = "lost" if self._choice.is_up(server) else "unreachable"
             self._lose(server, kind, reason, now_ms)
@@ -179,93 +181,95 @@ class FailoverCore:
     def _lose(self, server: int, kind: str, reason: str, now_ms: float) -> None:
         self._output.append(Noted(kind, server, reason))
         self._output.extend(self._choice.note_lost(server, now_ms))
-        stranded = [errand for errand in self._errands.values() if errand.server == server]
-        for errand in stranded:
-            errand.server, errand.may_be_taken = None, True
-            errand.drops += kind != "silent"
-        self._repeat_spread(stranded, now_ms)
+        stranded = [operation for operation in self._operations.values() if operation.server == server]
+        for operation in stranded:
+            operation.server, operation.may_be_accepted = None, True
+            operation.drops += kind != "silent"
+        self._spread_retries(stranded, now_ms)
 
     def _hang_up(self, server: int, kind: str, reason: str, now_ms: float) -> None:
         self._output.append(HangUp(server))
         self._lose(server, kind, reason, now_ms)
 
-    def _repeat_spread(self, errands: list[_Errand], now_ms: float) -> None:
-        """Attempt each of them again, but not all in one moment."""
+    def _spread_retries(self, operations: list[_Operation], now_ms: float) -> None:
+        """Schedule a retry of each operation, at random times so that the retries do not arrive in one burst."""
         settings = self._settings
-        spread_ms = settings.spread_ms + settings.spread_ms_per_request * len(errands)
-        for errand in errands:
-            self._wait_until(errand, now_ms + self._generator.uniform(0, spread_ms))
+        spread_ms = settings.spread_ms + settings.spread_ms_per_request * len(operations)
+        for operation in operations:
+            self._wait_until(operation, now_ms + self._generator.uniform(0, spread_ms))
 
     # -- attempts ----------------------------------------------------------------------------------------------
 
-    def _attempt(self, errand: _Errand, avoid: int | None, now_ms: float) -> None:
-        """Send it to a connected server, another one than `avoid` if possible; without any, wait for one."""
+    def _attempt(self, operation: _Operation, avoid: int | None, now_ms: float) -> None:
+        """Send to a connected server, preferably not `avoid`. If no server is connected, wait for one."""
         server = self._choice.pick(avoid)
         if server is None:
-            self._parked[errand.key] = None
-            self._wait_until(errand, errand.deadline_ms)
+            self._parked[operation.key] = None
+            self._wait_until(operation, operation.deadline_ms)
             return
-        if errand.drops >= self._settings.drops_max:
-            self._give_up(errand)
+        if operation.drops >= self._settings.drops_max:
+            self._abort(operation)
             return
-        self.repeated += errand.attempts > 0
-        errand.attempts += 1
-        errand.server = server
+        self.repeated += operation.attempts > 0
+        operation.attempts += 1
+        operation.server = server
         self._choice.note_asked(server, now_ms)
-        self._output.append(Send(server, errand.message))
-        self._wait_until(errand, now_ms + self._patience_ms(errand.attempts) + self._transfer_ms(errand.message))
+        self._output.append(Send(server, operation.message))
+        self._wait_until(
+            operation, now_ms + self._attempt_timeout_ms(operation.attempts) + self._transfer_ms(operation.message)
+        )
 
     def _transfer_ms(self, message: OpenClient | Request) -> int:
         return (len(message.payload) >> 20) * self._settings.ms_per_mib if isinstance(message, Request) else 0
 
-    def _patience_ms(self, attempts: int) -> float:
+    def _attempt_timeout_ms(self, attempts: int) -> float:
         settings = self._settings
         longest = min(settings.attempt_ms_max, settings.attempt_ms << min(attempts - 1, 20))
         return longest * self._generator.uniform(1 - _ATTEMPT_JITTER, 1 + _ATTEMPT_JITTER)
 
-    def _wait_until(self, errand: _Errand, time_ms: float) -> None:
-        errand.due_ms = min(time_ms, errand.deadline_ms)
+    def _wait_until(self, operation: _Operation, time_ms: float) -> None:
+        operation.due_ms = min(time_ms, operation.deadline_ms)
         self._timer_count += 1
-        heapq.heappush(self._timers, (errand.due_ms, self._timer_count, errand.key))
+        heapq.heappush(self._timers, (operation.due_ms, self._timer_count, operation.key))
 
-    def _on_silence(self, errand: _Errand, server: int, now_ms: float) -> None:
-        """No answer in time: repeat it elsewhere, or go on waiting if there is no elsewhere."""
+    def _on_silence(self, operation: _Operation, server: int, now_ms: float) -> None:
+        """Handle an attempt that timed out: retry on another server, or keep waiting if no other is connected."""
         if self._choice.is_silent(server, now_ms):
-            self._hang_up(server, "silent", f"nothing heard for {self._settings.hangup_ms} ms", now_ms)
+            self._hang_up(server, "silent", f"no response for {self._settings.hangup_ms} ms", now_ms)
             return
         self._output.extend(self._choice.blame(server, now_ms))
         if self._choice.pick(avoid=server) == server:
-            # Sent again on the same connection it would only queue behind itself.
-            self._wait_until(errand, now_ms + self._settings.attempt_ms)
+            # A retry on the same connection would only queue behind the first attempt.
+            self._wait_until(operation, now_ms + self._settings.attempt_ms)
             return
-        errand.may_be_taken = True
-        self._attempt(errand, server, now_ms)
+        operation.may_be_accepted = True
+        self._attempt(operation, server, now_ms)
 
-    def _on_unavailable(self, errand: _Errand, server: int, now_ms: float) -> None:
-        """This attempt was surely not taken: try another server after a pause."""
+    def _on_unavailable(self, operation: _Operation, server: int, now_ms: float) -> None:
+        """Handle `UNAVAILABLE`: the attempt was not accepted, so retry after a delay, preferably on another server."""
         self._output.append(Noted("refused", server, "unavailable"))
         self._output.extend(self._choice.blame(server, now_ms))
-        errand.server = None
-        self._wait_until(errand, now_ms + self._choice.pause_ms(errand.attempts - 1))
+        operation.server = None
+        self._wait_until(operation, now_ms + self._choice.pause_ms(operation.attempts - 1))
 
-    def _give_up(self, errand: _Errand) -> None:
-        is_unsure = errand.may_be_taken or errand.server is not None
-        self._finish(errand, Outcome.UNDECIDED if is_unsure else Outcome.UNAVAILABLE)
+    def _abort(self, operation: _Operation) -> None:
+        is_unsure = operation.may_be_accepted or operation.server is not None
+        self._finish(operation, Outcome.UNDECIDED if is_unsure else Outcome.UNAVAILABLE)
 
-    def _finish(self, errand: _Errand, outcome: Outcome, reply: bytes = b"") -> None:
-        del self._errands[errand.key]
-        self._parked.pop(errand.key, None)
-        self._payload_bytes -= errand.payload_bytes
-        message = errand.message
+    def _finish(self, operation: _Operation, outcome: Outcome, reply: bytes = b"") -> None:
+        del self._operations[operation.key]
+        self._parked.pop(operation.key, None)
+        self._payload_bytes -= operation.payload_bytes
+        message = operation.message
         if isinstance(message, OpenClient):
             self._output.append(Opened(message.token, ClientId(reply) if reply else None))
         else:
             self._output.append(Decided(ClientId(message.client), message.number, outcome, reply))
 
-    # -- answers -----------------------------------------------------------------------------------------------
+    # -- responses ---------------------------------------------------------------------------------------------
 
     def on_message(self, server: int, message: ToClient, now_ms: float) -> None:
-        """A server said something over its open connection."""
+        """Handle a message from a connected server."""
         if not self._choice.is_up(server):
             return
         if isinstance(message, ClientOpened):
@@ -278,67 +282,71 @@ class FailoverCore:
             self._choice.note_heard(server)
 
     def on_progress(self, server: int) -> None:
-        """A part of a large reply has come: the server is not silent."""
+        """Record that part of a large reply has arrived, so that the server does not count as silent."""
         if self._choice.is_up(server):
             self._choice.note_heard(server)
 
     def on_misbehaviour(self, server: int, reason: str, now_ms: float) -> None:
-        """What a server sent is no message of the protocol: end its connection."""
+        """Close the connection to a server that violated the protocol."""
         if self._choice.is_up(server):
             self._hang_up(server, "misbehaved", reason, now_ms)
 
     def _on_opened(self, server: int, message: ClientOpened, now_ms: float) -> str:
-        """Return what is wrong with the message, or an empty text."""
-        errand = self._errands.get(message.token)
-        if errand is None:
-            return ""  # of an attempt that was given up; the id stays unused
+        """Handle `ClientOpened`. Return a description of a protocol violation, or an empty string."""
+        operation = self._operations.get(message.token)
+        if operation is None:
+            return ""  # A response to an abandoned attempt. The id stays unused.
         if not message.client:
-            if errand.server == server:
-                self._on_unavailable(errand, server, now_ms)
+            if operation.server == server:
+                self._on_unavailable(operation, server, now_ms)
             return ""
         if len(message.client) != CLIENT_ID_BYTES or message.client in self._numbers:
-            return "a client id that is none, or is in use"
+            return "the server issued a client id that is invalid or already in use"
         self._numbers[ClientId(message.client)] = 0
-        self._finish(errand, Outcome.ANSWERED, message.client)
+        self._finish(operation, Outcome.ANSWERED, message.client)
         return ""
 
     def _on_reply(self, server: int, message: Reply, now_ms: float) -> str:
-        """Return what is wrong with the message, or an empty text."""
+        """Handle `Reply`. Return a description of a protocol violation, or an empty string."""
         if message.outcome not in _OUTCOMES:
-            return f"outcome {message.outcome} is unknown"
-        errand = self._errands.get(ClientId(message.client))
-        if errand is None or not isinstance(errand.message, Request) or errand.message.number != message.number:
-            return ""  # of an attempt that was given up
+            return f"the server sent the unknown outcome {message.outcome}"
+        operation = self._operations.get(ClientId(message.client))
+        if (
+            operation is None
+            or not isinstance(operation.message, Request)
+            or operation.message.number != message.number
+        ):
+            return ""  # A response to an abandoned attempt.
         outcome = Outcome(message.outcome)
-        if outcome in _FACTS:
-            self._finish(errand, outcome, message.payload if outcome is Outcome.ANSWERED else b"")
-        elif errand.server == server:
+        if outcome in _FINAL_OUTCOMES:
+            self._finish(operation, outcome, message.payload if outcome is Outcome.ANSWERED else b"")
+        elif operation.server == server:
             if outcome is Outcome.UNAVAILABLE:
-                self._on_unavailable(errand, server, now_ms)
+                self._on_unavailable(operation, server, now_ms)
             else:
-                self._finish(errand, Outcome.UNDECIDED if errand.may_be_taken else outcome)
+                self._finish(operation, Outcome.UNDECIDED if operation.may_be_accepted else outcome)
         return ""
 
     # -- time --------------------------------------------------------------------------------------------------
 
     @property
     def next_timer_ms(self) -> float:
-        """When `on_timer` should be called next; it may be called at any time."""
+        """When `on_timer` should be called next. Calling it at other times is harmless."""
         return min(self._choice.due_ms, self._timers[0][0] if self._timers else float("inf"))
 
     def on_timer(self, now_ms: float) -> None:
-        """Do what has become due."""
+        """Process the timeouts, retries and reconnections that are due."""
         while self._timers and self._timers[0][0] <= now_ms:
             due_ms, _, key = heapq.heappop(self._timers)
-            errand = self._errands.get(key)
-            if errand is not None and errand.due_ms == due_ms:
-                self._on_due(errand, now_ms)
+            operation = self._operations.get(key)
+            if operation is not None and operation.due_ms == due_ms:
+                self._on_due(operation, now_ms)
         self._output.extend(self._choice.on_timer(now_ms))
 
-    def _on_due(self, errand: _Errand, now_ms: float) -> None:
-        if now_ms >= errand.deadline_ms:
-            self._give_up(errand)
-        elif errand.server is not None:
-            self._on_silence(errand, errand.server, now_ms)
+    def _on_due(self, operation: _Operation, now_ms: float) -> None:
+        if now_ms >= operation.deadline_ms:
+            self._abort(operation)
+        elif operation.server is not None:
+            self._on_silence(operation, operation.server, now_ms)
         else:
-            self._attempt(errand, None, now_ms)
+            self._attempt(operation, None, now_ms)

@@ -1,4 +1,4 @@
-"""A connection to one server of a cell, for asyncio programs."""
+"""An asyncio client for one server of a cell, without failover or retries."""
 
 import asyncio
 from typing import Any, cast
@@ -20,18 +20,18 @@ REPLY_BYTES_MAX = 64 * 1024 * 1024
 
 
 class ConnectionLost(Exception):
-    """Raised when the connection ends while requests wait: an operating error.
+    """Raised when the connection closes while requests are pending. An operating error.
 
-    The requests' outcome is unknown; repeat them with the same client id, number and payload, to any server.
+    The requests may have been executed. Retry them on any server with the same client id, number and payload.
     """
 
 
 class CellUnavailable(Exception):
-    """Raised when the cell cannot issue a client id now; nothing was executed, try later."""
+    """Raised when the cell cannot issue a client id now. Nothing was executed, so it is safe to retry later."""
 
 
 class FramedClient(asyncio.Protocol):
-    """One connection that may carry many client ids.
+    """A connection to one server. Many client ids can share it.
 
     Example:
         client = await FramedClient.connect("10.77.0.10", 7000)
@@ -50,25 +50,25 @@ class FramedClient(asyncio.Protocol):
 
     @classmethod
     async def connect(cls, host: str, port: int) -> "FramedClient":
-        """Connect.
+        """Connect to a server's framed-protocol port.
 
         Raises:
-            OSError: nobody listens there.
+            OSError: the connection failed.
         """
         _, client = await asyncio.get_running_loop().create_connection(cls, host, port)
         return client
 
     def close(self) -> None:
-        """End the connection; waiting requests raise `ConnectionLost`."""
+        """Close the connection. Pending requests raise `ConnectionLost`."""
         if self._transport is not None:
             self._transport.close()
 
     async def open_client(self) -> ClientId:
-        """Return a new client id, valid on every server of the cell.
+        """Return a new client id, which is valid on every server of the cell.
 
         Raises:
-            CellUnavailable: not now.
-            ConnectionLost: the connection ended.
+            CellUnavailable: the cell cannot issue an id now.
+            ConnectionLost: the connection closed.
         """
         token = self._next_token
         self._next_token += 1
@@ -77,14 +77,14 @@ class FramedClient(asyncio.Protocol):
         self._send(OpenClient(token))
         client = await future
         if not client:
-            raise CellUnavailable("the cell issues no client ids now; try again later")
+            raise CellUnavailable("the cell cannot issue a client id now; try again later")
         return ClientId(client)
 
     async def request(self, client: ClientId, number: int, payload: bytes) -> tuple[Outcome, bytes]:
-        """Send a request; return what became of it and the stable reply.
+        """Send a request, and return its outcome and the stable reply.
 
         Raises:
-            ConnectionLost: the connection ended before the reply came.
+            ConnectionLost: the connection closed before the reply arrived.
         """
         future: asyncio.Future[tuple[Outcome, bytes]] = asyncio.get_running_loop().create_future()
         self._requests[client, number] = future
@@ -93,7 +93,7 @@ class FramedClient(asyncio.Protocol):
 
     def _send(self, message: ToServer) -> None:
         if self._transport is None:
-            raise ConnectionLost("the connection has ended")
+            raise ConnectionLost("the connection is closed")
         if not self._out:
             asyncio.get_running_loop().call_soon(self._flush)
         self._out.append(encode(message))
@@ -106,12 +106,12 @@ class FramedClient(asyncio.Protocol):
     # -- asyncio.Protocol --------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin."""
-        # Not isinstance: uvloop's transports do not inherit from asyncio's.
+        """Store the transport."""
+        # Cast instead of using isinstance, because uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        """Wake whoever waits."""
+        """Complete the pending calls whose responses have arrived."""
         try:
             for body in self._splitter.feed(data):
                 self._take(body)
@@ -131,7 +131,7 @@ class FramedClient(asyncio.Protocol):
             waiting.set_result((Outcome(message.outcome), message.payload))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End: what waits has an unknown outcome."""
+        """Fail all pending calls with `ConnectionLost`."""
         self._transport = None
         lost = ConnectionLost(f"the server closed the connection: {exc or 'end of stream'}")
         waiting: list[asyncio.Future[Any]] = [*self._openings.values(), *self._requests.values()]

@@ -1,7 +1,7 @@
-"""Lets the proxy send large requests one after another.
+"""Makes the proxy send large requests one at a time.
 
-All requests to a server share one connection.  Large ones that were sent together would keep small ones waiting, and
-their deadlines would pass while they wait for each other.
+All requests to a server share one connection. Large requests sent concurrently would delay small ones, and would miss
+their own deadlines while they wait for each other.
 """
 
 from collections import deque
@@ -23,28 +23,30 @@ class _Upload(NamedTuple):
 
 
 class LargeUploads:
-    """A `RequestSender` before another one."""
+    """A `RequestSender` that queues large requests in front of another sender."""
 
     def __init__(
         self, sender: RequestSender, bytes_max: int, call_soon: Callable[[Callable[[], None]], object]
     ) -> None:
-        """Let `bytes_max` bytes of large requests wait; `call_soon` calls later in the same thread."""
+        """Queue at most `bytes_max` bytes. `call_soon` schedules a callback in the same thread."""
         self._sender = sender
         self._bytes_max = bytes_max
         self._call_soon = call_soon
         self._uploads: deque[_Upload] = deque()
-        """The first one is sent."""
+        """The queue of large requests. Only the first one has been sent."""
 
     def open_client(self, on_opened: Callable[[ClientId | None], None]) -> None:
-        """Ask for a client id."""
+        """Request a client id."""
         self._sender.open_client(on_opened)
 
     def retire(self, client: ClientId) -> None:
-        """Use an id no more."""
+        """Stop using a client id."""
         self._sender.retire(client)
 
     def submit(self, client: ClientId, payload: bytes, on_decided: OnDecided) -> None:
-        """Send the next request of an id, now or when its turn has come."""
+        """Send a small request immediately, or queue a large one. If the queue is full, the outcome is
+        `UNAVAILABLE`.
+        """
         if len(payload) <= LARGE_BYTES:
             self._sender.submit(client, payload, on_decided)
         elif self._uploads and len(payload) + sum(len(one.payload) for one in self._uploads) > self._bytes_max:
@@ -57,7 +59,8 @@ class LargeUploads:
     def _on_decided(self, outcome: Outcome, reply: bytes) -> None:
         decided = [(self._uploads.popleft(), outcome, reply)]
         if outcome in (Outcome.UNAVAILABLE, Outcome.UNDECIDED):
-            # The cell has not answered within a deadline: the others do not wait for one of their own each.
+            # The cell did not answer before the deadline. Refuse the queued requests, which were never sent, instead of
+            # letting each one wait for its own deadline.
             decided += [(upload, Outcome.UNAVAILABLE, b"") for upload in self._uploads]
             self._uploads.clear()
         if self._uploads:

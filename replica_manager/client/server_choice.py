@@ -1,7 +1,7 @@
-"""Which server to talk to: the one that was good so far, and another one when it is not.  Pure.
+"""Chooses the server for each attempt: the client stays with one server until that server fails it. No I/O.
 
-All servers are kept connected, so that a failover costs no connection.  Lost ones are tried again with growing,
-random pauses: many clients of a dead server do not come back in step.
+The client stays connected to all servers, so that a failover needs no new connection. It reconnects with randomized
+exponential back-off, so that the clients of a crashed server do not all return at once.
 """
 
 import random
@@ -20,27 +20,29 @@ class Line(Enum):
 
 
 class _Server:
-    """What is known of one server."""
+    """The client's view of one server."""
 
     __slots__ = ("asked_ms", "blamed_ms", "due_ms", "failures", "line")
 
     def __init__(self, now_ms: float) -> None:
         self.line = Line.DOWN
         self.due_ms = now_ms
-        """`DOWN`: when to connect; `CONNECTING`: when that has failed."""
+        """In `DOWN`, when to reconnect. In `CONNECTING`, when the attempt times out."""
         self.failures = 0
-        """Connections in a row that failed or ended before any message."""
+        """The number of consecutive connections that failed or closed before any message arrived."""
         self.asked_ms: float | None = None
-        """When it was asked the oldest thing since it last said something."""
+        """When the oldest request since the server's last message was sent; `None` if there is none."""
         self.blamed_ms = float("-inf")
-        """When it last let a request down."""
+        """When the server last refused a request, timed out or lost its connection."""
 
 
 class ServerChoice:
-    """The servers of a cell as one client sees them."""
+    """Tracks one client's connections to a cell's servers, and which server it prefers."""
 
     def __init__(self, count: int, settings: FailoverSettings, generator: random.Random, now_ms: float) -> None:
-        """Know `count` servers, none connected yet; clients begin with different ones."""
+        """Start with `count` disconnected servers. The preferred one is random, which spreads clients across
+        servers.
+        """
         self._settings = settings
         self._generator = generator
         self._servers = [_Server(now_ms) for _ in range(count)]
@@ -50,28 +52,28 @@ class ServerChoice:
 
     @property
     def preferred(self) -> int:
-        """The server that is used as long as it is good."""
+        """The server that receives all requests until it fails one."""
         return self._preferred
 
     def pick(self, avoid: int | None = None) -> int | None:
-        """Return a connected server, another one than `avoid` if there is one; `None`: none is connected."""
+        """Return a connected server, preferably not `avoid`, or `None` if no server is connected."""
         up = [number for number, server in enumerate(self._servers) if server.line is Line.UP]
         if self._preferred in up and self._preferred != avoid:
             return self._preferred
         others = [number for number in up if number != avoid] or up
         if not others:
             return None
-        # Whom nobody had to blame for the longest time; equals in the order after the preferred one.
+        # Choose the server whose last failure is oldest. Break ties in round-robin order from the preferred server.
         count = len(self._servers)
         return min(others, key=lambda one: (self._servers[one].blamed_ms, (one - self._preferred) % count))
 
     def settle(self) -> Iterator[Action]:
-        """Prefer a connected server from now on, if the preferred one is not."""
+        """Switch to a connected server if the preferred one is not connected."""
         if self._servers[self._preferred].line is not Line.UP and (other := self.pick()) is not None:
             yield from self._move(other)
 
     def blame(self, number: int, now_ms: float) -> Iterator[Action]:
-        """Server `number` let a request down: prefer another one, if there is one."""
+        """Record that server `number` failed a request, and prefer another server if one is connected."""
         self._servers[number].blamed_ms = now_ms
         if number == self._preferred and (other := self.pick(avoid=number)) not in (None, number):
             assert other is not None
@@ -82,39 +84,39 @@ class ServerChoice:
         yield Noted("moved", other, f"instead of server {former}")
 
     def is_up(self, number: int) -> bool:
-        """Whether a server is connected."""
+        """Return whether a server is connected."""
         return self._servers[number].line is Line.UP
 
     def is_connecting(self, number: int) -> bool:
-        """Whether a connection to it is being opened."""
+        """Return whether a connection to a server is being opened."""
         return self._servers[number].line is Line.CONNECTING
 
-    # -- what happens to connections ---------------------------------------------------------------------------
+    # -- connection events -------------------------------------------------------------------------------------
 
     def note_connected(self, number: int) -> Iterator[Action]:
-        """The connection is open."""
+        """Record that the connection has opened."""
         server = self._servers[number]
         server.line, server.asked_ms = Line.UP, None
         yield Noted("connected", number, "")
         yield from self.settle()
 
     def note_asked(self, number: int, now_ms: float) -> None:
-        """Something was sent that it has to answer."""
+        """Record that a message was sent to which the server must respond."""
         server = self._servers[number]
         server.asked_ms = now_ms if server.asked_ms is None else server.asked_ms
 
     def note_heard(self, number: int) -> None:
-        """The server said something that keeps the rules."""
+        """Record that the server has sent a valid message."""
         server = self._servers[number]
         server.asked_ms, server.failures = None, 0
 
     def is_silent(self, number: int, now_ms: float) -> bool:
-        """Whether it was asked so long ago, and has said nothing since, that its connection may be dead."""
+        """Return whether the server has owed a response for `hangup_ms`, so that the connection may be dead."""
         asked_ms = self._servers[number].asked_ms
         return asked_ms is not None and now_ms - asked_ms >= self._settings.hangup_ms
 
     def note_lost(self, number: int, now_ms: float) -> Iterator[Action]:
-        """The connection ended, or could not be opened."""
+        """Record that the connection has closed or could not be opened, and schedule a reconnection."""
         server = self._servers[number]
         server.line, server.blamed_ms = Line.DOWN, now_ms
         server.due_ms = now_ms + self.pause_ms(server.failures)
@@ -122,7 +124,7 @@ class ServerChoice:
         yield from self.settle()
 
     def pause_ms(self, failures: int) -> float:
-        """Return a random pause that doubles with every failure, up to its bound."""
+        """Return a random back-off delay that doubles with each failure, up to `backoff_ms_max`."""
         longest = min(self._settings.backoff_ms_max, self._settings.backoff_ms << min(failures, 20))
         return self._generator.uniform(longest / 2, longest)
 
@@ -130,17 +132,19 @@ class ServerChoice:
 
     @property
     def due_ms(self) -> float:
-        """When `on_timer` has something to do."""
+        """When `on_timer` must be called next."""
         return min((one.due_ms for one in self._servers if one.line is not Line.UP), default=float("inf"))
 
     def on_timer(self, now_ms: float) -> Iterator[Action]:
-        """Connect to what is due; give up what takes too long."""
+        """Start the connections that are due, and abort those that have timed out."""
         for number, server in enumerate(self._servers):
             if server.line is Line.UP or server.due_ms > now_ms:
                 continue
             if server.line is Line.CONNECTING:
                 yield HangUp(number)
-                yield Noted("unreachable", number, f"no connection in {self._settings.connect_ms} ms")
+                yield Noted(
+                    "unreachable", number, f"the connection attempt timed out after {self._settings.connect_ms} ms"
+                )
                 yield from self.note_lost(number, now_ms)
             else:
                 server.line, server.due_ms = Line.CONNECTING, now_ms + self._settings.connect_ms

@@ -1,4 +1,4 @@
-"""One connection to one server, for `FailoverClient`: bytes to messages and back."""
+"""One connection of a `FailoverClient` to a server. Encodes and decodes the framed protocol."""
 
 import asyncio
 from collections.abc import Callable
@@ -16,11 +16,11 @@ from replica_manager.protocol.framed_messages import (
 from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
 
 REPLY_BYTES_MAX = 1024 * 1024 * 1024
-"""Of one frame; what a domain may answer (`frame_bytes_max`) is less in any cell that works."""
+"""The size limit for one frame. In any working cell, the limit on a domain's reply (`frame_bytes_max`) is lower."""
 
 
 class ServerLine(asyncio.Protocol):
-    """Tells messages, misbehaviour and its end, until `hang_up`."""
+    """Reports messages, protocol violations and the loss of the connection to callbacks, until `hang_up` is called."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class ServerLine(asyncio.Protocol):
         on_progress: Callable[[], None] = lambda: None,
         new_buffer: NewBuffer = MemoryBuffer,
     ) -> None:
-        """Report to these; `on_garbage` is told what is wrong, `on_end` why, `on_progress` of a part of a message."""
+        """`on_garbage` and `on_end` receive a reason. `on_progress` is called when part of a large message arrives."""
         self._on_progress = on_progress
         self._on_message, self._on_garbage, self._on_end = on_message, on_garbage, on_end
         self._splitter = FrameSplitter(REPLY_BYTES_MAX, new_buffer)
@@ -40,13 +40,13 @@ class ServerLine(asyncio.Protocol):
         self.has_ended = False
 
     def send(self, message: ToServer) -> None:
-        """Send with everything else of this turn of the loop."""
+        """Queue a message. All messages from one iteration of the event loop are written together."""
         if not self._out:
             asyncio.get_running_loop().call_soon(self._flush)
         self._out += frame_parts(message)
 
     def hang_up(self) -> None:
-        """End the connection; nothing is reported any more."""
+        """Abort the connection. No callback is called afterwards."""
         self._is_hung_up = True
         if self._transport is not None:
             self._transport.abort()
@@ -59,23 +59,23 @@ class ServerLine(asyncio.Protocol):
     # -- asyncio.Protocol --------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin."""
-        # Not isinstance: uvloop's transports do not inherit from asyncio's.
+        """Store the transport, or abort it if `hang_up` was already called."""
+        # Cast instead of using isinstance, because uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         self._writer = PacedWriter(self._transport)
         if self._is_hung_up:
             self._transport.abort()
 
     def pause_writing(self) -> None:
-        """The server is behind."""
+        """Stop writing, because the transport's buffer is full."""
         self._writer.pause()
 
     def resume_writing(self) -> None:
-        """The server has caught up."""
+        """Continue writing, because the transport's buffer has drained."""
         self._writer.resume()
 
     def data_received(self, data: bytes) -> None:
-        """Report what is complete."""
+        """Report each complete message, then any protocol violation."""
         fault: FramedError | None = None
         try:
             bodies = self._splitter.feed(data)
@@ -93,7 +93,7 @@ class ServerLine(asyncio.Protocol):
             self._on_progress()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Report the end."""
+        """Report the loss of the connection."""
         self._transport = None
         self._writer.discard()
         self.has_ended = True

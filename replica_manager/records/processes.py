@@ -1,4 +1,4 @@
-"""Which processes of a cell were started: one small file each, written before anybody may need it."""
+"""Records which processes of a cell were started on this machine, in one small JSON file per member."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -18,34 +18,34 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     member: int
     identity: ProcessIdentity
     log: str
-    """Where its standard outputs go."""
+    """The file that receives the process's stdout and stderr."""
     log_offset: int
-    """Bytes that former processes of the member have left there."""
+    """The size of that file when the process started. Earlier bytes are from previous process runs."""
 
     @property
     def name(self) -> str:
-        """The member as operators call it."""
+        """The member's display name, such as `server 0`."""
         return f"{self.kind} {self.member}"
 
     @property
     def log_path(self) -> Path:
-        """The same as a path."""
+        """`log` as a path."""
         return Path(self.log)
 
     @property
     def is_alive(self) -> bool:
-        """Whether the process still runs."""
+        """Whether the process is still running."""
         return is_alive(self.identity)
 
 
 class ProcessRecords:
-    """The records in one directory."""
+    """The process records and hold markers in one directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def write(self, record: ProcessRecord) -> None:
-        """Keep `record`; atomically, so that a reader sees all of it or nothing."""
+        """Write `record` atomically, so that a reader never sees a partial file."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         path = self._directory / f"{record.kind}-{record.member}.json"
         temporary = path.with_suffix(f".{os.getpid()}")
@@ -53,7 +53,7 @@ class ProcessRecords:
         temporary.replace(path)
 
     def read(self) -> Sequence[ProcessRecord]:
-        """Return all records, servers first; a file that is no record is passed over."""
+        """Return all records, servers first. Unreadable and invalid files are skipped."""
         records = []
         for path in sorted(self._directory.glob("*.json")):
             try:
@@ -63,16 +63,16 @@ class ProcessRecords:
         return sorted(records, key=lambda record: (record.kind, record.member))
 
     def hold(self, kind: MemberKind, member: int) -> None:
-        """Note that the operator wants this member to stay away: the keeper lets it be."""
+        """Mark a member as stopped by the operator, so that the supervisor does not restart it."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._hold_mark(kind, member).touch()
 
     def release(self, kind: MemberKind, member: int) -> None:
-        """Take that back; idempotent."""
+        """Remove the mark that `hold` sets. Idempotent."""
         self._hold_mark(kind, member).unlink(missing_ok=True)
 
     def is_held(self, kind: MemberKind, member: int) -> bool:
-        """Say whether the operator wants this member to stay away."""
+        """Return whether the operator has stopped this member."""
         return self._hold_mark(kind, member).exists()
 
     def _hold_mark(self, kind: MemberKind, member: int) -> Path:
@@ -80,14 +80,14 @@ class ProcessRecords:
 
 
 class SupervisorRecord(ProcessIdentity, frozen=True):
-    """Which process is the keeper, and of which program."""
+    """Identifies the supervisor process and the release that it runs."""
 
     release: str = ""
-    """Release 0.1.0 did not write it."""
+    """Empty in records of release 0.1.0."""
 
 
 def find_supervisor(paths: CellPaths) -> ProcessIdentity | None:
-    """Return the keeper that runs; `None` if none does."""
+    """Return the identity of the running supervisor, or `None` if none is running."""
     try:
         identity = msgspec.json.decode(paths.supervisor_record.read_bytes(), type=ProcessIdentity)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):

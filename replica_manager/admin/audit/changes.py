@@ -1,6 +1,6 @@
-"""What `spare history` shows of the audit logs: every change once, and the generations of every server.  Pure.
+"""Turns audit logs into the lists that `spare history` prints: changes, and each server's domains. No I/O.
 
-All servers record the same agreed change: it is shown once, with the servers that have it.
+Every server records each agreed change. The copies are merged into one entry that lists those servers.
 """
 
 import re
@@ -21,50 +21,50 @@ from replica_manager.records.audit.record import (
 )
 
 _DOMAIN = re.compile(r"s\d+\.g\d+", re.ASCII)
-_OF_THE_LOG = frozenset((RECORDS_LOST, CHANGES_DROPPED, LINE_TORN))
+_LOG_FAULT_KINDS = frozenset((RECORDS_LOST, CHANGES_DROPPED, LINE_TORN))
 
 
 class Change(NamedTuple):
-    """One change."""
+    """One change in the history of the cell."""
 
     at_us: int
-    """When the first server that knows of it recorded it."""
+    """The earliest time at which a server recorded the change."""
     position: int
-    """In the agreed order; 0: it has none."""
+    """The position in the agreed log; 0 if the change has none."""
     kind: str
     subject: str
-    """Domain, server, request or log."""
+    """What changed: a domain, a server, a request, a roll-out, the cell or the audit log itself."""
     what: str
-    """What it became."""
+    """The subject's new role or state."""
     evidence: str
-    """Why."""
+    """The reason for the change."""
     servers: tuple[int, ...]
-    """Whose logs have it."""
+    """The servers whose audit logs contain the change."""
 
 
 class Generation(NamedTuple):
-    """One domain of a server, of this life of the cell."""
+    """One domain that a server has had since the cell was last bootstrapped."""
 
     domain: str
     role: str
-    """Its last one."""
+    """The domain's latest role."""
     reason: str
     since_us: int
-    """When it got that role."""
+    """When the domain got that role."""
     first_us: int
-    """When it was taken in."""
+    """When the domain first appeared in an audit log."""
 
 
 def changes_of(chains: Mapping[int, Chain]) -> Sequence[Change]:
     """Return all changes in the logs, oldest first."""
     found: dict[tuple[object, ...], Change] = {}
     for server, chain in chains.items():
-        for life, records in enumerate(life.records for life in runs_of(chain)):
+        for run_index, records in enumerate(run.records for run in runs_of(chain)):
             for record in records:
-                if record.kind not in NOTED_KINDS | _OF_THE_LOG:
+                if record.kind not in NOTED_KINDS | _LOG_FAULT_KINDS:
                     continue
-                own = server if record.kind in _OF_THE_LOG else None
-                key = (life, record.position, record.content, own)
+                own = server if record.kind in _LOG_FAULT_KINDS else None
+                key = (run_index, record.position, record.content, own)
                 known = found.get(key)
                 change = known or _change(record)
                 servers = tuple(sorted({*change.servers, server}))
@@ -73,10 +73,10 @@ def changes_of(chains: Mapping[int, Chain]) -> Sequence[Change]:
 
 
 def generations_of(chains: Mapping[int, Chain]) -> Mapping[int, Sequence[Generation]]:
-    """Return the domains of every server in the present life of the cell, by generation."""
+    """Return each server's domains since the cell was last bootstrapped, sorted by generation."""
     found: dict[str, Generation] = {}
     records = [record for chain in chains.values() for record in runs_of(chain)[0].records]
-    for record in sorted(records, key=lambda one: (_place(one), one.at_us)):
+    for record in sorted(records, key=lambda one: (_log_position(one), one.at_us)):
         for domain, role, reason in _roles(record):
             known = found.get(domain)
             if known is None:
@@ -89,7 +89,7 @@ def generations_of(chains: Mapping[int, Chain]) -> Mapping[int, Sequence[Generat
     return dict(sorted(by_server.items()))
 
 
-def _place(record: AuditRecord) -> int:
+def _log_position(record: AuditRecord) -> int:
     return record.number_in("through") if record.kind == ROLES_READ else record.position
 
 
@@ -135,7 +135,7 @@ def _change(record: AuditRecord) -> Change:
 
 
 def _image_change(kind: str, data: Mapping[str, object]) -> tuple[str, str, str]:
-    """Return subject, what it became, and why, of a change of images."""
+    """Return the subject, new state and reason of a roll-out record."""
     match kind:
         case "image_settled":
             return f"server {data.get('server')}", "boots", str(data.get("image"))
@@ -146,7 +146,7 @@ def _image_change(kind: str, data: Mapping[str, object]) -> tuple[str, str, str]
             return (
                 "cell",
                 f"state format {data.get('state_format')}",
-                f"every domain reads it; before {data.get('former')}",
+                f"every domain supports it; previously {data.get('former')}",
             )
     what = kind.removeprefix("roll_out_").replace("_", " ")
     images, reason = data.get("images"), data.get("reason") or data.get("halted")

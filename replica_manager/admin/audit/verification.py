@@ -1,4 +1,4 @@
-"""Reads the audit logs on this machine, and says what is wrong with them."""
+"""Verifies the audit logs on this machine."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,36 +12,39 @@ from replica_manager.records.audit.chain import Chain, check_head, decode_head, 
 
 @dataclass(frozen=True, slots=True)
 class VerifiedLog:
-    """One server's log."""
+    """The result of verifying one server's audit log."""
 
     server: int
     file: Path
     record_count: int
     head: str
-    """Number and hash of the newest record, `12 3fa9…`: to be kept elsewhere by whoever does not trust this machine."""
+    """The number and hash of the newest record, such as `12 3fa9…`.
+
+    An operator who does not trust this machine can store the value elsewhere, to detect a rewritten log later.
+    """
     problems: Sequence[str]
     notes: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)
 class Verification:
-    """All logs on this machine."""
+    """The result of verifying all audit logs on this machine."""
 
     logs: Sequence[VerifiedLog]
     contradictions: Sequence[str] = field(default=())
-    """Between logs of several servers."""
+    """Disagreements between the logs of different servers."""
 
     @property
     def is_intact(self) -> bool:
-        """Whether nothing is wrong."""
+        """Whether no log has a problem and no logs disagree."""
         return not self.contradictions and not any(log.problems for log in self.logs)
 
 
 def read_chains(config: Config) -> Mapping[int, Chain]:
-    """Return the audit logs on this machine by server.
+    """Return the audit logs on this machine, by server id.
 
     Raises:
-        OSError: one is there and cannot be read.
+        OSError: a log exists but cannot be read.
     """
     paths = CellPaths.of(config)
     files = {server.id: paths.audit_log(server.id) for server in config.server}
@@ -49,17 +52,18 @@ def read_chains(config: Config) -> Mapping[int, Chain]:
 
 
 def verify(config: Config, now_us: int) -> Verification:
-    """Verify every audit log on this machine, each for itself and against the others.
+    """Verify each audit log on this machine, and compare the logs with each other.
 
     Args:
-        config: complete configuration.
-        now_us: wall clock.
+        config: the complete configuration.
+        now_us: the wall-clock time, in microseconds since 1970.
 
     Raises:
         OSError: a file cannot be read.
     """
     paths = CellPaths.of(config)
-    # Heads first: a server that runs moves its head on only behind its log.
+    # Read the heads before the logs. A running server advances its head only after it has written the log, so a head
+    # that was read earlier cannot be ahead of an intact log.
     heads = {server.id: _read(paths.audit_head(server.id)) for server in config.server}
     chains = read_chains(config)
     is_expected = config.cell.kind == "one-machine" and bool(chains)
@@ -69,12 +73,12 @@ def verify(config: Config, now_us: int) -> Verification:
         if chain is not None:
             logs.append(_verified(server, file, chain, head))
         elif head is not None or is_expected:
-            logs.append(VerifiedLog(server, file, 0, "", ["it is not there"], ()))
+            logs.append(VerifiedLog(server, file, 0, "", ["the log file is missing"], ()))
     return Verification(logs, compare(chains, now_us))
 
 
 def _verified(server: int, file: Path, chain: Chain, head: bytes | None) -> VerifiedLog:
-    behind = f", and {chain.break_count - 1} more breaks behind it" if chain.break_count > 1 else ""
+    behind = f", and {chain.break_count - 1} more breaks after it" if chain.break_count > 1 else ""
     breaks = [f"{chain.first_break}{behind}"] if chain.first_break else []
     against_head = check_head(chain, None if head is None else decode_head(head))
     problems = [*breaks, *([against_head] if against_head else []), *chain.losses]

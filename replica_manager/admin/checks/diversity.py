@@ -1,7 +1,8 @@
-"""What the replicas of a cell have in common: what one defect, or one accident, takes from all of them at once.
+"""Scores what a cell's replicas share, and so how likely one defect or accident is to affect all of them.
 
-Pure: the manifests of images and the disks behind directories come as values.
-The score is explained in `docs/operations.md`, "How diverse a cell is".
+No I/O: the caller supplies the image manifests and the mapping from directories to disks. docs/operations.md explains
+the score.
+
 Source: SPARE §4.6.2 (heterogeneous replicas).
 """
 
@@ -15,17 +16,17 @@ from typing import Final
 from replica_manager.config.schema import Config, ServerSection, WitnessSection
 
 OTHER_VERSION_SHARE: Final = 0.5
-"""How much of a common package another version of it counts: many a defect is in several versions of a program."""
+"""The weight of a shared package whose versions differ. It is not 0, because defects often span versions."""
 
 _EPOCH: Final = re.compile(r"^[0-9]+:")
 _REPACKED: Final = re.compile(r"[+~](dfsg|ds|deb[0-9]+u).*$")
 _NUMBERS: Final = re.compile(r"[0-9]+(\.[0-9]+)*")
 _TIME_64: Final = "t64"
-"""Ending of Debian 13's names of libraries that were built again for 64-bit times."""
+"""The suffix of Debian 13 libraries that were rebuilt for 64-bit time values."""
 
 
 class Verdict(StrEnum):
-    """What is known of one thing that replicas may have in common."""
+    """How far the replicas share one resource."""
 
     INDEPENDENT = "independent"
     PARTLY_SHARED = "partly shared"
@@ -35,12 +36,12 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Software:
-    """What the domains of one server run."""
+    """The software that one server's domains run."""
 
     image: str
-    """`NAME-DIGEST`."""
+    """The image id, `NAME-DIGEST`."""
     packages: Mapping[str, str]
-    """Version by name: Debian packages, Python libraries as `python3-NAME`, the kernel, this project's own packages."""
+    """Versions by package name: Debian packages, Python libraries (`python3-NAME`), the kernel and SPARE's own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,45 +49,45 @@ class CommonPackage:
     """A package that every server has."""
 
     name: str
-    """As in the image of the first server."""
+    """The package's name in the first server's image."""
     versions: tuple[str, ...]
-    """Of its makers, without what Debian adds; by server, or one if that is in every server."""
+    """Upstream versions, without Debian's additions: one per server, or a single one if all servers have it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One thing that replicas may have in common."""
+    """One component of the score: software, hosts, racks or storage."""
 
     name: str
     verdict: Verdict
     score: int
-    """0: one cause reaches every replica, or nobody can say; 100: none does."""
+    """From 0 (shared by too many replicas, or unknown) to 100 (independent)."""
     detail: str
-    """A sentence for an operator."""
+    """The reason for the score, for the operator."""
 
 
 @dataclass(frozen=True, slots=True)
 class Diversity:
-    """What is known of a whole cell."""
+    """The diversity assessment of a whole cell."""
 
     score: int
-    """Mean of the parts' scores."""
+    """The mean of the parts' scores."""
     parts: tuple[Part, ...]
     images: Mapping[int, str | None]
-    """By server; `None`: this machine does not know it."""
+    """Image ids by server; `None` if this machine does not have the image."""
     same: tuple[CommonPackage, ...]
-    """Packages that every server has in one version."""
+    """Packages that every server has in the same version."""
     other_versions: tuple[CommonPackage, ...]
     """Packages that every server has, in different versions."""
 
 
 def assess(config: Config, software: Mapping[int, Software | None], disk_of: Callable[[str], Hashable]) -> Diversity:
-    """Return how diverse the cell of the complete and correct configuration `config` is.
+    """Assess the diversity of a cell.
 
     Args:
-        config: complete configuration without errors.
-        software: what each server's domains run; `None` where this machine cannot know.
-        disk_of: says which disk of this machine holds a directory.
+        config: the complete configuration, without errors.
+        software: what each server's domains run; `None` where it is unknown on this machine.
+        disk_of: returns the disk of this machine that holds a directory.
     """
     same, other_versions = _common_packages([each for each in software.values() if each is not None])
     parts = (
@@ -115,14 +116,14 @@ def _judge_software(
     known = [each for each in software.values() if each is not None]
     missing = [f"server {server}" for server, each in software.items() if each is None]
     if missing:
-        return Part(name, Verdict.UNKNOWN, 0, f"this machine has no image of {', '.join(missing)}")
+        return Part(name, Verdict.UNKNOWN, 0, f"this machine does not have the image of {', '.join(missing)}")
     if len({each.image for each in known}) == 1:
         return Part(name, Verdict.SHARED, 0, f"every server boots {known[0].image}")
     smallest = min(len(_families(each)) for each in known)
     common = len(same) + OTHER_VERSION_SHARE * len(other_versions)
     detail = (
-        f"of {smallest} packages {len(same)} are in every server in the same version, "
-        f"{len(other_versions)} in another one"
+        f"of {smallest} packages, every server has {len(same)} in the same version and {len(other_versions)} in "
+        "different versions"
     )
     score = round(100 * (1 - common / smallest)) if smallest else 0
     return Part(name, Verdict.PARTLY_SHARED if common else Verdict.INDEPENDENT, score, detail)
@@ -131,7 +132,7 @@ def _judge_software(
 def _common_packages(
     software: Sequence[Software],
 ) -> tuple[tuple[CommonPackage, ...], tuple[CommonPackage, ...]]:
-    """Return what all have in the same version, and in other versions, by name."""
+    """Return the packages that all servers have: first those in the same version, then those in different ones."""
     if not software:
         return (), ()
     families = [_families(each) for each in software]
@@ -148,7 +149,7 @@ def _common_packages(
 
 
 def _families(software: Software) -> Mapping[str, Mapping[str, str]]:
-    """Return the upstream versions by package name, by what the package is called in every release."""
+    """Group packages by `family_of`. Each family maps its package names to their upstream versions."""
     families: dict[str, dict[str, str]] = {}
     for name, version in software.packages.items():
         families.setdefault(family_of(name), {})[name] = upstream_version(version)
@@ -156,13 +157,13 @@ def _families(software: Software) -> Mapping[str, Mapping[str, str]]:
 
 
 def family_of(package: str) -> str:
-    """Return a package's name without the numbers in it: `libicu72` and `libicu76` are one program."""
+    """Return a package name without its version numbers, so that `libicu72` and `libicu76` count as one package."""
     words = _NUMBERS.sub("", package.removesuffix(_TIME_64)).split("-")
     return "-".join(word for word in words if word)
 
 
 def upstream_version(version: str) -> str:
-    """Return the version that the makers of a program gave it, without what Debian adds.  Source: deb-version(7)."""
+    """Return the upstream part of a Debian version. Source: deb-version(7)."""
     without_revision = _EPOCH.sub("", version).rpartition("-")
     return _REPACKED.sub("", without_revision[0] or without_revision[2])
 
@@ -171,7 +172,7 @@ def upstream_version(version: str) -> str:
 
 
 def _judge_places(config: Config, name: str, key: str) -> Part:
-    """Judge where members are: a cell outlives the loss of `f` of them, servers or witnesses."""
+    """Score the members' hosts or racks. A cell tolerates the loss of `f` members, servers and witnesses alike."""
     members: list[tuple[str, ServerSection | WitnessSection]] = [
         *((f"server {server.id}", server) for server in config.server),
         *((f"witness {witness.id}", witness) for witness in config.witness),
@@ -179,29 +180,31 @@ def _judge_places(config: Config, name: str, key: str) -> Part:
     if config.cell.kind == "one-machine":
         return Part(name, Verdict.SHARED, 0, "every member is on this machine")
     places = Counter(value for _, member in members if (value := getattr(member, key)))
-    silent = [label for label, member in members if not getattr(member, key)]
-    return _judge_counts(name, places.values(), silent, f"`{key}`", config.cell.f)
+    unlocated = [label for label, member in members if not getattr(member, key)]
+    return _judge_counts(name, places.values(), unlocated, f"`{key}`", config.cell.f)
 
 
 def _judge_storage(config: Config, disk_of: Callable[[str], Hashable]) -> Part:
-    """Judge the disks under the servers' domains; those of another host are only known to be of that host."""
+    """Score the disks that hold the domains. In a multi-host cell the disks are unknown, so hosts are compared."""
     name = "storage"
     if config.cell.kind == "one-machine":
         disks = Counter(disk for server in config.server for disk in {disk_of(each) for each in server.storage})
         return _judge_counts(name, disks.values(), (), "disk", config.cell.f)
     hosts = Counter(server.host for server in config.server if server.host)
-    silent = [f"server {server.id}" for server in config.server if not server.host]
-    part = _judge_counts(name, hosts.values(), silent, "`host`", config.cell.f)
+    unlocated = [f"server {server.id}" for server in config.server if not server.host]
+    part = _judge_counts(name, hosts.values(), unlocated, "`host`", config.cell.f)
     if part.verdict is not Verdict.INDEPENDENT:
         return part
-    return Part(name, part.verdict, part.score, "each host has its own disks, unless they come from a network")
+    return Part(name, part.verdict, part.score, "each host has its own disks, unless they are network storage")
 
 
-def _judge_counts(name: str, counts: Collection[int], silent: Iterable[str], key: str, faults: int) -> Part:
-    """Judge by how many are at each place: if they are more than the cell can lose, they fail together."""
+def _judge_counts(name: str, counts: Collection[int], unlocated: Iterable[str], key: str, faults: int) -> Part:
+    """Score the member counts per location. A location with more than `faults` members is a single point of failure."""
     most = max(counts, default=0)
     if most > faults:
-        return Part(name, Verdict.SHARED, 0, f"{most} have the same {key}, and the cell can lose {faults}")
-    if unknown := ", ".join(silent):
+        return Part(
+            name, Verdict.SHARED, 0, f"{most} members share one {key}, but the cell tolerates the loss of {faults}"
+        )
+    if unknown := ", ".join(unlocated):
         return Part(name, Verdict.UNKNOWN, 0, f"{unknown}: no {key} in the configuration")
-    return Part(name, Verdict.INDEPENDENT, 100, f"{len(counts)} places, none with more than {faults}")
+    return Part(name, Verdict.INDEPENDENT, 100, f"{len(counts)} locations, none with more than {faults} of the members")

@@ -1,4 +1,4 @@
-"""What a configuration needs from the machine it is checked on: images, disks, privileges."""
+"""Checks that this machine has what a configuration needs: images, programs, disks, privileges and certificates."""
 
 import os
 import shlex
@@ -20,16 +20,16 @@ from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.system.errors import CertificateUnusable
 
 ImageProblem = Callable[[Config, ServerSection], tuple[str, str] | None]
-"""Complete configuration and server → why its image cannot be used and what to do about it; `None`: it can."""
+"""Returns why a server's image cannot be used, with a hint, or `None` if the image is usable."""
 
 
 def check_environment(config: Config, report: Report, image_problem: ImageProblem | None) -> None:
-    """Report what the complete configuration `config` lacks on this machine.
+    """Report everything that `config` needs and this machine lacks.
 
     Args:
-        config: complete configuration.
-        report: where findings go.
-        image_problem: the image catalog; `None`: images are not looked for.
+        config: the complete configuration.
+        report: collects the findings.
+        image_problem: looks an image up in the catalog; if `None`, images are not checked.
     """
     if image_problem is not None:
         _check_images(config, report, image_problem)
@@ -41,13 +41,13 @@ def check_environment(config: Config, report: Report, image_problem: ImageProble
 
 
 def _check_images(config: Config, report: Report, image_problem: ImageProblem) -> None:
-    told: set[tuple[str, str]] = set()
+    reported: set[tuple[str, str]] = set()
     for index, server in enumerate(config.server):
         if not server.image or not _is_here(config, server.host):
             continue
         problem = image_problem(config, server)
-        if problem is not None and problem not in told:
-            told.add(problem)
+        if problem is not None and problem not in reported:
+            reported.add(problem)
             own: KeyPath = ("server", index, "image")
             path = own if report.is_given(own) else ("service", "image")
             report.error(path, *problem, uses=(("hypervisor", "driver"),))
@@ -66,7 +66,9 @@ def _list_hint(command: list[str]) -> str:
 
 
 def _check_commands(config: Config, report: Report) -> None:
-    """Programs that are called when something has happened.  Not needed to start, nor where only a proxy runs."""
+    """Check the alarm and fencing commands. A cell starts without them, and a host with only a proxy never runs
+    them.
+    """
     alarm, fencing = config.alarm.command, config.cell.fencing
     if alarm and shutil.which(alarm[0]) is None:
         report.error(
@@ -74,22 +76,24 @@ def _check_commands(config: Config, report: Report) -> None:
         )
     if config.cell.witnesses or fencing in ("none", "local"):
         return
-    with suppress(ValueError):  # which is reported as such
+    with suppress(ValueError):  # The configuration rules report a command that cannot be parsed.
         name = next(iter(shlex.split(fencing)), "")
         if name and shutil.which(name) is None:
             message = f"the fencing command `{name}` is not an executable program"
-            report.error(("cell", "fencing"), message, "or `local`, `none`")
+            report.error(("cell", "fencing"), message, "fix the command, or use `local` or `none`")
 
 
 def _check_disks(config: Config, report: Report) -> None:
-    """Two storage directories on one disk are one fault; only where the operator chose them."""
+    """Warn if a server's two storage directories share a disk. Default directories are not checked."""
     for index, server in enumerate(config.server):
         path: KeyPath = ("server", index, "storage")
         if len(server.storage) != 2 or not report.is_given(path) or not _is_here(config, server.host):
             continue
         first, second = (disk_of(Path(directory)) for directory in server.storage)
         if first == second:
-            report.warning(path, "both storage directories are on the same disk: it fails with both domains")
+            report.warning(
+                path, "both storage directories are on the same disk, so one disk failure affects both domains"
+            )
 
 
 def _check_privileges(config: Config, report: Report) -> None:
@@ -97,44 +101,44 @@ def _check_privileges(config: Config, report: Report) -> None:
         report.warning(
             ("cell", "network"),
             "network namespaces need root",
-            'run as root, or say network = "loopback" in [cell]',
+            'run as root, or set network = "loopback" in [cell]',
         )
     if config.hypervisor.driver == "lxc" and any(_is_here(config, server.host) for server in config.server):
         _check_containers(report)
     is_sandboxed = config.hypervisor.driver == "subprocess" and config.service.image and not config.service.command
     if is_sandboxed and os.geteuid() != 0:
-        report.error(("service", "image"), "child processes need root to run an image", "run as root")
+        report.error(("service", "image"), "the subprocess driver needs root to run an image", "run as root")
     if config.cell.state_disk_mib and os.geteuid() != 0:
-        report.error(("cell", "state_disk_mib"), "mounting disks needs root", "run as root, or leave it out")
+        report.error(("cell", "state_disk_mib"), "mounting disks needs root", "run as root, or remove `state_disk_mib`")
 
 
 def _check_containers(report: Report) -> None:
     driver: KeyPath = ("hypervisor", "driver")
     if os.geteuid() != 0:
-        report.error(driver, "containers need root", 'run as root, or say driver = "libvirt"')
+        report.error(driver, "containers need root", 'run as root, or set driver = "libvirt"')
     missing = missing_controllers(read_hierarchies(MOUNT_TABLE.read_text()))
     if missing:
         report.error(
             driver,
-            f"containers need control groups, and this machine mounts no {', '.join(missing)}",
-            'mount them, or say driver = "libvirt"',
+            f"containers need control groups, but these are not mounted on this machine: {', '.join(missing)}",
+            'mount them, or set driver = "libvirt"',
         )
 
 
 def _is_here(config: Config, host: str) -> bool:
-    """Say whether `host` is this machine, as far as names tell."""
+    """Return whether `host` is this machine. Only names are compared; nothing is resolved."""
     return config.cell.kind == "one-machine" or host in ("localhost", "127.0.0.1", "::1", socket.gethostname())
 
 
 def disk_of(directory: Path) -> int:
-    """Return the device of `directory`, or of the nearest directory above that exists."""
+    """Return the device number of `directory`, or of its nearest existing ancestor."""
     while not os.path.exists(directory) and directory != directory.parent:
         directory = directory.parent
     return directory.stat().st_dev
 
 
 def check_certificate(config: Config, report: Report) -> None:
-    """Report a certificate that cannot be used on this machine."""
+    """Report an HTTPS certificate or key that cannot be used on this machine."""
     http = config.http
     if not http.tls_certificate or not http.tls_key:
         return
@@ -145,11 +149,11 @@ def check_certificate(config: Config, report: Report) -> None:
 
 
 def check(path: Path, image_problem: ImageProblem | None = None) -> list[Finding]:
-    """Return everything that is wrong or doubtful with the file `path` on this machine, in the order of its lines.
+    """Return all errors and warnings for a configuration file on this machine, in line order.
 
     Args:
-        path: the file.
-        image_problem: says why an image cannot be used; `None`: images are not looked for.
+        path: the configuration file.
+        image_problem: returns why an image cannot be used; if `None`, images are not checked.
     """
     config, report = examine(path)
     if not report.findings or report.positions:

@@ -1,7 +1,7 @@
-"""The shape of a cell's certificates: pure functions over keys, names and times.
+"""Builds and inspects a cell's X.509 certificates. No I/O.
 
-The identity of a member is the URI `spare://<cell>/<member>` among the alternative names of its certificate; the
-transport compares it with the configuration.  Names and addresses are there for humans and other tools.
+A member's identity is the URI `spare://<cell>/<member>` in the subject alternative names of its certificate. The peer
+transport compares it with the configuration. Host names and addresses are included only for people and other tools.
 
 Source: RFC 5280 (profile).
 """
@@ -20,7 +20,7 @@ from replica_manager.config.key_files import identity_uri, member_name
 
 AUTHORITY_DAYS = 3650
 CLOCK_SKEW = datetime.timedelta(minutes=5)
-"""A new certificate is valid this much earlier, for members whose clocks are behind."""
+"""New certificates are backdated by this much, for members whose clocks are behind."""
 
 _KEY_USAGES = (
     *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"),
@@ -56,7 +56,7 @@ def member_certificate(
     purposes = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
     builder = builder.add_extension(purposes, critical=False)
     builder = builder.add_extension(names, critical=False)
-    # OpenSSL's strict mode asks for it.
+    # OpenSSL's strict mode requires this extension.
     issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
     return builder.add_extension(issuer, critical=False).sign(authority_key, hashes.SHA256())
 
@@ -94,16 +94,16 @@ def addresses_of(certificate: x509.Certificate) -> list[str]:
 
 
 def names_of(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
-    """Return the alternative names.
+    """Return the subject alternative names.
 
     Raises:
-        x509.ExtensionNotFound: there are none.
+        x509.ExtensionNotFound: the certificate has none.
     """
     return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
 
 
 def identity_of(certificate: x509.Certificate) -> str:
-    """Return the one identity in a certificate; empty if there is none or several."""
+    """Return the identity URI of a certificate; empty unless it has exactly one."""
     try:
         uris = names_of(certificate).get_values_for_type(x509.UniformResourceIdentifier)
     except x509.ExtensionNotFound:
@@ -112,6 +112,6 @@ def identity_of(certificate: x509.Certificate) -> str:
 
 
 def is_due(certificate: x509.Certificate, now: datetime.datetime) -> bool:
-    """Tell whether less than a third of the lifetime remains: time to renew."""
+    """Return whether a certificate is due for renewal: less than a third of its lifetime remains."""
     lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
     return certificate.not_valid_after_utc - now < lifetime / 3

@@ -1,16 +1,16 @@
-"""Errors of networks and keys."""
+"""Errors in setting up a cell's networks and keys."""
 
 
 class NetworkError(Exception):
-    """Raised when the kernel refuses a namespace, bridge or address: an operating error.
+    """Raised when the kernel refuses to set up a network namespace, bridge or address. An operating error.
 
-    The message is one sentence with the name of the thing and the kernel's words.
+    The message names the object and includes the kernel's error.
     """
 
 
 class KeysError(Exception):
-    """Raised when a key or certificate is missing, unreadable or of another cell: an operating error.
+    """Raised when a key or certificate is missing, unreadable or belongs to another cell. An operating error.
 
-    The message is one sentence with the file and a hint.  A peer that presents a wrong certificate is not this error
-    but a named event of the transport.
+    The message names the file and the next step. If a peer presents a wrong certificate, the transport logs an event
+    instead of raising this error.
     """

@@ -1,9 +1,8 @@
-"""Keys and certificates of a cell: one authority, one short-lived certificate per member.
+"""Manages a cell's key directory: one certificate authority, and one short-lived certificate per member.
 
-A directory holds `authority.key`, `authority.crt` and per member `<member>.key` and `<member>.crt`.  A member needs
-`authority.crt` and its own pair; `authority.key` belongs where the operator issues, and nowhere else.
-
-`<member>` is `server-0`, `witness-1`, …
+The directory holds `authority.key`, `authority.crt`, and `<member>.key` and `<member>.crt` for each member, where
+`<member>` is `server-0`, `witness-1` and so on. A member needs only `authority.crt` and its own two files. Keep
+`authority.key` only on the machine where the operator issues certificates.
 """
 
 import datetime
@@ -32,8 +31,11 @@ from replica_manager.system.durable_files import replace_file
 
 AUTHORITY = "authority"
 MEMBER_DAYS = 90
-"""Certificates are not revoked, they run out: a lost key is useless after this time, at once if the configuration drops
-the member."""
+"""The lifetime of a member's certificate.
+
+There is no revocation. A leaked key becomes useless when its certificate expires, or as soon as the member is removed
+from the configuration.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,30 +45,31 @@ class CertificateStatus:
     name: str
     """`authority` or the member's name."""
     identity: str
-    """`spare://<cell>/<member>`; of the authority `spare://<cell>`."""
+    """`spare://<cell>/<member>` for a member, `spare://<cell>` for the authority."""
     expires: datetime.datetime
-    """With time zone UTC."""
+    """In UTC."""
 
     def remaining(self, now: datetime.datetime) -> datetime.timedelta:
-        """Return the time left, negative after the expiry."""
+        """Return the time until expiry; negative if the certificate has expired."""
         return self.expires - now
 
 
 def init(directory: Path, cell: str, now: datetime.datetime | None = None) -> bool:
-    """Create the authority of `cell` in `directory` (mode 0700) unless it is there; tell whether it was created.
+    """Create or renew the authority of `cell` in `directory` (mode 0700). Return whether files were written.
 
-    An authority of which less than a third of its time remains gets a new certificate for the same key, so that
-    certificates it has issued stay valid.
+    An existing authority is renewed when less than a third of its lifetime remains. It keeps its key, so the
+    certificates that it has issued stay valid.
 
     Raises:
-        KeysError: the directory holds the authority of another cell or only its certificate, or cannot be written.
+        KeysError: the directory holds another cell's authority, holds the certificate without its key, or is not
+            writable.
     """
     now = now or _utc_now()
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.chmod(0o700)
     except OSError as error:
-        raise KeysError(f"key directory {directory} cannot be made: {error.strerror}") from error
+        raise KeysError(f"key directory {directory} cannot be created: {error.strerror}") from error
     key_path, certificate_path = directory / "authority.key", directory / "authority.crt"
     if certificate_path.exists():
         key, certificate = _load_key(key_path), _load_certificate(certificate_path)
@@ -81,7 +84,7 @@ def init(directory: Path, cell: str, now: datetime.datetime | None = None) -> bo
 
 
 def cell_of(directory: Path) -> str:
-    """Return the name of the cell whose authority is in `directory`; empty if there is none that can be read."""
+    """Return the name of the cell whose authority is in `directory`; empty if there is no readable authority."""
     try:
         return identity_of(_load_certificate(directory / "authority.crt")).removeprefix("spare://")
     except KeysError:
@@ -98,13 +101,13 @@ def issue(
     days: float = MEMBER_DAYS,
     always: bool = False,
 ) -> bool:
-    """Give `member` a key and a certificate of `days` days unless it has a good one; tell whether it was made.
+    """Issue a new key and a certificate valid for `days` days, unless `member` has usable ones. Return whether it did.
 
-    Good: issued by this authority for this identity and these `addresses` (host names or IP addresses), and at least a
-    third of its time remains.  `always` makes a new one in any case.  A new certificate comes with a new key.
+    A certificate is usable if this authority issued it for this identity and these `addresses` (host names or IP
+    addresses), and at least a third of its lifetime remains. With `always`, it is replaced in any case.
 
     Raises:
-        KeysError: the authority is missing or of another cell, or a file cannot be written.
+        KeysError: the authority is missing or belongs to another cell, or a file cannot be written.
     """
     now = now or _utc_now()
     authority_key, authority = _load_authority(directory, cell)
@@ -114,7 +117,7 @@ def issue(
         return False
     key = ec.generate_private_key(ec.SECP256R1())
     certificate = member_certificate(member, key, names, authority_key, authority, now, days)
-    # The certificate last: a crash in between leaves a pair that does not match, which the next call replaces.
+    # Write the certificate last. A crash in between leaves a mismatched pair, which the next call replaces.
     _write_private(files.key, _key_bytes(key))
     _write_private(files.certificate, _certificate_bytes(certificate))
     return True
@@ -123,13 +126,14 @@ def issue(
 def renew(
     directory: Path, cell: str, *, now: datetime.datetime | None = None, always: bool = False
 ) -> tuple[MemberId, ...]:
-    """Issue again every member's certificate that is due, with its addresses; return the members.
+    """Reissue each member certificate that is due, with the same addresses. Return the renewed members.
 
     Raises:
-        KeysError: there is no authority; or as `init` and `issue`.
+        KeysError: there is no authority, or as for `init` and `issue`.
     """
     now = now or _utc_now()
-    _load_authority(directory, cell)  # a new one here would be trusted by nobody
+    # Fail if there is no authority. Otherwise `init` would create one that no member trusts.
+    _load_authority(directory, cell)
     init(directory, cell, now)
     renewed = []
     for path in sorted(directory.glob("*.crt")):
@@ -144,7 +148,7 @@ def renew(
 
 
 def show(directory: Path) -> tuple[CertificateStatus, ...]:
-    """Return what is in a key directory, the authority first.
+    """Return the certificates in a key directory, the authority first.
 
     Raises:
         KeysError: a certificate cannot be read.
@@ -185,7 +189,7 @@ def _is_good(
 def _load_authority(directory: Path, cell: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     path = directory / "authority.crt"
     if not path.exists():
-        raise KeysError(f"no authority in {directory}: run 'spare keys init' first")
+        raise KeysError(f"there is no certificate authority in {directory}: run 'spare keys init' first")
     certificate = _load_certificate(path)
     _require_identity(certificate, path, f"spare://{cell}")
     return _load_key(directory / "authority.key"), certificate
@@ -194,9 +198,7 @@ def _load_authority(directory: Path, cell: str) -> tuple[ec.EllipticCurvePrivate
 def _require_identity(certificate: x509.Certificate, path: Path, identity: str) -> None:
     found = identity_of(certificate)
     if found != identity:
-        raise KeysError(
-            f"{path} belongs to {found or 'nobody of a cell'}, not to {identity}: use another key directory"
-        )
+        raise KeysError(f"{path} belongs to {found or 'no SPARE cell'}, not to {identity}: use another key directory")
 
 
 def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:

@@ -1,7 +1,7 @@
-"""Reads a service description and finds every mistake in it at once, each with its line.
+"""Loads a service description and reports all of its errors at once, each with its line number.
 
-Syntax and single values are checked as for a cell's configuration.  The rules here span several keys, or look at the
-files beside the description.
+Syntax and individual values are checked in the same way as a cell's configuration. The rules in this module involve
+several keys, or the files next to the description.
 """
 
 import os
@@ -27,7 +27,7 @@ _DIGEST: Final = "[0-9a-f]{6,64}"
 _WEB_SECTIONS: Final = ("php", "gunicorn", "http")
 _PRESET_PROCESSES: Final = ("nginx", "gunicorn", "mariadb", "postgresql")
 _VOLATILE: Final = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/var/tmp")  # noqa: S108 - in the guest
-"""Empty whenever a domain starts."""
+"""Directories that are empty whenever a domain starts."""
 _NOT_STATE: Final = (
     *("/etc/spare", "/opt/spare", "/usr/bin", "/usr/lib", "/var/lib/nginx"),
     *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
@@ -38,7 +38,7 @@ _SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "US
 
 
 def check_description(path: Path) -> list[Finding]:
-    """Return everything that is wrong or doubtful in the description `path`, in the order of its lines."""
+    """Return all errors and warnings for the description at `path`, in line order."""
     return _examine(path)[1]
 
 
@@ -46,7 +46,7 @@ def load_description(path: Path) -> ServiceDescription:
     """Return the description in the file `path`.
 
     Raises:
-        ConfigError: the file cannot be read or has mistakes; all of them are in `findings`.
+        ConfigError: the file cannot be read or has errors; `findings` lists all of them.
     """
     service, findings = _examine(path)
     if service is None or any(finding.severity == "error" for finding in findings):
@@ -56,7 +56,7 @@ def load_description(path: Path) -> ServiceDescription:
 
 def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
     if not os.path.exists(path):
-        return None, [Finding("error", 0, "", "there is no such file", "`spare service new` writes one")]
+        return None, [Finding("error", 0, "", "there is no such file", "create one with `spare service new`")]
     text = read_text(path)
     if isinstance(text, Finding):
         return None, [text]
@@ -75,16 +75,20 @@ def _check_cell_file(service: ServiceDescription, path: Path, report: Report) ->
     try:
         image = tomllib.loads(decode_text(path.read_bytes()))["service"]["image"]
     except (OSError, ValueError, KeyError, TypeError):
-        return  # A site needs no cell file, and `spare cell check` reports the mistakes of one.
+        return  # The cell file is optional, and `spare cell check` reports its errors.
     if isinstance(image, str) and not re.fullmatch(f"{re.escape(service.name)}(-{_DIGEST})?|{_DIGEST}", image):
-        message = f"this builds the image `{service.name}`, but {path.name} names the image {image!r}"
+        message = f"this description builds the image `{service.name}`, but {path.name} names the image {image!r}"
         report.warning(("name",), message, f'write image = "{service.name}" under [service] in {path.name}')
 
 
 def _check_web(service: ServiceDescription, report: Report) -> None:
     given = [name for name in _WEB_SECTIONS if getattr(service, name) is not None]
     if not given and not report.is_partial:
-        report.error((), "nothing answers HTTP requests", "add [php], [gunicorn], or [http] with a [[process]]")
+        report.error(
+            (),
+            "no section defines a server that answers HTTP requests",
+            "add [php], [gunicorn], or [http] with a [[process]]",
+        )
     for name in given[1:]:
         report.error((name,), f"[{given[0]}] already answers HTTP requests", "keep one of the two sections")
     if given == ["http"] and not service.process and not report.is_partial:
@@ -117,14 +121,20 @@ def _check_state(service: ServiceDescription, report: Report) -> None:
         if other := _overlap(directory, service.state[:index]):
             report.error(path, f"{directory} overlaps {other}", "keep the outer directory only")
         elif other := _overlap(directory, _VOLATILE + _NOT_STATE):
-            report.error(path, f"{directory} overlaps {other}, which cannot be state", "name the service's own data")
+            report.error(
+                path,
+                f"{directory} overlaps {other}, which cannot be state",
+                "list only directories with the service's own data",
+            )
         elif other := _overlap(directory, _DATABASE_FILES):
             report.error(path, "a database server's files cannot be state", f"use [{_DATABASE_FILES[other]}]")
         elif directory.replace("/", "-") in (one.replace("/", "-") for one in service.state[:index]):
-            report.error(path, f"{directory} gives the same store name as an earlier directory", "rename one")
+            report.error(path, f"{directory} maps to the same store name as an earlier directory", "rename one")
     has_store = service.state or service.mariadb is not None or service.postgresql is not None
     if not has_store and not report.is_partial and not report.findings:
-        report.warning(("state",), "the service has no state directory and no database", "what it writes is lost")
+        report.warning(
+            ("state",), "the service has no state directory and no database", "anything that it writes will be lost"
+        )
 
 
 def _overlap(directory: str, others: Iterable[str]) -> str | None:
@@ -159,10 +169,14 @@ def _check_names(service: ServiceDescription, report: Report) -> None:
     for index, process in enumerate(service.process):
         is_preset = service.http is None if process.name == "nginx" else getattr(service, process.name, None)
         if process.name in _PRESET_PROCESSES and is_preset:
-            report.error(("process", index, "name"), f"a preset has a process `{process.name}`", "choose another name")
+            report.error(
+                ("process", index, "name"), f"a preset already has a process `{process.name}`", "choose another name"
+            )
     for index, name in enumerate(service.secrets):
         if name.upper() in (*_SHELL_VARIABLES, *service.environment):
-            report.error(("secrets", index), f"steps already have a variable {name.upper()}", "choose another name")
+            report.error(
+                ("secrets", index), f"build steps already have a variable {name.upper()}", "choose another name"
+            )
     for name, value in service.environment.items():
         if name in _ADAPTER_VARIABLES:
             report.error(("environment", name), "the adapter sets this variable")

@@ -1,4 +1,4 @@
-"""What can go wrong with a wrapped service outside a cell."""
+"""Errors of a wrapped service that runs outside a cell."""
 
 
 class ServiceError(Exception):
@@ -14,8 +14,8 @@ class ServiceError(Exception):
 
 
 class InstanceFailed(ServiceError):
-    """Raised when an instance cannot start, ends, reports a failure or does not answer.  It must be started again."""
+    """Raised when an instance cannot start, exits, reports a failure or does not respond. It must be restarted."""
 
 
 class InstanceStartFailed(InstanceFailed):
-    """Raised when the service's processes do not start or restart.  The hint has the end of the instance's log."""
+    """Raised when the service's processes fail to start or restart. The hint has the last lines of the log."""

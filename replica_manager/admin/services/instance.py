@@ -1,11 +1,12 @@
-"""An instance: an image that runs on this machine, outside any cell, on an overlay that is thrown away.
+"""Runs an image on this machine, outside any cell, on a temporary overlay file system.
 
     with Instance(catalog, image) as instance:
         wrapper = instance.start().connect()
         reply = wrapper.execute(b"GET / HTTP/1.1\\r\\nHost: localhost\\r\\n\\r\\n").reply
         print(instance.run(["ls", "/var/lib"]).stdout)
 
-It needs root, and isolates as little as `hypervisor.sandbox` says.  Its processes end with the thread that started it.
+An instance needs root and is only weakly isolated; see `hypervisor.sandbox`. Its processes are killed when the thread
+that started it exits.
 """
 
 import contextlib
@@ -34,12 +35,12 @@ _SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory,
 _ENDS_WITH_PARENT: Final = ("setpriv", "--pdeathsig", "KILL", "--")
 _CONSOLE_LINES: Final = 12
 _WRAPPER_FRAME: Final = re.compile(r'^  File "[^"]*/exec_wrapper/.*\n(?:    .*\n)*', re.MULTILINE)
-"""A part of the wrapper's own traceback, which would push the service's last output out of a hint."""
+"""Matches the wrapper's own traceback frames, which would push the service's last output out of a hint."""
 _POLL_S: Final = 0.01
 
 
 class Instance:
-    """One overlay of an image, and the processes that run on it.  It may be stopped and started again."""
+    """An overlay of an image and the processes that run on it. An instance can be stopped and restarted."""
 
     def __init__(
         self,
@@ -49,13 +50,13 @@ class Instance:
         binds: Mapping[Path, str] | None = None,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        """Create the overlay; nothing runs yet.  The first instance of an image unpacks it, which takes seconds.
+        """Create the overlay without starting anything. The first instance of an image unpacks it, which takes seconds.
 
         Args:
-            catalog: holds `image`.
-            image: what to run.
-            binds: files and directories of this machine, and where the instance finds them.  It may write to them.
-            environment: more variables for everything that runs.
+            catalog: the catalog that holds `image`.
+            image: the image to run.
+            binds: host files and directories to mount read-write, each with its path in the instance.
+            environment: additional variables for all processes.
 
         Raises:
             InstanceFailed: the user is not root.
@@ -82,12 +83,12 @@ class Instance:
 
     @property
     def is_running(self) -> bool:
-        """Whether the command of `start` has not ended."""
+        """Whether the command that `start` launched is still running."""
         return self._process is not None and self._process.poll() is None
 
     def start(self, command: Sequence[str] = INIT) -> Self:
-        """Start the image's entry, or another command as process 1, which finds its channel in `$SPARE_LINK`."""
-        assert not self.is_running, "the instance runs already"
+        """Start the image's entry point, or another command, as process 1. `$SPARE_LINK` names its channel."""
+        assert not self.is_running, "the instance is already running"
         with listen_on(self._channel) as listener, self._console.open("ab") as console:
             line = self._sandboxed(command, {"SPARE_LINK": f"fd:{listener.fileno()}"})
             self._process = subprocess.Popen(
@@ -107,10 +108,10 @@ class Instance:
         frame_bytes_max: int = FRAME_BYTES_MAX,
         part_bytes_max: int = PART_BYTES_MAX,
     ) -> WrapperClient:
-        """Wait until the service is ready, and return a client of its wrapper; an earlier client is closed.
+        """Wait until the service is ready, and return a client of its wrapper. Any earlier client is closed.
 
         Raises:
-            InstanceFailed: it ended, or was not ready in time; the hint has the end of its console.
+            InstanceFailed: the service exited or was not ready in time. The hint has its last console output.
         """
         self._clients.close()
         connection = self._clients.enter_context(socket.socket(socket.AF_UNIX))
@@ -126,16 +127,16 @@ class Instance:
     def run(
         self, command: Sequence[str], *, check: bool = True, timeout_s: float | None = TIMEOUT_S, **streams: Any
     ) -> "subprocess.CompletedProcess[bytes]":
-        """Run a command of the image as root: beside the running service, or alone on the overlay.
+        """Run a command as root in the instance: next to the service if that is running, otherwise alone.
 
         Args:
             command: the program and its arguments.
-            check: whether an exit code other than 0 is an error.
-            timeout_s: None: no limit.
-            streams: `input`, `stdin`, `stdout` and `stderr` of `subprocess.run`.  By default output is captured.
+            check: whether a non-zero exit code is an error.
+            timeout_s: the timeout, or None for no limit.
+            streams: `input`, `stdin`, `stdout` and `stderr` of `subprocess.run`. By default, output is captured.
 
         Raises:
-            InstanceFailed: it failed or timed out.
+            InstanceFailed: the command failed or timed out.
         """
         line = self._entered(command) if self.is_running else self._sandboxed(command, {})
         defaults: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -150,22 +151,22 @@ class Instance:
         return done
 
     def path(self, guest_path: str) -> Path:
-        """Return where this process finds a file or socket of the running instance.
+        """Return the host path of a file or socket in the running instance.
 
-        The path must not lead through an absolute symbolic link, which would be resolved on this machine.
+        The path must not pass through an absolute symbolic link, which would be resolved on the host.
         """
         return Path(f"/proc/{self.init_pid()}/root", guest_path.lstrip("/"))
 
     def init_pid(self) -> int:
-        """Return the number that process 1 of the running instance has on this machine.
+        """Return the host PID of the instance's process 1.
 
         Raises:
-            InstanceFailed: it is not running.
+            InstanceFailed: the instance is not running.
         """
         while self.is_running:
             assert self._process is not None
             for pid in read_children().get(self._process.pid, ()):
-                # The last thing that the sandbox does is to replace the environment.
+                # The sandbox replaces the environment last, so this variable shows that its set-up is complete.
                 with contextlib.suppress(OSError):
                     if b"container=spare" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
                         return pid
@@ -179,11 +180,11 @@ class Instance:
         return sorted(f"/{path.relative_to(upper)}" for path in paths)
 
     def console(self) -> str:
-        """Return what the commands of `start` have printed."""
+        """Return the output of all commands that `start` has launched."""
         return self._console.read_text(errors="replace") if self._console.exists() else ""
 
     def stop(self, timeout_s: float = TIMEOUT_S) -> None:
-        """Send SIGTERM and wait for the end; after `timeout_s`, kill.  The overlay stays."""
+        """Send SIGTERM and wait for the instance to exit; kill it after `timeout_s`. The overlay is kept."""
         self._clients.close()
         if self._process is not None:
             with contextlib.suppress(InstanceFailed, subprocess.TimeoutExpired):
@@ -192,17 +193,18 @@ class Instance:
         self.kill()
 
     def kill(self) -> None:
-        """End every process at once, as a crash does.  The overlay stays."""
+        """Kill all processes immediately, as in a crash. The overlay is kept."""
         self._clients.close()
         while self._process is not None and self._process.poll() is None:
-            # Process 1, not `unshare`: that one ends only when the whole namespace has, and with it the mount.
+            # Kill process 1 rather than `unshare`. Then `unshare` exits only after the whole namespace and its mount
+            # are gone.
             signal_all(read_children().get(self._process.pid, ()), signal.SIGKILL)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(1)
         self._process = None
 
     def close(self) -> None:
-        """End every process and delete the overlay."""
+        """Kill all processes and delete the overlay."""
         self.kill()
         shutil.rmtree(self._directory, ignore_errors=True)
 

@@ -1,7 +1,7 @@
-"""Converts between state files and the ordinary form of a service's data, in a throw-away instance of its image.
+"""Converts between state files and plain dumps of a service's data, using a temporary instance of its image.
 
-The ordinary form is a directory with `mariadb.sql` or `postgresql.sql`, and `files/PATH` for each state directory.
-Inputs are only read, and an output gets its name only when it is complete.
+A dump is a directory with `mariadb.sql` or `postgresql.sql`, and `files/PATH` for each state directory. Inputs are
+never modified, and an output appears under its final name only when it is complete.
 """
 
 import contextlib
@@ -26,15 +26,15 @@ DEFAULT_MIGRATION: Final = "migrate"
 _MOUNT: Final = "/run/spare-moving"
 _ADAPTER: Final = ("python3", "-m", "exec_wrapper.adapters")
 _START_TIMEOUT_S: Final = 24 * 3600.0
-"""A start restores the whole state, which may be large."""
+"""Generous, because starting the service restores the whole state, which may be large."""
 _OUTPUT_LINES: Final = 12
 
 Commands = Sequence[Sequence[str]]
-"""Management commands of the description: each is a name followed by arguments."""
+"""Management commands from the service description, each a name followed by arguments."""
 
 
 class Target(NamedTuple):
-    """The state file to write, and the cell that is to take it."""
+    """The state file to write, and the cell that will import it."""
 
     path: Path
     cell: str
@@ -42,10 +42,10 @@ class Target(NamedTuple):
 
 
 class Mover:
-    """The conversions for one image."""
+    """Imports, migrates and dumps the state of the service in one image."""
 
     def __init__(self, catalog: Catalog, image: Image, tell: Callable[[str], None]) -> None:
-        """Read the image's description.  `tell` takes progress lines.
+        """Read the image's service description. `tell` receives progress lines.
 
         Raises:
             ServiceError: the image was not built from a service description, or the user is not root.
@@ -59,9 +59,9 @@ class Mover:
             self.description = parse_description(instance.run(["cat", str(DESCRIPTION_PATH)]).stdout.decode())
 
     def import_site(self, sources: Mapping[str, Path], commands: Commands, target: Target) -> str:
-        """Write a state file from a dump or directory for each named store; return its digest.
+        """Write a state file from the SQL dumps and directories in `sources`, and return its digest.
 
-        The other stores keep the content that the image's set-up gave them.
+        Stores without a source keep the initial content from the image.
         """
         self.require_commands(commands)
         binds = {path: f"{_MOUNT}/{name}" for name, path in sources.items()}
@@ -80,7 +80,7 @@ class Mover:
             return self._finish(instance, commands, writer, target, head.service_time_us)
 
     def dump(self, state: Path, directory: Path) -> list[Path]:
-        """Create `directory` with the ordinary form of the file `state`; return the path of each store."""
+        """Dump the state file `state` into the new `directory`, and return the path of each store."""
         require_absent(directory)
         with self._instance_with(state, directory.parent) as (instance, _, scratch):
             _run(instance, "Dumping", "dump", f"{_MOUNT}/stores")
@@ -96,7 +96,7 @@ class Mover:
         return [directory / ordinary_path(store) for store in self.description.stores]
 
     def default_commands(self) -> Commands:
-        """Return the migration of the description, if it has one."""
+        """Return the description's `migrate` command, if it has one."""
         return [[command.name] for command in self.description.commands if command.name == DEFAULT_MIGRATION]
 
     def require_commands(self, commands: Commands) -> None:
@@ -104,12 +104,14 @@ class Mover:
         known = [command.name for command in self.description.commands]
         for name, *_ in commands:
             if name not in known:
-                hint = f"It has: {', '.join(known) or 'none'}. Add a [[command]] to the description and rebuild."
+                hint = (
+                    f"Its commands are: {', '.join(known) or 'none'}. Add a [[command]] to the description and rebuild."
+                )
                 raise ServiceError(f"The image {self.image_id} has no command {name!r}.", hint)
 
     @contextlib.contextmanager
     def _instance_with(self, state: Path, parent: Path) -> Iterator[tuple[Instance, StateHead, Path]]:
-        """Give an instance that has the state, and the directory under `parent` that it sees as `_MOUNT`."""
+        """Yield an instance with the state loaded, the file's header, and a scratch directory mounted at `_MOUNT`."""
         with OpenStateFile(state) as opened, scratch_directory(parent) as scratch:
             found = opened.verify()
             require_service(found, str(state), self.description.name)
@@ -124,7 +126,7 @@ class Mover:
     def _finish(
         self, instance: Instance, commands: Commands, writer: StateFileWriter, target: Target, service_time_us: int
     ) -> str:
-        """Run the commands, start the service, and write its state as a replica gives it."""
+        """Run the commands, start the service, and write its snapshot exactly as a replica would send it."""
         for command in commands:
             self._tell(f"running {command[0]}")
             for line in _run(instance, f"The command {command[0]}", "run", *command).splitlines():
@@ -145,7 +147,7 @@ class Mover:
         return writer.content_digest.hex()
 
     def _check_pages(self, wrapper: WrapperClient, instance: Instance) -> None:
-        """Request the warm-up pages.  Their writes are thrown away with the instance."""
+        """Request the warm-up pages as a sanity check. Their writes are discarded with the instance."""
         for request in self.description.warm_up:
             status = int(wrapper.execute(encode_request(request, self.description.host)).reply.split(None, 2)[1])
             self._tell(f"  {request.method} {request.path}: {status}")
@@ -157,16 +159,16 @@ class Mover:
 def find_sources(
     description: Description, directory: Path | None, sql: Sequence[str], files: Sequence[str]
 ) -> dict[str, Path]:
-    """Return the source of each store that has one, by the store's name.
+    """Return the source path for each store that has one, by store name.
 
     Args:
-        description: of the service.
-        directory: in the ordinary form; it must have every store that `sql` and `files` do not give.
-        sql: dumps, as `FILE` or `KIND=FILE`.
-        files: directories, as `DIR` or `PATH=DIR`, where `PATH` is a state directory or the end of one.
+        description: the service description.
+        directory: a dump directory. It must contain every store that `sql` and `files` do not cover.
+        sql: SQL dumps, as `FILE` or `KIND=FILE`.
+        files: directories, as `DIR` or `PATH=DIR`, where `PATH` is a state directory or a suffix of one.
 
     Raises:
-        ServiceError: a source is missing, or does not belong to exactly one store.
+        ServiceError: a source is missing, or does not match exactly one store.
     """
     sources: dict[str, Path] = {}
     for option, values in (("--sql", sql), ("--files", files)):
@@ -186,26 +188,26 @@ def find_sources(
 
 
 def label(store: StoreSpec) -> str:
-    """Return what the operator calls a store: its path, or the kind of its database."""
+    """Return a store's name for operators: its path, or the kind of its database."""
     return str(store.options["path"]) if _is_directory(store) else store.kind
 
 
 def ordinary_path(store: StoreSpec) -> Path:
-    """Return where a dump has the store."""
+    """Return a store's path within a dump directory."""
     return Path("files", label(store).lstrip("/")) if _is_directory(store) else Path(f"{store.name}.sql")
 
 
 def require_absent(path: Path) -> None:
     """Raise `ServiceError` unless `path` can be created."""
     if os.path.lexists(path):
-        raise ServiceError(f"{path} already exists; nothing was written.", "Give a new name.")
+        raise ServiceError(f"{path} already exists; nothing was written.", "Choose another name.")
     if not path.parent.is_dir():
         raise ServiceError(f"The directory {path.parent} does not exist.", "Create it first.")
 
 
 @contextlib.contextmanager
 def scratch_directory(parent: Path) -> Iterator[Path]:
-    """Give a private directory on the disk that will hold the output."""
+    """Yield a private temporary directory under `parent`, on the same disk as the output."""
     with tempfile.TemporaryDirectory(prefix=".spare-moving-", dir=parent) as name:
         yield Path(name).absolute()
 
@@ -259,7 +261,7 @@ def _tail(text: str) -> str:
 
 
 def _sync_tree(root: Path) -> None:
-    """The operator may delete the cell as soon as the dump is reported."""
+    """Sync a directory tree to disk, because the operator may delete the cell as soon as the dump is reported."""
     for directory, _, names in os.walk(root):
         for path in (Path(directory), *(Path(directory, name) for name in names)):
             if not path.is_symlink():

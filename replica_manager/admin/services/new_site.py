@@ -18,7 +18,7 @@ _CELL_NAME_CHARACTERS_MAX: Final = 24
 
 _CELL: Final = """\
 # A cell on this machine: two servers and a witness, which tolerate one fault.
-# docs/configuration.md lists every key; `spare cell check` finds mistakes.
+# docs/reference/configuration.md lists every key; `spare cell check` finds mistakes.
 [cell]
 name = "{cell}"
 
@@ -37,7 +37,7 @@ forwarded_headers = true
 # tls_key = "key.pem"
 
 [hypervisor]
-# "libvirt": virtual machines.  "lxc": containers, faster and less isolated.
+# "libvirt": virtual machines. "lxc": containers, faster and less isolated.
 driver = "{driver}"
 {isolation}
 [limits]
@@ -52,7 +52,7 @@ stall_start_ms = 2000
 
 @dataclass(frozen=True, slots=True)
 class NewSite:
-    """What was created, and how clients will reach it."""
+    """The files of a new site, and the URL at which clients will reach it."""
 
     files: tuple[Path, ...]
     url: str

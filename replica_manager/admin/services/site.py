@@ -22,7 +22,7 @@ class Site:
     secrets_directory: Path
 
     def build(self, catalog: Catalog, report: Report = lambda _: None, *, is_refresh: bool = False) -> Image:
-        """Return the site's image; build it unless the catalog has one of the same inputs.
+        """Return the site's image. It is built unless the catalog has an image with the same inputs.
 
         Raises:
             ImageError: see `images.build.build`.
@@ -36,17 +36,17 @@ class Site:
 
 
 def description_path(place: Path) -> Path:
-    """Return the description that `place` means: the file itself, or the one in the directory."""
+    """Return the path of the service description, given either the file or its directory."""
     return place / DESCRIPTION_FILE if place.is_dir() else place
 
 
 def open_site(place: Path | str, catalog: Catalog) -> Site:
     """Return the site at `place`: a description, its directory, or (as `str`) the name of a shipped description.
 
-    A site keeps its secrets beside its description.  Those of a shipped description are in the catalog.
+    A site keeps its secrets next to its description. The secrets of a shipped description are in the catalog.
 
     Raises:
-        ConfigError: the description is missing or has mistakes; all of them are in `findings`.
+        ConfigError: the description is missing or has errors; `findings` lists all of them.
     """
     is_name = isinstance(place, str) and place in template_names()
     path = description_path(TEMPLATES / place if is_name else Path(place))

@@ -14,18 +14,18 @@ from replica_manager.admin.services.errors import InstanceFailed, InstanceStartF
 
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
 PART_BYTES_MAX: Final = 256 * 1024
-"""As in a cell with default limits, so that the parts of a state are the same."""
+"""The default of a cell, so that a snapshot is split into the same parts."""
 _READ_BYTES: Final = 1024 * 1024
 
 Answer = TypeVar("Answer")
 
 
 class WrapperClient:
-    """One connection to a wrapper.  Every method waits for its answer, and raises `InstanceFailed` without one.
+    """A connection to a wrapper. Every method waits for the response, and raises `InstanceFailed` if none arrives.
 
     Attributes:
-        hello: what the wrapper said about itself.
-        cursor: the first sequence number that the wrapper has not been given.
+        hello: the wrapper's handshake message.
+        cursor: the first sequence number that has not been sent to the wrapper.
     """
 
     def __init__(
@@ -36,7 +36,9 @@ class WrapperClient:
         part_bytes_max: int = PART_BYTES_MAX,
         diagnose: Callable[[], str] = str,
     ) -> None:
-        """Greet the wrapper on `connection`, whose timeout applies to every answer.  `diagnose` gives errors a hint."""
+        """Perform the handshake. The timeout of `connection` applies to each response; `diagnose` returns error
+        hints.
+        """
         self._connection = connection
         self._diagnose = diagnose
         self._decoder = decode_from_wrapper(frame_bytes_max)
@@ -48,7 +50,7 @@ class WrapperClient:
     def execute(
         self, payload: bytes, timestamp_us: int | None = None, seed: bytes | None = None, sequence: int | None = None
     ) -> wire.Executed:
-        """Execute a request; by default at the present time, with a random seed, and as number `cursor`."""
+        """Execute a request. The defaults are the current time, a random seed, and the sequence number `cursor`."""
         timestamp_us = time.time_ns() // 1000 if timestamp_us is None else timestamp_us
         seed = seed or secrets.token_bytes(wire.SEED_BYTES)
         self.send(wire.Execute(self.cursor - 1, sequence or self.cursor, timestamp_us, seed, payload))
@@ -64,7 +66,7 @@ class WrapperClient:
         self.cursor = self.receive(wire.Applied).up_to + 1
 
     def take_state(self) -> Iterator[bytes]:
-        """Yield the parts of the state at `cursor`.  Read them all before the next call."""
+        """Yield the parts of a snapshot at `cursor`. Consume all parts before calling another method."""
         self.send(wire.TakeState(self.cursor - 1, self.cursor, self.hello.state_format))
         while True:
             self.send(wire.NextPart(1))
@@ -90,14 +92,14 @@ class WrapperClient:
         return self.receive(wire.Synced).cursor
 
     def send(self, message: wire.ToWrapper) -> None:
-        """Send any frame."""
+        """Send one message to the wrapper."""
         try:
             self._connection.sendall(encode_frame(message))
         except OSError as error:
             raise self._failure(error) from error
 
     def receive(self, kind: type[Answer]) -> Answer:
-        """Return the next frame, which must be a `kind`."""
+        """Return the next message, which must be of type `kind`."""
         while not self._inbox:
             try:
                 data = self._connection.recv(_READ_BYTES)
@@ -105,7 +107,7 @@ class WrapperClient:
             except (OSError, wire.WireError) as error:
                 raise self._failure(error) from error
             if not data:
-                raise InstanceFailed("The service has ended.", self._diagnose())
+                raise InstanceFailed("The service has exited.", self._diagnose())
         message = self._inbox.popleft()
         if isinstance(message, kind):
             return message
@@ -115,14 +117,14 @@ class WrapperClient:
         raise InstanceFailed(f"The wrapper sent {type(message).__name__} instead of {kind.__name__}.")
 
     def close(self) -> None:
-        """End the connection; the wrapper waits for the next one."""
+        """Close the connection. The wrapper then waits for a new one."""
         self._connection.close()
 
     def _failure(self, error: Exception) -> InstanceFailed:
         if isinstance(error, TimeoutError):
             text = f"The service did not answer within {self._connection.gettimeout():.0f} s."
         elif isinstance(error, ConnectionError):
-            text = "The service has ended."
+            text = "The service has exited."
         else:
             text = f"The connection to the service failed: {error}."
         return InstanceFailed(text, self._diagnose())

@@ -1,8 +1,8 @@
-"""Gives every HTTP connection of the proxy a client id, and hands its requests to the failing-over client.
+"""Assigns a client id to each HTTP connection of the proxy, and passes its requests to the failover client.
 
-Ids are used again: the one of a connection that has ended serves the next one, with numbers that go on rising.  A new
-id is an entry of the agreed order, which would double the cost of clients that open a connection per request, and
-would push other clients out of the cell's client table.
+When a connection closes, its id is reused for the next connection, and the request numbers keep rising. Each new id
+costs an entry in the agreed log. Without reuse, a client that opens one connection per request would cost twice as
+much, and would evict other clients from the cell's client table.
 """
 
 from collections.abc import Callable
@@ -12,53 +12,54 @@ from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 IDLE_CLIENTS_MAX = 1024
-"""Ids kept for the next connections; a burst of more connections leaves no more than these behind."""
+"""The limit on idle ids that are kept for reuse after a burst of connections."""
 
 
 class RequestSender(Protocol):
-    """What the port needs of `FailoverClient`; nothing is called back before these return."""
+    """The methods of `FailoverClient` that the port uses. They never call a callback before they return."""
 
     def open_client(self, on_opened: Callable[[ClientId | None], None]) -> None:
-        """Ask for a client id."""
+        """Request a client id."""
         ...
 
     def submit(self, client: ClientId, payload: bytes, on_decided: Callable[[Outcome, bytes], None]) -> object:
-        """Send the next request of an id."""
+        """Send the next request of a client id."""
         ...
 
     def retire(self, client: ClientId) -> None:
-        """Use an id no more."""
+        """Stop using a client id."""
         ...
 
 
 class ProxyPort:
     """The `IntakePort` of the proxy's HTTP listener.
 
-    A sink sees the id as its own and numbers from 1; the numbers that the cell sees go on from the former connection.
+    Each connection (a `ReplySink`) numbers its requests from 1. The cell sees different numbers, which continue from
+    the previous connection that used the id.
     """
 
     def __init__(self, sender: RequestSender, call_soon: Callable[[Callable[[], None]], object]) -> None:
-        """Send with `sender`; `call_soon` calls later in the same thread."""
+        """Send requests through `sender`. `call_soon` schedules a callback in the same thread."""
         self._sender = sender
         self._call_soon = call_soon
         self._idle: list[ClientId] = []
-        """The one used last is at the end and goes first: the cell forgets the others sooner."""
+        """A stack of idle ids. The most recently used id is reused first, because the cell evicts it last."""
         self._held: dict[ReplySink, ClientId] = {}
         self._busy: set[ClientId] = set()
         self._opening = 0
         self.counts = dict.fromkeys(Outcome, 0)
-        """Requests that were decided, by outcome."""
+        """The number of finished requests, by outcome."""
         self.opened = 0
 
     @property
     def open_count(self) -> int:
-        """Requests that are not decided, and connections that wait for an id for their first one."""
+        """The number of pending requests, plus the connections that are waiting for a client id."""
         return len(self._busy) + self._opening
 
     # -- IntakePort --------------------------------------------------------------------------------------------
 
     def open_client(self, sink: ReplySink, token: int) -> None:
-        """Give the connection an id; the one it had, if any, was refused by the cell."""
+        """Assign an id to a connection. A connection asks a second time only if the cell rejected its previous id."""
         self._release(sink)
         if self._idle:
             client = self._idle.pop()
@@ -84,7 +85,7 @@ class ProxyPort:
     def submit(self, sink: ReplySink, submission: Submission) -> None:
         """Send the connection's next request."""
         client = submission.client
-        assert self._held.get(sink) == client, "a connection uses the id that it was given"
+        assert self._held.get(sink) == client, "a connection must use the id that it was assigned"
         self._busy.add(client)
         self._sender.submit(
             client, submission.payload, lambda outcome, reply: self._on_decided(sink, submission, outcome, reply)
@@ -96,7 +97,7 @@ class ProxyPort:
         self._busy.discard(client)
         is_held = self._held.get(sink) == client
         if outcome in (Outcome.UNKNOWN_CLIENT, Outcome.SUPERSEDED):
-            # Not executed, and the id is of no use any more: the listener asks for another one, and tries again.
+            # The request was not executed and the id is unusable. The listener requests a new id and retries.
             self._sender.retire(client)
             self._drop_idle()
             if is_held:
@@ -108,7 +109,7 @@ class ProxyPort:
             sink.replied(client, submission.number, outcome, reply)
 
     def forget(self, sink: ReplySink) -> None:
-        """The connection is gone; a request under way is seen through, and then its id is free."""
+        """Handle a closed connection. Its id becomes reusable once its pending request, if any, has an outcome."""
         self._release(sink)
 
     # -- ids ---------------------------------------------------------------------------------------------------
@@ -119,7 +120,10 @@ class ProxyPort:
             self._keep(client)
 
     def _drop_idle(self) -> None:
-        """An id was evicted, so were those used before it: the listener's one more try needs a new one."""
+        """Retire all idle ids after the cell has evicted one id.
+
+        Ids that were used before that one have been evicted too. The listener retries only once, so it needs a new id.
+        """
         for client in self._idle:
             self._sender.retire(client)
         self._idle.clear()
@@ -132,4 +136,4 @@ class ProxyPort:
 
 
 NOT_YET = ClientId(b"")
-"""Stands for an id that was asked for."""
+"""The placeholder for an id that has been requested but not yet issued."""

@@ -1,4 +1,4 @@
-"""`spare proxy` at work: an HTTP listener before a failing-over client, and the lines that an operator reads."""
+"""The `spare proxy` process: an HTTP listener in front of a failover client, and its log output."""
 
 import asyncio
 import random
@@ -24,39 +24,39 @@ from replica_manager.system.signals import end_signals
 
 SWEEP_INTERVAL_S = 5.0
 DRAIN_S = 10.0
-"""How long clients may take to get their last replies when the proxy is told to stop; a second signal ends it."""
+"""How long the proxy waits at shutdown for clients to get their last replies. A second signal ends the wait."""
 BACKLOG = 1024
 LINES_BURST = 20
 LINES_PER_SECOND = 1.0
-"""Of one kind: a server that flaps does not fill the log."""
+"""The rate limit per kind of log line, so that a flapping server does not flood the log."""
 TOLD = frozenset(("connected", "lost", "unreachable", "misbehaved", "silent"))
 
 
 @dataclass(frozen=True, slots=True)
 class ProxySettings:
-    """What the proxy serves."""
+    """The configuration of a proxy."""
 
     addresses: Sequence[Address]
-    """Where framed clients connect, one per server."""
+    """The framed-protocol address of each server."""
     request_bytes_max: int
-    """Of one request, head included: what the cell takes."""
+    """The cell's size limit for one request, including its headers."""
     connections_max: int = 8192
     failover: FailoverSettings = field(default_factory=FailoverSettings)
     door: FrontDoor = field(default_factory=FrontDoor)
 
 
 class FailoverProxy:
-    """One proxy; `serve` runs it."""
+    """An HTTP proxy for one cell. Run it with `serve`."""
 
     def __init__(self, settings: ProxySettings, tell: Callable[[str], None]) -> None:
-        """Prepare; `tell` takes lines for the operator."""
-        self._tell = tell
+        """Create the proxy. `tell` receives log lines for the operator."""
+        self._log = tell
         self._rate = EventRate(LINES_BURST, LINES_PER_SECOND)
         self._unreachable: set[int] = set()
         self._ended = asyncio.Event()
         self._signals = 0
         self._loop = asyncio.get_running_loop()
-        spool = ValueSpool(None, lambda reason: self._say("spool", reason))
+        spool = ValueSpool(None, lambda reason: self._log_limited("spool", reason))
         door = replace(settings.door, new_buffer=spool.new_buffer)
         self._client = FailoverClient(
             settings.addresses,
@@ -69,7 +69,10 @@ class FailoverProxy:
         self.port = ProxyPort(sender, self._loop.call_soon)
         connections_max = admit_connections(settings.connections_max)
         if connections_max < settings.connections_max:
-            tell(f"{connections_max} of {settings.connections_max} connections: the system allows no more open files")
+            tell(
+                f"accepting at most {connections_max} of {settings.connections_max} connections because of the "
+                "open file limit"
+            )
         self.listener = HttpListener(
             self.port,
             settings.request_bytes_max,
@@ -80,7 +83,7 @@ class FailoverProxy:
         )
 
     async def serve(self, listening: socket.socket) -> None:
-        """Serve on a bound socket until a signal comes; then answer what is under way, and end."""
+        """Serve on a bound socket until a signal arrives, then finish the pending requests and return."""
         for number in (signal.SIGINT, *end_signals()):
             self._loop.add_signal_handler(number, self._on_signal)
         drop_dead_clients(listening)
@@ -89,7 +92,7 @@ class FailoverProxy:
             tasks = [self._loop.create_task(work) for work in (self._sweep(), self._watch_certificate())]
             scheme = "HTTP" if self.listener.door.certificate is None else "HTTPS"
             host, port = listening.getsockname()[:2]
-            self._tell(f"listening for {scheme} on {_bracketed(host)}:{port}")
+            self._log(f"listening for {scheme} on {_bracketed(host)}:{port}")
             try:
                 await self._ended.wait()
                 server.close()
@@ -98,10 +101,10 @@ class FailoverProxy:
                 for task in tasks:
                     task.cancel()
                 self.listener.close()
-                self._tell(self._summary())
+                self._log(self._summary())
 
     def stop(self) -> None:
-        """End `serve`."""
+        """Make `serve` shut down."""
         self._ended.set()
 
     def _on_signal(self) -> None:
@@ -109,9 +112,11 @@ class FailoverProxy:
         self._ended.set()
 
     async def _drain(self) -> None:
-        """Take no more requests; wait until clients have their replies, but not for ever, nor after a second signal."""
+        """Stop accepting requests, and wait until clients have their replies, `DRAIN_S` passes or a second signal
+        arrives.
+        """
         if self.port.open_count:
-            self._tell(f"stopping; {self.port.open_count} requests are under way")
+            self._log(f"stopping; {self.port.open_count} requests are pending")
         self.listener.finish()
         deadline_s = self._loop.time() + DRAIN_S
         while self.listener.connections and self._signals < 2 and self._loop.time() < deadline_s:
@@ -121,52 +126,54 @@ class FailoverProxy:
         while True:
             await asyncio.sleep(SWEEP_INTERVAL_S)
             self.listener.sweep()
-            self._tell_suppressed()
+            self._log_suppressed()
 
     async def _watch_certificate(self) -> None:
         if (certificate := self.listener.door.certificate) is not None:
             await certificate.watch(
-                lambda until: self._tell(f"a new certificate is in use, valid until {until}"), self._tell
+                lambda until: self._log(f"a new certificate is in use, valid until {until}"), self._log
             )
 
-    # -- lines -------------------------------------------------------------------------------------------------
+    # -- logging -----------------------------------------------------------------------------------------------
 
     def _on_note(self, note: Noted) -> None:
         if note.kind == "connected":
             self._unreachable.discard(note.server)
         elif note.kind == "unreachable":
-            # Once; that it still is so is no news.
+            # Log an unreachable server once, not on every failed reconnection.
             if note.server in self._unreachable:
                 return
             self._unreachable.add(note.server)
         if note.kind in TOLD:
-            self._say(note.kind, f"server {note.server}: {note.kind}" + (f": {note.detail}" if note.detail else ""))
+            self._log_limited(
+                note.kind, f"server {note.server}: {note.kind}" + (f": {note.detail}" if note.detail else "")
+            )
 
     def _on_rejected(self, reason: str) -> None:
-        self._say("rejected", f"a client was refused: {reason}")
+        self._log_limited("rejected", f"a client was refused: {reason}")
 
-    def _say(self, kind: str, line: str) -> None:
+    def _log_limited(self, kind: str, line: str) -> None:
         if self._rate.admits(kind, _now_us()):
-            self._tell(line)
+            self._log(line)
 
-    def _tell_suppressed(self) -> None:
+    def _log_suppressed(self) -> None:
         for kind, count in self._rate.take_suppressed(_now_us()):
-            self._tell(f"{count} more lines of the kind `{kind}` were left out")
+            self._log(f"{count} more log lines of the kind `{kind}` were suppressed")
 
     def _summary(self) -> str:
         counts = self.port.counts
         others = [f"{count} {outcome.name.lower()}" for outcome, count in counts.items() if count and outcome]
-        words = "; ".join([f"{counts[Outcome.ANSWERED]} requests answered", *others])
-        return f"ended: {words}; {self._client.core.repeated} repeated, {self.port.opened} client ids"
+        outcomes = "; ".join([f"{counts[Outcome.ANSWERED]} requests answered", *others])
+        return f"stopped: {outcomes}; {self._client.core.repeated} retries, {self.port.opened} client ids"
 
 
 async def run_proxy(settings: ProxySettings, listening: socket.socket, tell: Callable[[str], None]) -> None:
-    """Serve HTTP on a bound socket until told to stop.
+    """Serve HTTP on a bound socket until a signal stops the proxy.
 
     Args:
-        settings: the cell, and limits.
-        listening: bound, not yet listening.
-        tell: takes lines for the operator.
+        settings: the servers' addresses and the limits.
+        listening: a socket that is bound but not yet listening.
+        tell: receives log lines for the operator.
     """
     await FailoverProxy(settings, tell).serve(listening)
 

@@ -1,9 +1,9 @@
-"""The audit log: every change of a role or of the members with its evidence, in a chain of hashes per server.
+"""The format of the audit log: a per-server hash chain of role, membership and image changes with their evidence.
 
-In:     named events of the core that are changes; the roles as they are where a server begins to read the order.
-Out:    one file per server, `audit-N.log`, and beside it the head that was durable last, `audit-N.head`; event
-        `audit_failed`.  For `spare history`: changes, generations, and what is wrong with the files.
-Owns:   the form of a record and of its hash; the file's writer; the rules by which files are verified and compared.
-Never:  rewrites or deletes a record; raises into the server; makes the event loop wait for the disk.
-Source: design "Operator's view"; `docs/operations.md`, "History".
+In:     records to append; the bytes of an audit log, which may be damaged or tampered with.
+Out:    `audit-N.log`, and `audit-N.head`, which names the newest durable record; the parsed chain and its breaks.
+Owns:   the record format and its hash (`record`), the file writer (`file`), the verification of one log (`chain`).
+Never:  rewrites or deletes a record.
+
+`admin.audit` compares the logs of several servers. See docs/operations.md.
 """

@@ -1,8 +1,8 @@
-"""Reads an audit log and finds where its chain breaks.  Pure.
+"""Parses an audit log and finds the breaks in its hash chain. No I/O.
 
-A break is judged by what stands behind it.  Bytes that are no record are no fault if the next record of the unbroken
-chain is a `line_torn` that names exactly them: so a server that finds a torn line at its start, or after a full disk,
-leaves the file as it is and goes on.
+Whether unparsable bytes count as a break depends on the record that follows them. They are accepted if that record
+continues the chain and is a `line_torn` record with exactly their offset and length. A server that finds a torn line,
+at start-up or after its disk was full, can therefore keep appending without modifying the file.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,22 +22,24 @@ from replica_manager.records.audit.record import (
 )
 
 HEAD_BYTES = 86
-"""20 digits, a blank, 64 digits, a line end: less than a sector, so that a write of it is there or is not."""
+"""The size of a head file: 20 digits, a space, 64 hex digits and a newline. It fits in a sector, so writes are
+atomic.
+"""
 
 
 class Head(NamedTuple):
-    """The newest record that surely is on the disk."""
+    """The number and hash of the newest record that is known to be durable."""
 
     number: int
     stated: bytes
 
     def encode(self) -> bytes:
-        """Return the content of the head's file."""
+        """Return the content of the head file."""
         return f"{self.number:020d} {self.stated.hex()}\n".encode()
 
 
 def decode_head(content: bytes) -> Head | None:
-    """Return the head in a file; `None`: it holds none."""
+    """Parse the content of a head file; return `None` if it is invalid."""
     number, _, stated = content.strip().partition(b" ")
     try:
         head = Head(int(number), bytes.fromhex(stated.decode()))
@@ -47,46 +49,46 @@ def decode_head(content: bytes) -> Head | None:
 
 
 class End(NamedTuple):
-    """Where the unbroken chain ends: what the next record goes on from."""
+    """The number and hash of the last valid record, from which the next record continues the chain."""
 
     number: int = 0
     stated: bytes = GENESIS
     offset: int = 0
-    """Of the first byte behind it, its line end included."""
+    """The file offset just after that record's newline."""
 
 
 @dataclass(slots=True)
 class Chain:
-    """What a file holds."""
+    """The parsed content of an audit log."""
 
     records: list[AuditRecord] = field(default_factory=list)
-    """All that can be read, broken or not, in the order of the file."""
+    """All records that can be parsed, in file order, including those that break the chain."""
     first_break: str = ""
-    """Names the first record that does not continue the chain; empty: all do."""
+    """Describes the first record that does not continue the chain; empty if the chain is intact."""
     break_count: int = 0
     notes: list[str] = field(default_factory=list)
-    """What the log itself tells of, and no fault."""
+    """Harmless irregularities, such as torn lines."""
     losses: list[str] = field(default_factory=list)
-    """Records that were missing when the server started, as the log itself tells."""
+    """Losses of records that the server detected and recorded in the log itself."""
     end: End = field(default_factory=End)
     hashes: dict[int, bytes] = field(default_factory=dict)
-    """By number, of the records in the unbroken part."""
+    """The hashes of the valid records, by record number."""
 
     def knows(self, head: Head) -> bool:
-        """Whether the record that `head` names is in the unbroken part, as it was when the head was written."""
+        """Return whether the record that `head` names is valid and still has the hash in `head`."""
         return not head.number or self.hashes.get(head.number) == head.stated
 
     @property
     def is_closed(self) -> bool:
-        """Whether the newest record says that the process ended in good order."""
+        """Whether the newest record shows that the process shut down cleanly."""
         return bool(self.records) and self.records[-1].kind == LOG_CLOSED
 
 
 def read_chain(content: bytes, server: int) -> Chain:
-    """Return what the audit log of `server` holds."""
+    """Parse and verify the audit log of `server`."""
     chain, pending = Chain(), list[str]()
     previous = End()
-    """The line before, broken or not: a changed record breaks its own place only."""
+    """The previous record, even if it is invalid, so that one modified record counts as only one break."""
     for offset, raw in _lines(content):
         line = parse(raw.rstrip(b"\n"))
         if line is not None and _is_torn_record(line, chain.end, offset):
@@ -95,7 +97,7 @@ def read_chain(content: bytes, server: int) -> Chain:
         elif line is None or not _is_next(line, previous, server):
             pending.append(_describe(line, previous, server))
         else:
-            _keep(chain, pending)
+            _count_breaks(chain, pending)
             pending = []
         if line is None:
             continue
@@ -104,29 +106,29 @@ def read_chain(content: bytes, server: int) -> Chain:
         if not pending:
             chain.end = previous
             chain.hashes[line.record.number] = line.stated
-            _tell(chain, line.record)
+            _note_losses(chain, line.record)
     if len(pending) == 1 and not content.endswith(b"\n"):
-        # The process is in the middle of a write, or ended there: its next start says so in a record.
-        chain.notes.append(f"its last line is torn: {pending.pop()}")
-    _keep(chain, pending)
+        # The server is writing this line, or exited while writing it. Its next start then appends a `line_torn` record.
+        chain.notes.append(f"the last line is incomplete: {pending.pop()}")
+    _count_breaks(chain, pending)
     return chain
 
 
 def check_head(chain: Chain, head: Head | None) -> str:
-    """Return what the recorded head says against the file; empty: nothing."""
+    """Compare a log with its head file. Return a description of the problem, or an empty string."""
     if head is None:
-        return "its head cannot be read: whether its end was cut cannot be told from this server's files"
+        return "the head file cannot be read, so this server's files cannot show whether the log was truncated"
     newest = max((record.number for record in chain.records), default=0)
     if head.number > newest:
-        return f"{_missing(newest + 1, head.number)} missing at its end: it was cut"
+        return f"{_missing(newest + 1, head.number)} missing at the end: the log was truncated"
     if not chain.knows(head) and (head.number in chain.hashes or not chain.first_break):
-        return f"record {head.number} is another one than its head says: the file was replaced"
+        return f"record {head.number} does not match the head file: the log was replaced"
     return ""
 
 
 def _lines(content: bytes) -> Iterator[tuple[int, bytes]]:
     offset = 0
-    # Not `splitlines`: a torn line may hold any byte.
+    # `splitlines` would also split at a carriage return, and a torn line may contain any byte.
     for raw in content.split(b"\n"):
         is_last = offset + len(raw) == len(content)
         if raw or not is_last:
@@ -157,10 +159,10 @@ def _describe(line: Line | None, previous: End, server: int) -> str:
     if number > expected:
         return f"{_missing(expected, number - 1)} missing before record {number}"
     if number < expected:
-        return f"record {number} stands where record {expected} belongs"
+        return f"record {number} appears where record {expected} was expected"
     if line.record.server != server:
-        return f"record {number} is of server {line.record.server}"
-    return f"record {number} was changed: its hash is not that of its content behind record {number - 1}"
+        return f"record {number} belongs to server {line.record.server}"
+    return f"record {number} was changed: its hash does not match its content and the hash of record {number - 1}"
 
 
 def _missing(first: int, last: int) -> str:
@@ -168,22 +170,24 @@ def _missing(first: int, last: int) -> str:
 
 
 def _torn_note(record: AuditRecord, pending: Sequence[str]) -> str:
-    what = "is a torn line" if len(pending) == 1 else "are torn lines"
-    return f"before record {record.number} {what} of {record.data['bytes']} bytes, as it says itself"
+    what = "an incomplete line" if len(pending) == 1 else "incomplete lines"
+    return f"record {record.number} reports {what} of {record.data['bytes']} bytes before it"
 
 
-def _tell(chain: Chain, record: AuditRecord) -> None:
+def _note_losses(chain: Chain, record: AuditRecord) -> None:
     if record.kind == RECORDS_LOST:
         chain.losses.append(
-            f"record {record.number} says that records up to {record.data.get('head_number')} were lost"
+            f"record {record.number} reports that records up to {record.data.get('head_number')} were lost"
         )
     elif record.kind == CHANGES_DROPPED:
-        chain.losses.append(f"record {record.number} says that the disk refused {record.data.get('count')} changes")
+        chain.losses.append(
+            f"record {record.number} reports that {record.data.get('count')} changes could not be written to disk"
+        )
     elif record.kind == LOG_OPENED and record.data.get("is_head_missing"):
-        chain.losses.append(f"record {record.number} says that the head was not there when the server started")
+        chain.losses.append(f"record {record.number} reports that the head file was missing when the server started")
 
 
-def _keep(chain: Chain, pending: Sequence[str]) -> None:
+def _count_breaks(chain: Chain, pending: Sequence[str]) -> None:
     if pending and not chain.first_break:
         chain.first_break = pending[0]
     chain.break_count += len(pending)

@@ -1,7 +1,8 @@
-"""The file of an audit log: whole lines are appended, nothing is ever taken away.
+"""The append-only file of an audit log.
 
-It is not rotated: a chain whose beginning is gone proves nothing about it, and changes of roles are rare, some 300
-bytes each.  A cell that replaced all its domains every hour would write 30 MiB in a year.
+The file is never rotated, because a chain without its beginning proves nothing about the missing part. It stays small:
+role changes are rare and take about 300 bytes each. A cell that replaced all its domains every hour would write 30 MiB
+per year.
 """
 
 import os
@@ -13,50 +14,50 @@ from replica_manager.system.durable_files import sync_directory
 
 
 class AuditFile:
-    """Appends to an audit log, and keeps the head beside it.
+    """Appends to an audit log and maintains its head file.
 
-    `append` is one write, as an ordinary log's.  `sync` waits for the disk and is for a thread.
+    `append` is a single write without a sync. `sync` blocks on the disk, so call it from a worker thread.
     """
 
     def __init__(self, path: Path, head_path: Path) -> None:
-        """Open the files, or make them with mode 0600.
+        """Open both files, or create them with mode 0600.
 
         Raises:
-            OSError: they cannot be opened: reported at the start, where an operator looks.
+            OSError: a file cannot be opened. Failing at start-up makes sure that the operator notices.
         """
         path.parent.mkdir(parents=True, exist_ok=True)
         self._path, self._head_path = path, head_path
         self._descriptor = _open_private(path, os.O_RDWR | os.O_APPEND)
         self.had_head = head_path.exists()
-        """Whether there was a head before."""
+        """Whether the head file existed before this call."""
         os.close(_open_private(head_path, os.O_WRONLY))
         if not self.had_head:
             self._write_head(Head(0, GENESIS))
             sync_directory(path.parent)
 
     def read(self) -> bytes:
-        """Return everything in the file."""
+        """Return the whole content of the log."""
         return self._path.read_bytes()
 
     def read_head(self) -> Head | None:
-        """Return the recorded head; `None`: the file does not hold one."""
+        """Return the recorded head, or `None` if the head file is invalid."""
         return decode_head(self._head_path.read_bytes())
 
     @property
     def size(self) -> int:
-        """Bytes in the file, half lines too.
+        """The size of the log in bytes, including incomplete lines.
 
         Raises:
-            OSError: the disk fails.
+            OSError: the disk failed.
         """
         return os.fstat(self._descriptor).st_size
 
     @property
     def ends_with_line(self) -> bool:
-        """Whether the file is empty, or its last byte is a line end.
+        """Whether the log is empty or ends with a newline.
 
         Raises:
-            OSError: the disk fails.
+            OSError: the disk failed.
         """
         return not self.size or os.pread(self._descriptor, 1, self.size - 1) == b"\n"
 
@@ -64,20 +65,20 @@ class AuditFile:
         """Append `content`.
 
         Raises:
-            OSError: the disk does not take it, or only a part of it.
+            OSError: the write failed or was incomplete.
         """
         if os.write(self._descriptor, content) < len(content):
-            raise OSError("only a part of the line was written")
+            raise OSError("only part of the line was written")
 
     def sync(self, head: Head) -> None:
-        """Bring what was appended to the disk, and record that it is there up to `head`.  Waits; for a thread.
+        """Sync the log to disk, then record `head` as durable. This blocks, so call it from a worker thread.
 
-        The head follows the file, so it never names a record that a power cut takes away.
+        The head is written only after the sync, so it never names a record that a power failure could lose.
 
         Raises:
-            OSError: the disk fails; the head stays as it was.
+            OSError: the disk failed. The head is unchanged.
         """
-        # An own descriptor: the other one may be closed meanwhile.
+        # Use a separate descriptor, because another thread may close the main one meanwhile.
         descriptor = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             os.fdatasync(descriptor)
@@ -90,7 +91,7 @@ class AuditFile:
         assert len(content) == HEAD_BYTES
         descriptor = os.open(self._head_path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
         try:
-            # In place and less than a sector: after a power cut it is the old one or the new one.
+            # An in-place write within one sector is atomic: a power failure leaves either the old head or the new one.
             os.pwrite(descriptor, content, 0)
         finally:
             os.close(descriptor)

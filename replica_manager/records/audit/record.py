@@ -1,8 +1,8 @@
-"""One record of an audit log, and its hash.  Pure.
+"""The format of an audit record and its hash. No I/O.
 
-A line of the file is the hash in hexadecimal, a blank, and the record's canonical bytes: JSON with sorted keys and
-without blanks.  The hash is SHA-256(hash of the record before, 32 bytes ‖ canonical bytes); before the first record
-stand 32 zero bytes.  What is hashed is what stands in the file, never a second encoding of it.
+Each line consists of the hash in hexadecimal, a space, and the record's canonical bytes: JSON with sorted keys and no
+whitespace. The hash is SHA-256 over the previous record's hash (32 bytes) followed by the canonical bytes. The first
+record uses 32 zero bytes as the previous hash. Verification hashes the bytes in the file, never a re-encoding of them.
 """
 
 import re
@@ -16,59 +16,59 @@ _ENDS = ("roll_out_complete", "rolled_back", "roll_out_incomplete")
 ROLL_OUT_KINDS = frozenset(
     ("image_settled", "roll_out_began", "image_proved", "roll_out_halted", "state_format_raised", *_ENDS)
 )
-"""What becomes of images."""
+"""Record kinds for image roll-outs."""
 AGREED_KINDS = ROLL_OUT_KINDS | {"role_changed", "membership_changed", "domain_suspected", "cell_restarted"}
-"""Changes that all servers record equally, at their position in the agreed order."""
+"""Changes that every server records identically, with their position in the agreed log."""
 NOTED_KINDS = AGREED_KINDS | {"request_resolved", "vote_contradicts"}
-"""What is recorded of the core's events.  The last two carry no position of the order: they are not compared."""
+"""All core events that are audited. The two additional kinds have no log position, so they are not compared."""
 LOG_OPENED = "log_opened"
-"""A server began to write: `standing`, and whether the operator accepted a loss of the agreed order."""
+"""A server opened its log. The data has its member state (`standing`) and whether the operator accepted a log loss."""
 BORN = "serving"
-"""The standing with which a server of a new cell begins."""
+"""The member state in `LOG_OPENED` that marks the bootstrap of a new cell."""
 LOG_CLOSED = "log_closed"
-"""It ended in good order: nothing of this life of the process is missing."""
+"""The server shut down cleanly, so no record of this process run is missing."""
 ROLES_READ = "roles_read"
-"""Changes after `since` up to `through` are not in this log; these are the roles at `through`."""
+"""The changes after position `since` up to `through` are not in this log. The data has the roles at `through`."""
 LINE_TORN = "line_torn"
-"""The `bytes` from `offset` on are no whole record: a write that a power cut or a full disk ended."""
+"""The `bytes` bytes at `offset` are not a complete record: a power failure or a full disk interrupted a write."""
 RECORDS_LOST = "records_lost"
-"""Records up to `head_number` were durable and are not in the file any more."""
+"""The records up to `head_number` had been durable, but some are no longer in the file."""
 CHANGES_DROPPED = "changes_dropped"
-"""The disk refused for so long that `count` changes, from position `since` to `through`, were not kept."""
+"""Writes failed for so long that `count` changes, from position `since` to `through`, were dropped."""
 
 GENESIS = bytes(32)
 HASH_CHARACTERS = 64
 LINE_BYTES_MAX = 256 * 1024
-"""Values are cut to much less when they are recorded."""
+"""Longer lines are invalid. Real lines are much shorter, because values are truncated when they are recorded."""
 _LINE = re.compile(rb"([0-9a-f]{64}) (\{.*\})", re.DOTALL)
 
 
 class AuditRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One record."""
+    """One record of an audit log."""
 
     number: int
-    """Ascending by one from 1 within a file."""
+    """Counts up from 1 within a file, without gaps."""
     at_us: int
     """The server's clock, microseconds since 1970-01-01 UTC."""
     server: int
     kind: str
     position: int
-    """In the agreed order; 0: this server alone says so."""
+    """The position in the agreed log; 0 for a record that is local to this server."""
     data: dict[str, Any]
-    """The evidence.  Equal on all servers where `position` is not 0."""
+    """The evidence for the change. Identical on all servers unless `position` is 0."""
 
     @property
     def content(self) -> bytes:
-        """What is compared between servers and with what is recorded already."""
+        """The kind and data in canonical form, for comparing records between servers and for detecting duplicates."""
         return content_of(self.kind, self.data)
 
     @property
     def is_bootstrap(self) -> bool:
-        """Whether a new cell begins here, whose positions begin anew."""
+        """Whether this record marks the bootstrap of a new cell, after which positions start again from 1."""
         return self.kind == LOG_OPENED and self.data.get("standing") == BORN
 
     def number_in(self, key: str) -> int:
-        """Return a number of the evidence; 0 if there is none: the file may have been changed by anybody."""
+        """Return an integer from `data`, or 0 if there is none. The file is untrusted, so the type is checked."""
         value = self.data.get(key)
         return value if isinstance(value, int) else 0
 
@@ -77,37 +77,37 @@ class AuditRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Line(msgspec.Struct, frozen=True):
-    """One line of a file, taken apart."""
+    """One parsed line of an audit log."""
 
     stated: bytes
-    """The hash that stands in it."""
+    """The hash that the line claims."""
     body: bytes
     record: AuditRecord
 
     def continues(self, previous: bytes) -> bool:
-        """Whether the stated hash is that of this record behind the record with the hash `previous`."""
+        """Return whether the claimed hash is correct, given the hash `previous` of the preceding record."""
         return chain(previous, self.body) == self.stated
 
 
 def content_of(kind: str, data: Mapping[str, Any]) -> bytes:
-    """Return what a change says, in the one way to spell it."""
+    """Return the canonical encoding of a change."""
     return msgspec.json.encode([kind, data], order="sorted")
 
 
 def chain(previous: bytes, body: bytes) -> bytes:
-    """Return the hash of a record."""
+    """Return the hash of the record `body` that follows the record with the hash `previous`."""
     return sha256(previous + body).digest()
 
 
 def encode(record: AuditRecord, previous: bytes) -> tuple[bytes, bytes]:
-    """Return the line of `record`, with its line end, and its hash."""
+    """Return the line for `record`, including the newline, and the record's hash."""
     body = msgspec.json.encode(record, order="sorted")
     stated = chain(previous, body)
     return stated.hex().encode() + b" " + body + b"\n", stated
 
 
 def parse(line: bytes) -> Line | None:
-    """Take a line without its end apart; `None`: it is no record."""
+    """Parse a line without its newline; return `None` if it is not a valid record."""
     found = _LINE.fullmatch(line) if len(line) <= LINE_BYTES_MAX else None
     if found is None:
         return None

@@ -1,4 +1,4 @@
-"""Calls the operator's command for alarms: one at a time, never more often than configured, never in anybody's way."""
+"""Runs the operator's alarm command in the background, one call at a time and rate-limited per kind of alarm."""
 
 import asyncio
 import contextlib
@@ -15,21 +15,21 @@ from replica_manager.records.events.log import Event, EventLog
 from replica_manager.system.command_run import run_command
 
 WAITING_MAX = 50
-"""Alarms that wait for the command; there are fewer kinds, so only a hanging command lets so many come together."""
+"""The queue limit for alarms. There are fewer alarm kinds than this, so only a hanging command can fill the queue."""
 LAST_WORDS_S = 5.0
-"""Time that a process which ends gives to the alarms that are left."""
+"""How long a process that is shutting down waits for its remaining alarms to be delivered."""
 
 
 class AlarmHook:
-    """Listens to an event log; for one event loop."""
+    """Watches an event log for alarms. Use it from a single event loop."""
 
     def __init__(self, settings: AlarmSection, cell: str, log: EventLog) -> None:
-        """Call `settings.command` for every alarm among the events that `log` records from now on.
+        """Run `settings.command` for every alarm among the events that `log` records from now on.
 
         Args:
-            settings: command, interval, limit.
-            cell: name of the cell, for the command's environment.
-            log: whose events; failures of the command are recorded there as `alarm_failed`.
+            settings: the command, the minimum interval between calls, and the command's timeout.
+            cell: the cell's name, which is passed in the command's environment.
+            log: the log to watch. Failures of the command are recorded there as `alarm_failed`.
         """
         self._settings = settings
         self._cell = cell
@@ -37,13 +37,13 @@ class AlarmHook:
         self._rate = AlarmRate(settings.interval_ms)
         self._seen_id = log.newest_id
         self._waiting: deque[tuple[str, Event, int]] = deque()
-        self._late: dict[str, Event] = {}
-        """By kind, the newest alarm that came too soon behind another one: told when the interval ends."""
+        self._deferred: dict[str, Event] = {}
+        """For each kind, the newest alarm that the rate limit held back. It is delivered when the interval ends."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._task: asyncio.Task[None] | None = None
-        self._forget = log.watch(self._look)
+        self._unwatch = log.watch(self._on_event)
 
-    def _look(self) -> None:
+    def _on_event(self) -> None:
         for event in self._log.newer_than(self._seen_id):
             self._seen_id = event.id
             kind = alarm_of(event.kind, event.data)
@@ -54,20 +54,21 @@ class AlarmHook:
         now_ms = _now_ms()
         left_out = self._rate.admit(kind, now_ms)
         if left_out is not None:
-            self._late.pop(kind, None)
+            self._deferred.pop(kind, None)
             self._add(kind, event, left_out)
             return
-        self._late[kind] = event
+        self._deferred[kind] = event
         if kind not in self._timers:
             delay_s = self._rate.wait_ms(kind, now_ms) / 1000
-            self._timers[kind] = asyncio.get_running_loop().call_later(delay_s, self._tell_late, kind)
+            self._timers[kind] = asyncio.get_running_loop().call_later(delay_s, self._deliver_deferred, kind)
 
-    def _tell_late(self, kind: str) -> None:
-        """A second domain that was convicted, or a second server that left, must not go unheard."""
+    def _deliver_deferred(self, kind: str) -> None:
+        """Deliver a deferred alarm, so that the operator does not miss, say, a second server leaving the cell."""
         self._timers.pop(kind).cancel()
-        event = self._late.pop(kind, None)
+        event = self._deferred.pop(kind, None)
         if event is not None:
-            self._add(kind, event, self._rate.tell(kind, _now_ms()) - 1)  # it was counted itself
+            # The suppressed count includes this alarm itself.
+            self._add(kind, event, self._rate.tell(kind, _now_ms()) - 1)
 
     def _add(self, kind: str, event: Event, left_out: int) -> None:
         if len(self._waiting) >= WAITING_MAX:
@@ -86,16 +87,16 @@ class AlarmHook:
     async def _call(self, kind: str, event: Event, left_out: int) -> None:
         document = msgspec.json.encode(_document(self._cell, kind, event, left_out)) + b"\n"
         environment = {"SPARE_CELL_NAME": self._cell, "SPARE_ALARM": kind, "SPARE_SERVER": str(event.server)}
-        words = alarm_words(self._settings.command, kind, event)
-        failure = await run_command(words, environment, document, self._settings.limit_ms / 1000)
+        arguments = alarm_words(self._settings.command, kind, event)
+        failure = await run_command(arguments, environment, document, self._settings.limit_ms / 1000)
         if failure:
             self._log.record("alarm_failed", alarm=kind, reason=failure)
 
     async def close(self) -> None:
-        """Tell what is left, for a few seconds at most; then end the command."""
-        self._forget()
+        """Deliver the remaining alarms for at most `LAST_WORDS_S` seconds, then kill the command."""
+        self._unwatch()
         for kind in list(self._timers):
-            self._tell_late(kind)
+            self._deliver_deferred(kind)
         task = self._task
         if task is None:
             return
@@ -111,11 +112,11 @@ def _now_ms() -> int:
 
 
 def alarm_words(command: Sequence[str], kind: str, event: Event) -> list[str]:
-    """Return program and arguments of one call: kind, server and a sentence behind what is configured."""
-    # Part of the sentence may come from others; no program takes a zero in an argument.
+    """Return the command line for one alarm: the configured command, the alarm kind, the server id and the text."""
+    # Part of the text may come from untrusted sources, and an argument cannot contain a NUL character.
     return [*command, kind, str(event.server), event.text.replace("\0", "")]
 
 
 def _document(cell: str, kind: str, event: Event, left_out: int) -> dict[str, Any]:
-    """Return what the command reads: the alarm, and the whole event."""
+    """Return the JSON document for the command's standard input: the alarm and the whole event."""
     return {"schema": 1, "cell": cell, "alarm": kind, "left_out": left_out, **msgspec.to_builtins(event)}

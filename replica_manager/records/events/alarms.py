@@ -1,6 +1,6 @@
-"""Which events a person should know of: the one list.  Pure.
+"""Defines which events raise an alarm, and limits the rate of alarms. No I/O.
 
-`docs/runbook.md` has an entry for each: what it means, what to look at, what to do.
+docs/runbook.md has an entry for each alarm: what it means, what to check and what to do.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -10,21 +10,21 @@ Data = Mapping[str, Any]
 
 
 class AlarmRule(NamedTuple):
-    """One alarm."""
+    """Maps an event to an alarm."""
 
     kind: str
-    """What the hook is called with."""
+    """The name of the alarm, as passed to the alarm command."""
     event: str
-    """The kind of event that raises it."""
+    """The kind of event that raises the alarm."""
     applies: Callable[[Data], bool] = lambda _data: True
-    """Whether an event of that kind, with these values, does."""
+    """Returns whether an event with this data raises the alarm."""
 
 
 def _is_departure(data: Data) -> bool:
     return data.get("left_server") is not None
 
 
-def _is_conviction(data: Data) -> bool:
+def _is_proven_faulty(data: Data) -> bool:
     return str(data.get("reason", "")).startswith("convicted")
 
 
@@ -37,12 +37,12 @@ def _is_failed_boot(data: Data) -> bool:
 
 
 def _is_expired(data: Data) -> bool:
-    """OpenSSL's words at either end: "certificate has expired", "SSLV3_ALERT_CERTIFICATE_EXPIRED"."""
+    """Match OpenSSL's errors on both ends: "certificate has expired" and "SSLV3_ALERT_CERTIFICATE_EXPIRED"."""
     return data.get("reason") == "tls" and "expired" in str(data.get("detail", "")).lower()
 
 
 RULES: Sequence[AlarmRule] = (
-    # Answers are in doubt, or withheld.
+    # Replies are in doubt or are being withheld.
     AlarmRule("vote_exceeded", "vote_exceeded"),
     AlarmRule("state_vote_exceeded", "state_vote_exceeded"),
     AlarmRule("request_held", "request_held"),
@@ -58,7 +58,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("server_rejoins", "rejoining"),
     AlarmRule("server_lags", "server_lags"),
     AlarmRule("memory_lost", "memory_lost"),
-    AlarmRule("domain_convicted", "role_changed", _is_conviction),
+    AlarmRule("domain_convicted", "role_changed", _is_proven_faulty),
     AlarmRule("repair_failing", "repair_retried", _is_repeated),
     AlarmRule("repair_failing", "domain_gone", _is_failed_boot),
     AlarmRule("recovery_incomplete", "recovery_incomplete"),
@@ -69,7 +69,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("certificate_expires", "certificate_expires"),
     AlarmRule("certificate_expires", "peer_refused", _is_expired),
     AlarmRule("site_certificate_refused", "site_certificate_refused"),
-    # What is below the cell fails.
+    # The infrastructure or the server software has failed.
     AlarmRule("storage_failed", "storage_failed"),
     AlarmRule("set_aside_full", "set_aside_full"),
     AlarmRule("event_file_failed", "event_file_failed"),
@@ -79,7 +79,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("internal_error", "internal_error"),
     AlarmRule("program_too_old", "program_too_old"),
     AlarmRule("limit_reached", "limit_reached"),
-    # The keeper.
+    # Raised by the supervisor.
     AlarmRule("member_ended", "member_ended", lambda data: "restart_in_s" in data),
     AlarmRule("member_keeps_ending", "member_keeps_ending"),
     AlarmRule("member_start_failed", "member_start_failed"),
@@ -93,32 +93,32 @@ for _rule in RULES:
 
 
 def alarm_of(event: str, data: Data) -> str | None:
-    """Return the alarm that an event raises; `None`: none."""
+    """Return the alarm that an event raises, or `None`."""
     return next((rule.kind for rule in _BY_EVENT.get(event, ()) if rule.applies(data)), None)
 
 
 class AlarmRate:
-    """Tells the same alarm again only after a while.  Pure; time is an argument."""
+    """Limits each kind of alarm to one per interval. The caller supplies the time."""
 
     def __init__(self, interval_ms: int) -> None:
-        """`interval_ms` lie between two alarms of a kind."""
+        """`interval_ms` is the minimum time between two alarms of the same kind."""
         self._interval_ms = interval_ms
-        self._told_ms: dict[str, int] = {}
-        self._left_out: dict[str, int] = {}
+        self._delivered_ms: dict[str, int] = {}
+        self._suppressed: dict[str, int] = {}
 
     def admit(self, kind: str, now_ms: int) -> int | None:
-        """Return how many of `kind` were left out since the last one that was told; `None`: this one is left out."""
-        told_ms = self._told_ms.get(kind)
-        if told_ms is not None and now_ms - told_ms < self._interval_ms:
-            self._left_out[kind] = self._left_out.get(kind, 0) + 1
+        """Return `None` if this alarm is suppressed; otherwise the number suppressed since the last delivery."""
+        delivered_ms = self._delivered_ms.get(kind)
+        if delivered_ms is not None and now_ms - delivered_ms < self._interval_ms:
+            self._suppressed[kind] = self._suppressed.get(kind, 0) + 1
             return None
         return self.tell(kind, now_ms)
 
     def tell(self, kind: str, now_ms: int) -> int:
-        """Return the same of an alarm that is told whenever the last one was."""
-        self._told_ms[kind] = now_ms
-        return self._left_out.pop(kind, 0)
+        """Record a delivery regardless of the interval, and return the number of alarms suppressed before it."""
+        self._delivered_ms[kind] = now_ms
+        return self._suppressed.pop(kind, 0)
 
     def wait_ms(self, kind: str, now_ms: int) -> int:
-        """Return after how long one of `kind` is admitted again."""
-        return max(0, self._told_ms.get(kind, now_ms - self._interval_ms) + self._interval_ms - now_ms)
+        """Return the time until an alarm of `kind` is admitted again."""
+        return max(0, self._delivered_ms.get(kind, now_ms - self._interval_ms) + self._interval_ms - now_ms)

@@ -1,4 +1,4 @@
-"""The file of a server's events: one JSON document per line, appended, rotated, bounded in size."""
+"""A server's event file: one JSON document per line, rotated so that its total size is bounded."""
 
 import os
 from io import FileIO
@@ -8,47 +8,47 @@ import msgspec
 
 FILE_BYTES_MAX = 8 * 1024 * 1024
 FILES_KEPT = 4
-"""Rotated files beside the current one: `events-0.jsonl.1` is the newest."""
+"""The number of rotated files kept next to the current one. `events-0.jsonl.1` is the newest."""
 LINE_BYTES_MAX = 1024 * 1024
 RETRY_EVENTS = 100
-"""After a write has failed, so many events pass before the next attempt: a full disk costs no system call per event."""
+"""After a failed write, this many events are skipped, so that a full disk does not cost a system call per event."""
 
 
 class _Identified(msgspec.Struct):
-    """The part of a line that counts on."""
+    """The only field of a line that is needed to continue the numbering."""
 
     id: int
 
 
 class EventFile:
-    """Appends lines; swallows errors of the disk and counts them."""
+    """Appends lines to an event file. Write errors are counted instead of raised."""
 
     def __init__(self, path: Path, bytes_max: int = FILE_BYTES_MAX, files_kept: int = FILES_KEPT) -> None:
-        """Continue the file `path`, or begin it.
+        """Open the file for appending, or create it.
 
         Args:
-            path: current file, made with mode 0600; its directory is made too.
-            bytes_max: size from which a new file is begun.
-            files_kept: how many former files stay.
+            path: the current file. It is created with mode 0600, together with its directory.
+            bytes_max: the size at which the file is rotated.
+            files_kept: the number of rotated files to keep.
 
         Raises:
-            OSError: the file cannot be opened at all: reported at the start, where an operator looks.
+            OSError: the file cannot be opened. Failing at start-up makes sure that the operator notices.
         """
         self._path = path
         self._bytes_max = bytes_max
         self._files_kept = files_kept
         path.parent.mkdir(parents=True, exist_ok=True)
         self.next_id = _newest_id(path, files_kept) + 1
-        """Id of the first new event."""
+        """The id for the next event."""
         self.write_errors = 0
-        """Lines that did not reach the file."""
+        """The number of lines that were not written."""
         self._pause = 0
         self._is_failing = False
-        self._is_failure_untold = False
+        self._is_failure_unreported = False
         self._file: FileIO | None = self._open()
 
     def append(self, event_id: int, line: bytes) -> None:
-        """Write one line, with its line end; what the disk refuses is counted."""
+        """Write one line, which must end with a newline. A failure is counted in `write_errors`."""
         self.next_id = event_id + 1
         if self._pause:
             self._pause -= 1
@@ -60,9 +60,9 @@ class EventFile:
             self._fail()
 
     def has_failed_newly(self) -> bool:
-        """Say once per run of failed writes that it has begun."""
-        is_untold, self._is_failure_untold = self._is_failure_untold, False
-        return is_untold
+        """Return True once for each series of failed writes."""
+        is_unreported, self._is_failure_unreported = self._is_failure_unreported, False
+        return is_unreported
 
     def close(self) -> None:
         """Close the file."""
@@ -77,7 +77,8 @@ class EventFile:
         file = open(self._path, "ab", buffering=0, opener=private)  # noqa: SIM115  (kept open as long as the log)
         self._size = file.tell()
         if self._size and not _ends_with_line(self._path):
-            # A process killed in the middle of a write: its half line must not swallow the next event.
+            # A process was killed in the middle of a write. End its partial line, so that the next event stays
+            # readable.
             self._size += file.write(b"\n") or 0
         return file
 
@@ -89,15 +90,15 @@ class EventFile:
         written = self._file.write(line) or 0
         self._size += written
         if written < len(line):
-            raise OSError("only a part of the line was written")
+            raise OSError("only part of the line was written")
 
         self._is_failing = False
 
     def _fail(self) -> None:
-        """Count the line; the next attempt opens the file anew, which also ends a line that was half written."""
+        """Count a failed write and close the file. The next attempt reopens it, which terminates a partial line."""
         self.write_errors += 1
         self._pause = RETRY_EVENTS
-        self._is_failure_untold = self._is_failure_untold or not self._is_failing
+        self._is_failure_unreported = self._is_failure_unreported or not self._is_failing
         self._is_failing = True
         self.close()
 

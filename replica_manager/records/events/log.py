@@ -1,6 +1,6 @@
-"""Named events of one server: the newest in memory, all of them in a file of bounded size.
+"""A server's event log. Recent events are kept in memory, and all events are written to a file of bounded size.
 
-Recording is cheap and never raises: an event about a full disk must not be the end of the server that has it.
+Recording is cheap and never raises an error: logging an event about a full disk must not crash the server.
 """
 
 import itertools
@@ -15,10 +15,10 @@ from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.rate import EventRate
 
 RING_EVENTS_MAX = 10_000
-"""Events kept in memory; older ones are in the file."""
+"""The number of events kept in memory. Older events are only in the file."""
 TEXT_CHARACTERS_MAX = 500
 VALUE_CHARACTERS_MAX = 2000
-"""A longer value of an event's data is cut; events are told to people."""
+"""Longer values in an event's data are truncated, because events are meant to be read by people."""
 SUPPRESSED = "events_suppressed"
 FILE_FAILED = "event_file_failed"
 
@@ -29,19 +29,19 @@ class Event(msgspec.Struct, frozen=True):
     """One named event."""
 
     id: int
-    """Ascending by one per server, over restarts too as long as the file is there."""
+    """Counts up by one on each server. The numbering continues after a restart if the file still exists."""
     at_us: int
     """The server's clock, microseconds since 1970-01-01 UTC."""
     server: int
     kind: str
     text: str
-    """One line for people."""
+    """A one-line description for operators."""
     data: dict[str, Any]
-    """Values for programs: numbers, texts, lists; bytes are given in hexadecimal."""
+    """Machine-readable values: numbers, strings and lists. Bytes are encoded in hexadecimal."""
 
 
 class EventLog:
-    """Records events; not thread-safe: it belongs to the event loop of its server."""
+    """Records events. Not thread-safe: use it only from the server's event loop."""
 
     def __init__(
         self,
@@ -51,14 +51,14 @@ class EventLog:
         rate: EventRate | None = None,
         ring_events_max: int = RING_EVENTS_MAX,
     ) -> None:
-        """Continue the log of `server`.
+        """Open the log, continuing the numbering in `file`.
 
         Args:
-            server: whose events these are.
-            clock_us: wall clock, microseconds since 1970.
-            file: where events are kept; `None`: in memory only.
-            rate: bound per kind; default 20 per second after a burst of 100.
-            ring_events_max: events kept in memory.
+            server: the id of the server that the events belong to.
+            clock_us: returns the wall-clock time in microseconds since 1970.
+            file: where events are stored; if `None`, they are kept in memory only.
+            rate: the rate limit per kind; by default 20 per second after a burst of 100.
+            ring_events_max: the number of events kept in memory.
         """
         self._server = server
         self._clock_us = clock_us
@@ -74,11 +74,11 @@ class EventLog:
         return self._next_id - 1
 
     def record(self, kind: str, /, **data: Any) -> None:
-        """Record that `kind` happened.
+        """Record an event, unless the rate limit suppresses it.
 
         Args:
-            kind: the event's name, a few words with underscores; one of a fixed set.
-            data: what belongs to it; `text`, if given, is the sentence for people.
+            kind: the name of the event, in snake case, from a fixed set.
+            data: the event's values. The optional `text` replaces the generated description.
         """
         now_us = self._clock_us()
         if self._rate.admits(kind, now_us):
@@ -86,14 +86,14 @@ class EventLog:
         self.report_suppressed(now_us)
 
     def report_suppressed(self, now_us: int | None = None) -> None:
-        """Record how many events were left out of kinds that are quiet again; call it now and then."""
+        """Record how many events of each kind the rate limit suppressed, if a report is due. Call this periodically."""
         for kind, count in self._rate.take_suppressed(self._clock_us() if now_us is None else now_us):
             self._append(SUPPRESSED, {"of_kind": kind, "count": count}, self._clock_us())
 
     def since(self, since_id: int, limit: int, kinds: Iterable[str] | None = None) -> Sequence[Event]:
-        """Return the first `limit` events with ids above `since_id` that are still in memory, oldest first.
+        """Return the first `limit` events in memory with ids above `since_id`, oldest first.
 
-        A negative `since_id` means the newest `limit` events.
+        If `since_id` is negative, return the newest `limit` events instead.
         """
         self.report_suppressed()
         wanted = None if kinds is None else frozenset(kinds)
@@ -101,13 +101,13 @@ class EventLog:
         return found[-limit:] if since_id < 0 else found[:limit]
 
     def newer_than(self, since_id: int) -> Sequence[Event]:
-        """Return the events with ids above `since_id` that are in memory, oldest first; costs only what it returns."""
+        """Return all events in memory with ids above `since_id`, oldest first, in time proportional to their number."""
         found = list(itertools.takewhile(lambda event: event.id > since_id, reversed(self._ring)))
         return found[::-1]
 
     @property
     def file_errors(self) -> int:
-        """Events that did not reach the file."""
+        """The number of events that were not written to the file."""
         return self._file.write_errors if self._file else 0
 
     def watch(self, on_event: Callable[[], None]) -> Callable[[], None]:
@@ -116,7 +116,7 @@ class EventLog:
         return lambda: self._watchers.remove(on_event)
 
     def close(self) -> None:
-        """Record what was suppressed, and close the file."""
+        """Record the remaining counts of suppressed events, and close the file."""
         for kind, count in self._rate.take_suppressed(None):
             self._append(SUPPRESSED, {"of_kind": kind, "count": count}, self._clock_us())
         if self._file:
@@ -131,20 +131,22 @@ class EventLog:
         if self._file:
             self._file.append(event.id, _encode(event))
             if self._file.has_failed_newly():
-                self._append(FILE_FAILED, {"text": "the event file cannot be written; events stay in memory"}, now_us)
+                self._append(
+                    FILE_FAILED, {"text": "the event file cannot be written; events are kept in memory only"}, now_us
+                )
         for on_event in tuple(self._watchers):
             on_event()
 
 
 def _describe(kind: str, values: dict[str, Any]) -> str:
-    """Return a sentence for people from the event's name and values."""
+    """Generate a description from an event's kind and values."""
     words = _WORD_BREAK.sub(" ", kind)
     details = ", ".join(f"{_WORD_BREAK.sub(' ', key)} {value}" for key, value in values.items())
     return f"{words}: {details}" if details else words
 
 
 def plain(value: Any) -> Any:
-    """Return `value` as something that JSON has, cut to a bounded length."""
+    """Convert `value` to JSON types, truncating long strings and collections."""
     if value is None or isinstance(value, bool | int | float):
         return value
     if isinstance(value, bytes | bytearray | memoryview):

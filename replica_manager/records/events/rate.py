@@ -1,4 +1,4 @@
-"""How many events of one kind may be recorded: a token bucket per kind that counts what it refuses."""
+"""Rate-limits events with one token bucket per kind, and counts the suppressed events."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -6,15 +6,17 @@ from dataclasses import dataclass
 BURST = 100
 PER_SECOND = 20.0
 KINDS_MAX = 1000
-"""Kinds are named in the code; should one ever be made from what others send, the rest shares one bucket."""
+"""The limit on buckets. Kinds are constants, but if untrusted input ever creates kinds, the excess shares one
+bucket.
+"""
 _OTHER_KINDS = "others"
 REPORT_INTERVAL_US = 10_000_000
-"""While a kind floods, one report of what was left out comes this often."""
+"""While events of a kind are being suppressed, their count is reported at this interval."""
 
 
 @dataclass(slots=True)
 class _Bucket:
-    """State of one kind."""
+    """The token bucket of one event kind."""
 
     tokens: float
     filled_at_us: int
@@ -23,23 +25,23 @@ class _Bucket:
 
 
 class EventRate:
-    """Admits events; pure, time is an argument."""
+    """Decides which events are recorded. The caller supplies the time."""
 
     def __init__(self, burst: int = BURST, per_second: float = PER_SECOND) -> None:
-        """Admit `burst` events of a kind at once and `per_second` of it in the long run."""
+        """Admit bursts of `burst` events of a kind, and `per_second` events on average."""
         self._burst = burst
         self._per_us = per_second / 1_000_000
         self._buckets: dict[str, _Bucket] = {}
         self._suppressing: set[str] = set()
 
     def admits(self, kind: str, now_us: int) -> bool:
-        """Say whether an event of `kind` may be recorded now; if not, it is counted."""
+        """Return whether an event of `kind` may be recorded now. If not, count it as suppressed."""
         if kind not in self._buckets and len(self._buckets) >= KINDS_MAX:
             kind = _OTHER_KINDS
         bucket = self._buckets.get(kind)
         if bucket is None:
             bucket = self._buckets[kind] = _Bucket(float(self._burst), now_us)
-        # The wall clock may step back: no time has passed then.
+        # If the wall clock has stepped back, assume that no time has passed.
         passed_us = max(0, now_us - bucket.filled_at_us)
         bucket.tokens = min(float(self._burst), bucket.tokens + passed_us * self._per_us)
         bucket.filled_at_us = now_us
@@ -53,10 +55,10 @@ class EventRate:
         return False
 
     def take_suppressed(self, now_us: int | None) -> Sequence[tuple[str, int]]:
-        """Return kinds and numbers of refused events that are due for a report, and forget them.
+        """Return the kinds that are due for a report, each with its count of suppressed events, and reset the counts.
 
         Args:
-            now_us: the time; `None`: everything is due.
+            now_us: the current time; if `None`, all kinds are due.
         """
         if not self._suppressing:
             return ()

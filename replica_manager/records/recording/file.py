@@ -17,18 +17,18 @@ from replica_manager.records.recording.format import (
 )
 
 ENTRY_OVERHEAD_BYTES: Final = 1024 * 1024
-"""What an entry may have beside one frame's worth of reply and update: its request, its numbers."""
+"""The space that an entry may need for its request and header, in addition to one frame of reply and update."""
 
 
 class Recording:
-    """A recording on disk, complete or cut off in its last entry."""
+    """A recording on disk. Its last entry may be truncated."""
 
     def __init__(self, path: Path) -> None:
-        """Look through the file.
+        """Scan the file to count its requests and collect its checkpoints.
 
         Raises:
-            MalformedRecording: it is no recording, or damaged.
-            OSError: it cannot be read.
+            MalformedRecording: the file is not a recording, or is damaged.
+            OSError: the file cannot be read.
         """
         self._path = path
         with path.open("rb") as file:
@@ -36,9 +36,9 @@ class Recording:
         self.request_count = 0
         self.last_sequence = 0
         self.torn_bytes = 0
-        """Bytes of a last entry that was not written to its end: the manager was killed."""
+        """The size of a truncated last entry, which a server leaves when it is killed while writing."""
         self.checkpoints: list[RecordedCheckpoint] = []
-        """Ascending by point."""
+        """In ascending order of snapshot position."""
         for entry in self._entries():
             self._count(entry)
 
@@ -51,7 +51,9 @@ class Recording:
             self.checkpoints.append(entry)
             return
         if entry.sequence <= self.last_sequence:
-            raise MalformedRecording(f"request {entry.sequence} comes after {self.last_sequence}")
+            raise MalformedRecording(
+                f"request {entry.sequence} is out of order: it comes after request {self.last_sequence}"
+            )
         self.request_count += 1
         self.last_sequence = entry.sequence
 
@@ -72,5 +74,5 @@ class Recording:
     def _body(self, file: BinaryIO, kind: int, length: int) -> bytes:
         limit = self.head.frame_bytes_max + ENTRY_OVERHEAD_BYTES
         if length > limit:
-            raise MalformedRecording(f"an entry of kind {kind} has {length} bytes, at most {limit} are possible")
+            raise MalformedRecording(f"an entry of kind {kind} has {length} bytes, but the limit is {limit}")
         return file.read(length)

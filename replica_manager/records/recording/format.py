@@ -1,4 +1,4 @@
-"""The bytes of a recording.  Pure.
+"""The binary format of a recording. No I/O.
 
 All numbers are unsigned and big-endian::
 
@@ -10,8 +10,8 @@ All numbers are unsigned and big-endian::
                   | length of payload u32 | length of reply u32 | length of update u32 | payload | reply | update
     checkpoint  = kind 2: point u64 | number of domains u16 | per domain: length of name u8 | name | digest (32 bytes)
 
-Requests come in ascending order without holes: a number that is missing was a command.  A checkpoint is written when
-its digests are known, which is after some requests above its point.
+Requests appear in ascending order and none is omitted; a missing sequence number belonged to a command. A checkpoint is
+written once its digests are known, so it may follow requests with sequence numbers above its snapshot position.
 """
 
 from collections.abc import Mapping
@@ -35,22 +35,22 @@ _KIND_CHECKPOINT: Final = 2
 
 
 class MalformedRecording(Exception):
-    """Raised for bytes that no recorder wrote: the file is not a recording, or was damaged; nothing can be replayed."""
+    """Raised when a file is not a recording or is damaged, so that it cannot be replayed."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordingHead:
-    """What holds for the whole recording."""
+    """The header of a recording."""
 
     server: int
-    """Who wrote it; what a recording says is the same on all servers."""
+    """The server that wrote the file. All servers record the same entries."""
     state_part_bytes_max: int
-    """Largest state part that domains were allowed: digests of states depend on where they are cut."""
+    """The maximum size of a snapshot part in the cell. State digests depend on where a snapshot is split."""
     frame_bytes_max: int
 
 
 class RecordedRequest(NamedTuple):
-    """An agreed request, and what became stable about it."""
+    """An agreed request with its stable reply and update."""
 
     sequence: int
     timestamp_us: int
@@ -61,7 +61,7 @@ class RecordedRequest(NamedTuple):
 
 
 class RecordedCheckpoint(NamedTuple):
-    """The states of all domains after every entry before `point`."""
+    """The state digests of all domains after every entry before the snapshot position `point`."""
 
     point: int
     digests: Mapping[str, bytes]
@@ -72,26 +72,26 @@ RecordedEntry = RecordedRequest | RecordedCheckpoint
 
 
 def encode_head(head: RecordingHead) -> bytes:
-    """Return the first bytes of a recording."""
+    """Encode the header."""
     return _HEAD.pack(MAGIC, VERSION, head.server, head.state_part_bytes_max, head.frame_bytes_max)
 
 
 def decode_head(data: bytes) -> RecordingHead:
-    """Return the head.
+    """Decode the header.
 
     Raises:
-        MalformedRecording: another file, another version, or too short.
+        MalformedRecording: the data is too short, is not a recording, or has another format version.
     """
     if len(data) < HEAD_BYTES or not data.startswith(MAGIC):
-        raise MalformedRecording("this is no recording")
+        raise MalformedRecording("the file is not a recording")
     _, version, server, part_bytes_max, frame_bytes_max = _HEAD.unpack_from(data)
     if version != VERSION:
-        raise MalformedRecording(f"version {version} of recordings is not known here, only {VERSION}")
+        raise MalformedRecording(f"the recording has version {version}, but this release reads only version {VERSION}")
     return RecordingHead(server, part_bytes_max, frame_bytes_max)
 
 
 def encode_request(request: RecordedRequest) -> bytes:
-    """Return the entry of a request."""
+    """Encode a request entry."""
     sequence, timestamp_us, seed, payload, reply, update = request
     sizes = (len(payload), len(reply), len(update))
     head = _ENTRY.pack(_KIND_REQUEST, _REQUEST.size + sum(sizes)) + _REQUEST.pack(sequence, timestamp_us, seed, *sizes)
@@ -99,7 +99,7 @@ def encode_request(request: RecordedRequest) -> bytes:
 
 
 def encode_checkpoint(checkpoint: RecordedCheckpoint) -> bytes:
-    """Return the entry of a checkpoint."""
+    """Encode a checkpoint entry."""
     body = _CHECKPOINT.pack(checkpoint.point, len(checkpoint.digests))
     for domain, digest in sorted(checkpoint.digests.items()):
         name = domain.encode()
@@ -108,16 +108,16 @@ def encode_checkpoint(checkpoint: RecordedCheckpoint) -> bytes:
 
 
 def decode_entry_head(data: bytes) -> tuple[int, int]:
-    """Return kind and length of the body of an entry from its first `ENTRY_HEAD_BYTES`."""
+    """Return an entry's kind and body length, given its first `ENTRY_HEAD_BYTES` bytes."""
     kind, length = _ENTRY.unpack(data)
     return kind, length
 
 
 def decode_body(kind: int, body: bytes) -> RecordedEntry:
-    """Return an entry.
+    """Decode the body of an entry.
 
     Raises:
-        MalformedRecording: lengths that do not fit, or a kind that does not exist.
+        MalformedRecording: the lengths are inconsistent, or the kind is unknown.
     """
     try:
         if kind == _KIND_REQUEST:
@@ -125,8 +125,8 @@ def decode_body(kind: int, body: bytes) -> RecordedEntry:
         if kind == _KIND_CHECKPOINT:
             return _decode_checkpoint(body)
     except (error, UnicodeDecodeError, IndexError) as problem:
-        raise MalformedRecording(f"an entry of kind {kind}: {problem}") from problem
-    raise MalformedRecording(f"no entry has the kind {kind}")
+        raise MalformedRecording(f"an entry of kind {kind} cannot be decoded: {problem}") from problem
+    raise MalformedRecording(f"the entry kind {kind} is unknown")
 
 
 def _decode_request(body: bytes) -> RecordedRequest:

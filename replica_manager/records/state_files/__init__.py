@@ -1,7 +1,7 @@
-"""The file in which the agreed state of a cell leaves it, and from which a new cell is filled.
+"""State files, which hold the exported state of a cell and from which a new cell can be bootstrapped.
 
-In:     the parts of an agreed state; a file that may be torn, or changed by somebody.
-Out:    the file; its parts, each checked.
-Owns:   the format (`docs/state-files.md`).
-Never:  interprets a part; holds more than one in memory; leaves half a file under the name that was asked for.
+In:     the parts of an agreed snapshot; a file that may be truncated or tampered with.
+Out:    the file; its verified parts.
+Owns:   the format (docs/reference/state-files.md).
+Never:  interprets a part; holds more than one part in memory; leaves an incomplete file under the requested name.
 """

@@ -1,37 +1,37 @@
-"""Errors of state files."""
+"""Errors in writing, reading and importing state files."""
 
 from replica_manager.system.errors import ManagerError
 
 
 class StateFileError(ManagerError):
-    """Root of these errors; the message names the file."""
+    """The base class of state file errors. The message names the file."""
 
 
 class NotAStateFile(StateFileError):
-    """Raised when a file is none of this format, or of a version that is not known: the operator's mistake."""
+    """Raised when a file is not a state file, or has an unknown format version. An operator error."""
 
-    hint = "name a file that `spare state export` of this version has written"
+    hint = "use a file that `spare state export` of this release has written"
 
 
 class StateFileDamaged(StateFileError):
-    """Raised when a file is not what was written: a torn copy, a failing disk, or somebody changed it."""
+    """Raised when a file fails verification because of an incomplete copy, a failing disk or tampering."""
 
     hint = "copy the file again, or export the state again"
 
     def __init__(self, name: str, what: str, part: int | None = None) -> None:
-        """`part`, counted from 1, is what offends; None: the head or the end record."""
+        """`part` is the damaged part, counted from 1, or None if the damage is in the header or the end record."""
         super().__init__(f"{name}: {what}")
         self.part = part
 
 
 class StateFileExists(StateFileError):
-    """Raised when an export would replace something: the operator's decision."""
+    """Raised when an export would replace an existing file without the operator's permission."""
 
-    hint = "choose another name, or say --overwrite"
+    hint = "choose another name, or pass --overwrite"
 
 
 class StateUnfit(StateFileError):
-    """Raised when a state that is whole cannot be that of this cell: the operator's mistake."""
+    """Raised when an intact state file is not compatible with this cell. An operator error."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -39,6 +39,6 @@ class StateUnfit(StateFileError):
 
 
 class StateNotTaken(StateFileError):
-    """Raised when a domain of a new cell does not take a state in, or gives another one back: an operating error."""
+    """Raised when a domain of a new cell fails to load the state, or returns a different one. An operating error."""
 
-    hint = "see the domain's console in state_dir/log, and whether the service can read this state format"
+    hint = "see the domain's console in state_dir/log, and check that the service supports this state format"

@@ -1,4 +1,4 @@
-"""Whether a state can be that of a cell.  Pure."""
+"""Checks that a state file is compatible with the cell that is to import it. No I/O."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -9,46 +9,48 @@ from replica_manager.records.state_files.state_file import StateFile
 
 
 class ImportedState(NamedTuple):
-    """With what a new cell begins."""
+    """The state file from which a new cell is bootstrapped."""
 
     path: Path
     digest: str = ""
-    """The content digest that it must have, hexadecimal; empty: any."""
+    """The required content digest in hexadecimal; empty accepts any."""
 
 
 def require_fit(state: StateFile, name: str, config: Config, now_us: int, digest: str = "") -> None:
-    """Refuse a state that the domains of a cell cannot take in, or would give back otherwise.
+    """Refuse a state that the cell's domains could not load, or could not reproduce with the same digest.
 
     Args:
-        state: that was read from a file.
-        name: of the file.
-        config: of the cell.
-        now_us: the present, microseconds since 1970-01-01 UTC.
-        digest: the content digest that it must have, hexadecimal; empty: any.
+        state: the verified state file.
+        name: the file name, for error messages.
+        config: the cell's configuration.
+        now_us: the current time, in microseconds since 1970-01-01 UTC.
+        digest: the required content digest in hexadecimal; empty accepts any.
 
     Raises:
-        StateUnfit: and why.
+        StateUnfit: the digest, the part size or the service's clock does not fit.
     """
     found, own_max = state.content_digest.hex(), config.limits.state_part_bytes_max
     part_max = state.head.part_bytes_max
     if digest and digest.lower() != found:
-        raise StateUnfit(f"{name} has the digest {found}, wanted is {digest}", "it is another state, or another file")
+        raise StateUnfit(
+            f"{name} has the digest {found}, but {digest} is required", "check the file name and the digest"
+        )
     if part_max != own_max:
-        # The domains would cut the very same state elsewhere, and their digest would be another one.
-        words = f"{name} is cut into parts of at most {part_max} bytes, this cell's service cuts at {own_max}"
-        raise StateUnfit(words, f"say state_part_bytes_max = {part_max} in [limits]")
-    begin_us, stands_us = config.service.clock_start_us or now_us, state.head.service_time_us
-    if begin_us <= stands_us:
-        # Services may rely on time that never goes back, as within one cell it does not.
-        words = f"in {name} the service's clock stands at {stands_us}, this cell's begins at {begin_us}"
-        raise StateUnfit(words, f"say clock_start_us = {stands_us + 1}, or later, in [service]")
+        # The domains would split the same state at different offsets, and so compute a different digest.
+        message = f"{name} has parts of at most {part_max} bytes, but this cell uses parts of at most {own_max} bytes"
+        raise StateUnfit(message, f"set state_part_bytes_max = {part_max} in [limits]")
+    begin_us, state_us = config.service.clock_start_us or now_us, state.head.service_time_us
+    if begin_us <= state_us:
+        # Within one cell the agreed time never goes back, and services may rely on that.
+        message = f"the service's clock in {name} is at {state_us}, but this cell's clock would start at {begin_us}"
+        raise StateUnfit(message, f"set clock_start_us = {state_us + 1} or later in [service]")
 
 
 def require_service(state: StateFile, name: str, service: str) -> None:
-    """Refuse a state of another service, if the file says of which it is.
+    """Refuse the state of another service. A file that names no service is accepted.
 
     Raises:
-        StateUnfit: it is another one's.
+        StateUnfit: the file names a different service.
     """
     if state.head.service and service != state.head.service:
-        raise StateUnfit(f"{name} is a state of the service {state.head.service}, the domains run {service}")
+        raise StateUnfit(f"{name} holds the state of the service {state.head.service}, but the domains run {service}")

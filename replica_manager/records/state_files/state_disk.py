@@ -1,4 +1,4 @@
-"""State files on a disk: written beside their name and renamed when they are whole; read by position."""
+"""Disk I/O for state files. A file is written under a temporary name and renamed when it is complete."""
 
 import contextlib
 import fcntl
@@ -22,18 +22,18 @@ from replica_manager.records.state_files.state_file import (
 from replica_manager.system.durable_files import sync_directory
 
 SUFFIX = ".partial"
-"""Of a file that is not whole yet."""
+"""The suffix of a file that is still being written."""
 
 
 class StateFileWriter:
-    """Writes one file; not for two threads at a time."""
+    """Writes one state file. Not thread-safe."""
 
     def __init__(self, path: Path, *, may_overwrite: bool) -> None:
-        """Make an empty file, that only its owner may read, beside `path`.
+        """Create an empty temporary file next to `path` that only its owner can read.
 
         Raises:
-            StateFileExists: something has that name, and may not be replaced, or is no plain file.
-            OSError: the directory is not there, or takes no file.
+            StateFileExists: `path` exists, and either must not be overwritten or is not a regular file.
+            OSError: the directory does not exist or is not writable.
         """
         self.path = path
         self._may_overwrite = may_overwrite
@@ -45,27 +45,27 @@ class StateFileWriter:
         fcntl.flock(self._descriptor, fcntl.LOCK_EX)
         self._reader = StateReader(IMPORT_POINT)
         self.byte_count = 0
-        """Of the parts so far."""
+        """The total size of the parts written so far."""
 
     def _refuse_existing(self) -> None:
         if os.path.lexists(self.path) and not (self._may_overwrite and self.path.is_file()):
-            raise StateFileExists(f"{self.path} exists" + (" and is no file" if self._may_overwrite else ""))
+            raise StateFileExists(f"{self.path} exists" + (" and is not a regular file" if self._may_overwrite else ""))
 
     @property
     def part_count(self) -> int:
-        """Parts so far."""
+        """The number of parts written so far."""
         return len(self._reader.part_digests)
 
     @property
     def content_digest(self) -> bytes:
-        """Of the parts so far."""
+        """The content digest of the parts written so far."""
         return self._reader.content_digest
 
     def begin(self, head: StateHead) -> None:
-        """Begin with the first part, once more if parts were written.
+        """Write the header, discarding anything written before.
 
         Raises:
-            OSError: the disk does not take it.
+            OSError: the write failed.
         """
         self._reader, self.byte_count = StateReader(IMPORT_POINT), 0
         os.ftruncate(self._descriptor, 0)
@@ -76,7 +76,7 @@ class StateFileWriter:
         """Append the next part.
 
         Raises:
-            OSError: the disk does not take it.
+            OSError: the write failed.
         """
         index = self.part_count
         self._write(encode_part_head(index, data))
@@ -85,11 +85,11 @@ class StateFileWriter:
         self.byte_count += len(data)
 
     def finish(self) -> None:
-        """Append the end record, and give the file its name when it is on the disk.
+        """Append the end record, sync the file, and rename it to its final name.
 
         Raises:
-            StateFileExists: somebody has made a file of that name meanwhile.
-            OSError: the disk does not take it.
+            StateFileExists: another process has created a file with that name meanwhile.
+            OSError: the write failed.
         """
         self._write(encode_end(self.part_count, self.content_digest))
         os.fsync(self._descriptor)
@@ -103,16 +103,17 @@ class StateFileWriter:
             view = view[os.write(self._descriptor, view) :]
 
     def close(self) -> None:
-        """Let go of the file; what is not finished is removed.  Once."""
+        """Close the file, and delete it unless `finish` succeeded. Call this only once."""
         os.close(self._descriptor)
         with contextlib.suppress(OSError):
             self._partial.unlink(missing_ok=True)
 
 
 def _remove_abandoned(path: Path) -> None:
-    """Remove what a writer of this name has left that was killed: it holds the service's state."""
+    """Delete the temporary files that killed writers left for `path`, because they contain the service's data."""
     for partial in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}{SUFFIX}"):
-        with contextlib.suppress(OSError):  # its writer lives on and has locked it, or it is another user's
+        # Skip a file that a running writer has locked, or that belongs to another user.
+        with contextlib.suppress(OSError):
             descriptor = os.open(partial, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -122,13 +123,13 @@ def _remove_abandoned(path: Path) -> None:
 
 
 class OpenStateFile:
-    """A file as a `ByteSource`; a context manager."""
+    """An open state file that implements `ByteSource`. Use it as a context manager."""
 
     def __init__(self, path: Path) -> None:
-        """Open `path`.
+        """Open `path` for reading.
 
         Raises:
-            OSError: it is not there, or may not be read.
+            OSError: the file does not exist or is not readable.
         """
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         self.name = str(path)
@@ -151,9 +152,9 @@ class OpenStateFile:
         return b"".join(pieces)
 
     def verify(self) -> StateFile:
-        """Read it from end to end; see `read_state_file`."""
+        """Read and verify the whole file; see `read_state_file`."""
         return read_state_file(self, self.name)
 
     def close(self) -> None:
-        """Close it."""
+        """Close the file."""
         os.close(self._descriptor)

@@ -1,4 +1,4 @@
-"""A client with cookies on the warm instance, and the crawl that follows a site's links with it."""
+"""An HTTP client with cookies for the warm instance, and a crawler that uses it to follow a site's links."""
 
 import re
 from collections import Counter, deque
@@ -28,7 +28,7 @@ class Browser:
         self._cookies: dict[str, str] = {}
 
     def request(self, method: str, target: str, headers: Iterable[tuple[str, str]] = (), body: bytes = b"") -> Reply:
-        """Send one request.  Cookies in `headers` count only where the site has set none of that name."""
+        """Send one request. A cookie that the site has set overrides one of the same name in `headers`."""
         cookies: dict[str, str] = {}
         lines = [("Host", self.host), ("X-Forwarded-For", "127.0.0.1")]
         lines.append(("X-Forwarded-Proto", urlsplit(self.origin).scheme))
@@ -57,8 +57,8 @@ class Browser:
 def crawl(browser: Browser, targets: Iterable[str], request_count: int) -> None:
     """Follow links, redirects and GET forms within the site, for at most `request_count` requests.
 
-    Links of a shape that has been seen less often go first, so that a long list or a calendar does not use up the
-    requests.  Links that log out are skipped.
+    Links with a rarely seen URL pattern (see `_shape`) go first, so that a long list or a calendar does not use up the
+    requests. Logout links are skipped.
     """
     queues: dict[int, deque[str]] = {}
     shapes: Counter[str] = Counter()
@@ -93,7 +93,7 @@ def _local_target(browser: Browser, base: str, link: str) -> str:
 
 
 def _shape(target: str) -> str:
-    """Return what is left of a target without its numbers and long values.  Files of one type have one shape."""
+    """Return a target's URL pattern: the target without numbers and long values, or a static file's extension."""
     path, _, query = target.partition("?")
     if extension := re.search(r"\.(css|js|png|jpe?g|gif|svg|ico|woff2?)$", path):
         return extension[1]

@@ -23,18 +23,21 @@ class Observation(NamedTuple):
     """What the host saw an instance do during one request."""
 
     start_s: float = 0.0
-    """Real time since 1970."""
+    """Wall-clock time, in seconds since 1970."""
     end_s: float = 0.0
     static_programs: frozenset[str] = frozenset()
     written: frozenset[str] = frozenset()
     """Files outside the stores that were written and still exist."""
     read: frozenset[str] = frozenset()
-    """Files that were read, of those written by earlier requests."""
+    """Files that this request read and an earlier request wrote."""
     has_called_outside: bool = False
 
 
 def compare_replies(expected: bytes, actual: bytes) -> list[Difference]:
-    """Return the most telling difference of two replies.  A different length follows from a different body."""
+    """Return the most informative difference between two replies.
+
+    The body is compared before the headers, because a different body also changes `Content-Length`.
+    """
     if expected == actual:
         return []
     first, second = split_reply(expected), split_reply(actual)
@@ -46,7 +49,7 @@ def compare_replies(expected: bytes, actual: bytes) -> list[Difference]:
 
 
 def cause_from_evidence(differences: Sequence[Difference], warm: Observation, other: Observation) -> Diagnosis | None:
-    """Return the cause that the two executions show by themselves, if any."""
+    """Return the cause if it is evident from the two executions, without further trials."""
     if programs := warm.static_programs | other.static_programs:
         return Cause.STATIC_BINARY, f"{min(programs)} ran during the request"
     if files := warm.read | other.read:
@@ -65,8 +68,8 @@ def cause_from_evidence(differences: Sequence[Difference], warm: Observation, ot
 def cause_from_trials(is_repeatable: bool, differences: Sequence[Difference]) -> Diagnosis:
     """Return the cause, given whether newly started instances agree on the request.
 
-    Such instances have equal stores and no history.  If they agree, the history made the difference: earlier requests
-    left something in memory, or their background work fell into this request.
+    Such instances have equal stores and no history. If they agree, the history caused the difference: earlier requests
+    left something in memory, or their background work overlapped with this request.
     """
     if not is_repeatable:
         return Cause.RANDOM, "newly started instances with equal state also differ"

@@ -1,11 +1,11 @@
-"""What a rehearsal reports.  No I/O."""
+"""The findings of a rehearsal, and their explanations. No I/O."""
 
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple
 
 ERROR_REQUESTS_MAX: Final = 5
-"""Requests that are listed for one status."""
+"""The maximum number of requests that are listed for one error status."""
 
 
 class Explanation(NamedTuple):
@@ -16,7 +16,7 @@ class Explanation(NamedTuple):
 
 
 class Cause(Enum):
-    """Why instances differ, or which limit a service touches.  The values are part of the JSON output."""
+    """Why instances differ, or which limitation of SPARE affects a service. The values appear in the JSON output."""
 
     CLOCK = "real-clock"
     RANDOM = "randomness"
@@ -41,12 +41,14 @@ class Cause(Enum):
 _EXPLANATIONS = {
     Cause.CLOCK: Explanation(
         "the service reads the real time instead of the agreed time",
-        "Use the language's clock functions. Times from /proc, or from a process without the shim, are real.",
+        "Use the language's clock functions. /proc and processes without the shim report the real time.",
     ),
     Cause.RANDOM: Explanation(
         "random data that does not come from the request's seed",
-        "Draw from the system's random source in each request. Generators seeded at process start, /proc and SQL "
-        "UUID() are out of the shim's reach. If the page is not needed, list it under `refuse`.",
+        (
+            "Use the system's random source in each request. The shim cannot control generators seeded at process "
+            "start, /proc or SQL UUID(). If the page is not needed, list it under `refuse`."
+        ),
     ),
     Cause.MEMORY: Explanation(
         "the service keeps state in memory between requests",
@@ -58,7 +60,7 @@ _EXPLANATIONS = {
     ),
     Cause.PROCESS: Explanation(
         "the output contains a memory address",
-        "Switch debug output off, and do not print objects that lack a text form.",
+        "Turn off debug output, and do not print objects that have no string representation.",
     ),
     Cause.STATIC_BINARY: Explanation(
         "a static or Go program runs, which ignores the agreed time and random stream",
@@ -69,11 +71,11 @@ _EXPLANATIONS = {
         "Add the directory to `state`, unless the service can lose the file at any time.",
     ),
     Cause.BACKGROUND: Explanation(
-        "a thread or process changes the state after its request has ended",
-        "Do the work inside the request, or in a [[periodic]] job. In a cell, such a change ends the replica.",
+        "a thread or process changes the state after its request has finished",
+        "Do the work inside the request, or in a [[periodic]] job. In a cell, such a change stops the replica.",
     ),
     Cause.UNCAPTURED: Explanation(
-        "the state changed, but no update has that change",
+        "the state changed, but no update contains the change",
         "Close memory-mapped files before the request ends.",
     ),
     Cause.OUTSIDE_CALL: Explanation(
@@ -84,7 +86,7 @@ _EXPLANATIONS = {
         "the adapter answered with an error in place of the service",
         "Fix the page, or list it under `refuse`.",
     ),
-    Cause.FAILURE: Explanation("an instance has failed", "Look at the service with `spare service shell`."),
+    Cause.FAILURE: Explanation("an instance has failed", "Inspect the service with `spare service shell`."),
     Cause.COVERAGE: Explanation(
         "the replay may not have reached the intended pages",
         "Capture the traffic on a new site with the same secrets, or pass the state it started from with --state.",
@@ -113,18 +115,18 @@ class Difference(NamedTuple):
 
 
 class Excerpt(NamedTuple):
-    """The bytes around the start of a `Difference`."""
+    """The bytes around the first differing byte of a `Difference`."""
 
     place: str
     offset: int
     start: int
-    """The position of the excerpts in their values."""
+    """The offset of the excerpts within the full values."""
     expected: bytes | None
     actual: bytes | None
 
     @classmethod
     def of(cls, difference: Difference, before: int = 16, after: int = 48) -> "Excerpt":
-        """Cut a difference down to what a report shows."""
+        """Shorten a difference to the part that a report shows."""
         place, expected, actual = difference
         offset = difference.offset
         start, end = max(offset - before, 0), offset + after
@@ -137,12 +139,12 @@ class Finding:
 
     cause: Cause
     number: int
-    """Of the request, counted from 1; 0 if the finding concerns none."""
+    """The number of the request, counted from 1; 0 if the finding is not about one request."""
     request: str
-    """Its method and target."""
+    """The request's method and target."""
     evidence: str = ""
     instances: list[str] = field(default_factory=list)
-    """Those that differ from the warm one.  The excerpts are from the first."""
+    """The instances that differ from the warm one. The excerpts come from the first of them."""
     excerpts: list[Excerpt] = field(default_factory=list)
 
 

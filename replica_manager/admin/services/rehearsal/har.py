@@ -1,7 +1,7 @@
 """Replays the requests of a HAR file, which browsers export from their developer tools.
 
-The rehearsed site issues other cookies and form tokens than the recorded one did.  The browser keeps the new cookies.
-Tokens are paired by name between each recorded reply and its replay, and replaced in later requests.
+The rehearsed site issues different cookies and form tokens from the recorded site. `Browser` keeps the new cookies.
+Tokens are matched by name between each recorded reply and its replay, and replaced in later requests.
 
 Source: "HTTP Archive (HAR) format", version 1.2.
 """
@@ -74,10 +74,10 @@ class _Archive(msgspec.Struct):
 
 
 def read_har(path: Path) -> list[Entry]:
-    """Return the entries for the host of the first request.  Those for other hosts are left out.
+    """Return the entries for the host of the first request, omitting those for other hosts.
 
     Raises:
-        ServiceError: the file is no HAR file, or has no HTTP request.
+        ServiceError: the file is not a HAR file, or contains no HTTP request.
     """
     try:
         entries = msgspec.json.decode(decode_text(path.read_bytes()), type=_Archive).log.entries

@@ -27,7 +27,7 @@ class Reply(NamedTuple):
 
 
 def split_reply(data: bytes) -> Reply:
-    """Return the parts of a reply; status 0 if it has none."""
+    """Parse a reply. The status is 0 if there is no valid status line."""
     head, _, body = data.partition(b"\r\n\r\n")
     reply = Reply(int(head[9:12]) if head[9:12].isdigit() else 0, head, body)
     if reply.headers("content-encoding") == ["gzip"]:
@@ -37,7 +37,7 @@ def split_reply(data: bytes) -> Reply:
 
 
 def encode_request(method: str, target: str, headers: Iterable[tuple[str, str]], body: bytes = b"") -> bytes:
-    """Return a request; `headers` has no framing."""
+    """Encode an HTTP request. `headers` must not include `Content-Length` or `Transfer-Encoding`."""
     lines = [f"{method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers)]
     if body or method not in ("GET", "HEAD"):
         lines.append(f"Content-Length: {len(body)}")
@@ -45,7 +45,7 @@ def encode_request(method: str, target: str, headers: Iterable[tuple[str, str]],
 
 
 def request_line(payload: bytes) -> str:
-    """Return the method and target of a request, or the name of a job.  Headers and bodies may hold passwords."""
+    """Return a request's method and target, or a job's name. Headers and body are omitted: they may hold passwords."""
     if payload.startswith(PREFIX) and (request := decode_operator_request(payload)):
         return printable(f"{request.kind} {request.name}".encode())
     line = payload[:_REQUEST_LINE_BYTES_MAX].partition(b"\r\n")[0]

@@ -22,7 +22,7 @@ _INIT_FLAGS: Final = 0x1 | 0x2  # FAN_CLOEXEC | FAN_NONBLOCK
 _MARK_FLAGS: Final = 0x1 | 0x10  # FAN_MARK_ADD | FAN_MARK_MOUNT
 _EVENT: Final = struct.Struct("=IBBHQii")
 _EVENTS_PER_READ: Final = 128
-"""Every event that is read holds a file descriptor."""
+"""Kept small, because every event that is read holds an open file descriptor."""
 _MOUNTS: Final = ("", "tmp", "run", "dev/shm")
 _LOGS: Final = "/var/log"
 _ELF_HEAD_BYTES: Final = 8192
@@ -49,7 +49,7 @@ class Observer:
             _LIBC.fanotify_mark(self._events, _MARK_FLAGS, mask, -1, bytes(self._process / "root" / mount))
 
     def begin(self) -> None:
-        """Forget what has happened since the last request."""
+        """Start observing a request, and discard the events since the previous one."""
         for _ in self._read_events():
             pass
         self._start_s, self._call_count = time.time(), self._count_calls()
@@ -104,12 +104,12 @@ class Observer:
     def _count_calls(self) -> int:
         try:
             return count_outside_calls((self._process / "net/snmp").read_text())
-        except OSError:  # The instance has ended.
+        except OSError:  # The instance has exited.
             return 0
 
 
 def count_outside_calls(snmp: str) -> int:
-    """Return the packets without a route, plus the datagrams without a receiver, which is how name look-ups fail.
+    """Count failed attempts to reach other hosts: unroutable packets, and UDP datagrams to closed ports (DNS).
 
     Args:
         snmp: the content of /proc/net/snmp.

@@ -1,4 +1,4 @@
-"""One observed instance, which can be put at any position of the transcript."""
+"""An observed instance that can be moved to any position of the transcript."""
 
 import filecmp
 import hashlib
@@ -15,15 +15,15 @@ from replica_manager.admin.services.rehearsal.observer import Observer
 from replica_manager.admin.services.rehearsal.transcript import Execution, Request, Transcript, read_parts, write_parts
 
 DIFFERENCES_MAX: Final = 3
-"""Rows and files that are reported for one update or state."""
+"""The maximum number of rows and files that are reported for one update or state."""
 _DESCRIBE: Final = ("python3", "-m", "exec_wrapper.adapters.stores.describe")
 
 
 class Replica:
-    """Methods raise `InstanceFailed`; `restart` and `fill` make the replica usable again."""
+    """One instance in a rehearsal. After a method raises `InstanceFailed`, call `restart` and `fill` to recover."""
 
     def __init__(self, name: str, instance: Instance, transcript: Transcript) -> None:
-        """Start the instance.  The caller closes it after `close`."""
+        """Start the instance. The caller must close the instance after closing this replica."""
         self.name = name
         self.instance = instance
         self._transcript = transcript
@@ -38,7 +38,7 @@ class Replica:
             self._observer = None
 
     def restart(self) -> None:
-        """Replace every process.  The state is that of the last `fill` or sync."""
+        """Kill and restart all processes. The state reverts to that of the last `fill` or sync."""
         self.close()
         self.instance.kill()
         try:
@@ -59,7 +59,7 @@ class Replica:
             self.wrapper.apply([(number, self._transcript.update(number))])
 
     def fill(self, cursor: int) -> None:
-        """Take the warm instance's state at `cursor`, durably, from a snapshot and the updates since."""
+        """Load the warm instance's state at `cursor` from a snapshot and the later updates, and sync it to disk."""
         start = max(known for known in self._transcript.snapshot_cursors if known <= cursor)
         self.wrapper.set_state(start, self._transcript.snapshot(start))
         self.apply_until(cursor)
@@ -72,7 +72,9 @@ class Replica:
         return self._compare("update", self._transcript.path("update", number), path)
 
     def compare_state(self) -> list[Difference]:
-        """Return the same for the present state, which must be at the cursor of a snapshot."""
+        """Return the first rows and files in which the state differs from the warm instance's snapshot at this
+        cursor.
+        """
         path = self._transcript.path("actual", 0)
         write_parts(path, self.wrapper.take_state())
         return self._compare("state", self._transcript.path("state", self.wrapper.cursor), path)

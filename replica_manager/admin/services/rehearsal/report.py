@@ -1,4 +1,4 @@
-"""The result of a rehearsal as text for 80 columns, and as JSON.  No I/O."""
+"""Formats the result of a rehearsal as 80-column text or as JSON. No I/O."""
 
 import textwrap
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ _REQUEST_WIDTH: Final = 3 * WIDTH
 
 
 def render_text(result: Result) -> str:
-    """Return the report for people."""
+    """Return the report as text."""
     blocks = [list(_finding_lines("Divergence", finding)) for finding in result.divergences]
     blocks += [list(_finding_lines("Warning", finding)) for finding in result.warnings]
     blocks += [list(_status_lines(result, status)) for status in sorted(result.error_requests)]
@@ -22,7 +22,7 @@ def render_text(result: Result) -> str:
 
 
 def to_document(result: Result) -> dict[str, Any]:
-    """Return the report for programs."""
+    """Return the report as a JSON document."""
     return {
         "service": result.service,
         "complete": result.is_complete,

@@ -1,11 +1,11 @@
-"""Runs the same requests on three instances, one after the other, and compares them.
+"""Runs the same requests on three instances, one after the other, and compares the results.
 
     warm          executes every request; its results are the reference
-    state-filled  executes every request, and takes the warm instance's state before requests 1, 5, 17, 65, ...
-    woken         alternates between applying the warm instance's updates and executing
+    state-filled  executes every request, and loads the warm instance's snapshot before requests 1, 5, 17, 65, ...
+    woken         alternates between applying the warm instance's updates and executing, like a passive replica
 
-An instance that diverges is given the warm instance's state, so that one cause is not reported for all later requests.
-If the differing bytes do not show their cause, a fourth instance repeats the request after restarts.
+An instance that diverges is reset to the warm instance's state, so that one cause is not reported again for every later
+request. If the differing bytes do not reveal the cause, a fourth instance repeats the request after restarts.
 """
 
 import secrets
@@ -39,9 +39,9 @@ WARM, FILLED, WOKEN = "warm", "state-filled", "woken"
 DIVERGENCES_MAX: Final = 20
 _WARNINGS_PER_CAUSE_MAX: Final = 5
 _STRETCH_COUNT: Final = 8
-"""The woken instance applies every other stretch of the requests."""
+"""The requests are split into this many ranges. The woken instance alternately applies and executes a range."""
 _SNAPSHOT_FACTOR: Final = 4
-"""States are taken after 4, 16, 64, ... requests, because the length of a crawl is not known in advance."""
+"""Snapshots are taken after 4, 16, 64, ... requests, because the length of a crawl is not known in advance."""
 _TRIAL_COUNT: Final = 3
 _REAL_TIME_GAP_S: Final = 2.0
 """A replay is at least this much later than the first execution, so that a clock in whole seconds differs."""
@@ -51,12 +51,12 @@ _SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory,
 
 
 class InitialState(NamedTuple):
-    """A state to start from, in place of the image's first state."""
+    """A state to start from, instead of the image's initial state."""
 
     parts: Iterable[bytes]
     state_format: int
     timestamp_us: int
-    """The agreed time of its newest request."""
+    """The agreed time of the newest request in the state."""
 
     @classmethod
     def of(cls, file: StateFile) -> "InitialState":
@@ -65,11 +65,11 @@ class InitialState(NamedTuple):
 
 
 class _Stopped(Exception):
-    """Raised when going on would tell nothing new.  The findings so far are reported."""
+    """Raised to stop a rehearsal early when continuing would reveal nothing new. The findings so far are reported."""
 
 
 class _Unexplained(NamedTuple):
-    """A divergence that needs trials."""
+    """A divergence whose cause must be found by repeating the request on restarted instances."""
 
     finding: Finding
     differences: list[Difference]
@@ -81,7 +81,7 @@ class Rehearsal:
     description: Description
 
     def __init__(self, make_instance: Callable[[], Instance], report: Callable[[str], None] = lambda _: None) -> None:
-        """`make_instance` returns a new instance of the service's image; `report` takes lines of progress."""
+        """`make_instance` returns a new instance of the service's image; `report` receives progress lines."""
         self._make_instance = make_instance
         self._report = report
         self._result = Result()
@@ -92,7 +92,7 @@ class Rehearsal:
         """Rehearse the requests that `traffic` sends, and each periodic job once.
 
         Raises:
-            InstanceFailed: the service does not start or restart, or does not take `state`.
+            InstanceFailed: the service fails to start or restart, or cannot load `state`.
         """
         with tempfile.TemporaryDirectory(prefix="spare-rehearsal-", dir=_SCRATCH) as directory:
             self._transcript = Transcript(Path(directory))
@@ -107,7 +107,9 @@ class Rehearsal:
         return self._result
 
     def send(self, payload: bytes, timestamp_us: int | None = None, seed: bytes | None = None) -> bytes:
-        """Execute a request on the warm instance and return its reply.  Time and seed default to those of a cell."""
+        """Execute a request on the warm instance and return the reply. By default, time and seed are chosen as in a
+        cell.
+        """
         self._timestamp_us = timestamp_us or max(time.time_ns() // 1000, self._timestamp_us + 1)
         request = Request(payload, self._timestamp_us, seed or secrets.token_bytes(SEED_BYTES))
         number = self._transcript.cursor
@@ -119,7 +121,7 @@ class Rehearsal:
         return execution.reply
 
     def warn(self, cause: Cause, evidence: str, number: int = 0, request: str = "") -> None:
-        """Add a warning, unless it repeats one."""
+        """Add a warning, unless it is a duplicate or its cause already has the maximum number of warnings."""
         known = [warning.evidence for warning in self._result.warnings if warning.cause is cause]
         if len(known) < _WARNINGS_PER_CAUSE_MAX and (evidence not in known or not evidence):
             self._result.warnings.append(Finding(cause, number, request, evidence))
@@ -148,7 +150,7 @@ class Rehearsal:
                 self._timestamp_us = state.timestamp_us
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
             traffic(self)
-            time.sleep(_BACKGROUND_WAIT_S)  # The next request notices what background work has changed meanwhile.
+            time.sleep(_BACKGROUND_WAIT_S)  # Let background work run, so that the next request detects its changes.
             for job in self.description.periodic:
                 self.send(OperatorRequest(JOB, job.name).encode())
             self.send(encode_request("GET", "/", [("Host", self.description.host)]))
@@ -218,7 +220,7 @@ class Rehearsal:
             replica.fill(number + 1)
 
     def _recover(self, replica: Replica, number: int, request: Request, error: InstanceFailed) -> None:
-        """Report why an instance has ended, and start it again before request `number`."""
+        """Record why an instance failed, restart it, and restore the state before request `number`."""
         if isinstance(error, InstanceStartFailed):
             raise error
         _, is_stray, changed = str(error).partition(_STRAY_CHANGE + ": ")
@@ -247,7 +249,9 @@ class Rehearsal:
             self._add_divergence(replica, finding, differences, is_explained=diagnosis is not None)
 
     def _compare_state(self, replica: Replica) -> None:
-        """All updates so far were equal, so a difference was made outside them."""
+        """Compare a replica's state with the warm instance's. All updates were equal, so any difference
+        bypassed them.
+        """
         if differences := replica.compare_state():
             number = replica.wrapper.cursor - 1
             has_background_work = any(finding.cause is Cause.BACKGROUND for finding in self._result.divergences)

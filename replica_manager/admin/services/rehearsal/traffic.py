@@ -1,4 +1,4 @@
-"""The requests that the command line asks for: a recording, a HAR file and a crawl, in this order."""
+"""The traffic sources that the command line selects: a recording, a HAR file and a crawl, in this order."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,15 +14,15 @@ from replica_manager.records.recording.format import MalformedRecording
 
 
 class Traffic:
-    """Reads its files at once, so that a bad one is reported before an image is built."""
+    """The traffic of one rehearsal. Files are read immediately, so that a bad one is reported before an image build."""
 
     def __init__(
         self, recording: Path | None = None, har: Path | None = None, crawl_count: int = 0, paths: Sequence[str] = ()
     ) -> None:
-        """`paths` are further starting points of the crawl.
+        """`paths` are additional starting points for the crawl.
 
         Raises:
-            ServiceError: a file is not of its kind.
+            ServiceError: the recording or the HAR file is invalid.
         """
         self._recording = None if recording is None else _read_recording(recording)
         self._har = [] if har is None else read_har(har)

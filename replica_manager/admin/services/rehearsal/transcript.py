@@ -1,4 +1,4 @@
-"""What the warm instance has executed, with its results and some of its states.  The bytes are kept on disk."""
+"""Stores the warm instance's requests, results and snapshots in a directory."""
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -17,7 +17,7 @@ class Request(NamedTuple):
 
 
 class Execution(NamedTuple):
-    """What one instance made of a request."""
+    """The result of one request on one instance."""
 
     reply: bytes
     update: bytes
@@ -56,7 +56,7 @@ class Transcript:
         return self.path("update", number).read_bytes()
 
     def add_snapshot(self, parts: Iterable[bytes]) -> None:
-        """Keep the state at `cursor`."""
+        """Store a snapshot of the state at `cursor`."""
         write_parts(self.path("state", self.cursor), parts)
         self.snapshot_cursors.append(self.cursor)
 
@@ -70,7 +70,7 @@ class Transcript:
 
 
 def write_parts(path: Path, parts: Iterable[bytes]) -> None:
-    """Write a state.  The generic adapter gives no meaning to where its parts end."""
+    """Write a snapshot as one file. Part boundaries are dropped, because the generic adapter ignores them."""
     with path.open("wb") as file:
         file.writelines(parts)
 
