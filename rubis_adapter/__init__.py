@@ -1,9 +1,9 @@
-"""RUBiS, the eBay-like auction benchmark of the case study, wrapped for a cell.
+"""RUBiS, the eBay-like auction benchmark of the case study, adapted to run in a cell.
 
-In:     the original bytes of HTTP requests with their agreed sequence number, time and seed; updates; state parts.
-Out:    canonical HTTP replies, row images as updates, state parts.
-Owns:   the auction site (`auction/`), its tables (`schema`), the update manager, the adapter, the data sets
-        (`population/`) and the emulated users (`client_emulator/`).
-Never:  is imported by the replica manager or the agreement stage; reads the wall clock or a random source of its own.
-Source: SPARE §4.10; design "RUBiS".
+In:     raw HTTP requests with their agreed sequence number, time and seed; updates; snapshot parts.
+Out:    canonical HTTP replies; row images as updates; snapshot parts.
+Owns:   the auction site (`auction`), its tables (`schema`) and processes (`tiers`), the update manager, the adapter,
+        the data sets (`population`) and the emulated users (`client_emulator`).
+Never:  is imported by the replica manager or by agreement; uses the wall clock or its own random source for a reply.
+Source: SPARE §4.10.
 """

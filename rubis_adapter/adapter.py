@@ -1,10 +1,11 @@
-"""The auction site as the wrapper sees it: the implementation of `exec_wrapper.service_adapter.ServiceAdapter`.
+"""Implements `exec_wrapper.service_adapter.ServiceAdapter` for the auction site.
 
-A request goes through the web server to the application; its update comes back on the update manager's connection and
-is joined with the reply by the sequence number.  Updates of other replicas bypass the upper tiers.
+A request passes through the web server to the application. Its update returns on the update manager's connection, and
+is matched with the reply by sequence number. Updates from other replicas are written directly to the database.
 
-The cursor has two homes.  In the database it moves within the transaction of every change, the application's or ours;
-in memory also past requests that changed nothing.  `sync` writes the one in memory.
+The cursor is kept in two places. The copy in the database advances in the same transaction as each change, whether the
+application or the adapter makes it. The copy in memory also advances past requests that changed nothing. `sync` writes
+the in-memory value to the database.
 """
 
 import selectors
@@ -38,13 +39,13 @@ from rubis_adapter.web_client import WebClient
 
 VERSION: Final = "1"
 REQUEST_TIMEOUT_SECONDS: Final = 120.0
-"""A tier that hangs longer is broken; the replica manager's own limit is shorter."""
+"""A tier that takes longer is considered hung. The replica manager's own timeout is shorter."""
 NO_STATE: Final = 0
-"""The cursor of a database that holds no complete state."""
+"""The cursor value of a database that holds no complete state."""
 
 
 class RubisAdapter:
-    """One replica of the auction site.  Calls come one at a time, but for the iterator of `take_state`."""
+    """One replica of the auction site. Calls are sequential; only the iterator of `take_state` runs concurrently."""
 
     service = "rubis"
     version = VERSION
@@ -59,14 +60,14 @@ class RubisAdapter:
         web_account: Account,
         request_timeout_seconds: float = REQUEST_TIMEOUT_SECONDS,
     ) -> None:
-        """Listens for updates and reads the cursor.
+        """Start listening for updates, and read the cursor from the database.
 
         Args:
-          engine: the database, as its administrator.
-          web_socket: where the web server listens.
-          update_socket: where to listen for the update manager, which connects with its first update.
-          web_account: who runs the application.
-          request_timeout_seconds: longest execution of one request.
+          engine: connects to the database as its administrator.
+          web_socket: the web server's socket.
+          update_socket: the socket to listen on. The update manager connects when it has its first update.
+          web_account: the account that runs the application.
+          request_timeout_seconds: the timeout for one request.
         """
         self._engine = engine
         self._is_closed = False
@@ -77,7 +78,7 @@ class RubisAdapter:
             self._cursor = read_cursor(connection)
 
     def close(self) -> None:
-        """Closes all connections; nothing happens if it is closed already."""
+        """Close all connections. Idempotent."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -87,10 +88,10 @@ class RubisAdapter:
         self._engine.dispose()
 
     def warm_up(self, requests: Sequence[bytes]) -> None:
-        """Has requests answered for nobody, outside of the order; they must change nothing.
+        """Execute read-only requests outside the agreed log, and discard the replies.
 
         Raises:
-          ServiceFailed: a tier does not work, or a request changed something: then this replica is not what it was.
+          ServiceFailed: a tier failed, or a request changed the database, so that this replica has diverged.
         """
         context = RequestContext(self._cursor, 0, bytes(32))
         for request in requests:
@@ -98,17 +99,20 @@ class RubisAdapter:
             assert not isinstance(examined, Rejection), request
             _, update = self._serve(service_request_bytes(examined, context), context.sequence)
             if update:
-                raise ServiceFailed(f"a page shown before any client came has changed the database: {request!r}")
+                raise ServiceFailed(f"a warm-up request has changed the database: {request!r}")
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
-        """Executes one HTTP request; see `ServiceAdapter`.
+        """Execute one HTTP request; see `ServiceAdapter`.
 
         Raises:
-          ServiceFailed: a tier does not work; whether the request was executed is not known.
-          FeedMisuse: the number was handed out before, or the time is not usable.
+          ServiceFailed: a tier failed. The request may have been executed.
+          FeedMisuse: the sequence number is below the cursor, or the timestamp is out of range.
         """
         if context.sequence < self._cursor or not 0 <= context.timestamp_us <= TIMESTAMP_US_MAX:
-            raise FeedMisuse(f"request {context.sequence} at {context.timestamp_us} us, cursor {self._cursor}")
+            raise FeedMisuse(
+                f"request {context.sequence} at {context.timestamp_us} us is below the cursor {self._cursor} or "
+                "has an invalid time"
+            )
         examined = examine(request)
         if isinstance(examined, Rejection):
             reply, update = plain_reply(examined.status), b""
@@ -118,15 +122,15 @@ class RubisAdapter:
         return Outcome(canonical_reply(reply, context.timestamp_us, examined.is_head), update)
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
-        """Applies a batch in one transaction; see `ServiceAdapter`.
+        """Apply a batch of updates in one transaction; see `ServiceAdapter`.
 
         Raises:
-          MalformedUpdate: an update is not of this format; nothing is applied.
-          FeedMisuse: a number was applied before.
-          ServiceFailed: the database does not work.
+          MalformedUpdate: an update cannot be decoded. Nothing was applied.
+          FeedMisuse: a sequence number is below the cursor.
+          ServiceFailed: the database failed.
         """
         if up_to + 1 < self._cursor or any(update.sequence < self._cursor for update in updates):
-            raise FeedMisuse(f"updates up to {up_to}, cursor {self._cursor}")
+            raise FeedMisuse(f"the updates up to {up_to} include sequence numbers below the cursor {self._cursor}")
         merged = merge(update.update for update in updates)
         if merged:
             with _database(), self._engine.begin() as connection:
@@ -135,30 +139,33 @@ class RubisAdapter:
         self._cursor = up_to + 1
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
-        """Fixes a snapshot and returns its parts; see `ServiceAdapter`.
+        """Take a snapshot and return an iterator over its parts; see `ServiceAdapter`.
 
         Raises:
-          FeedMisuse: the service does not stand at `point`, or does not write this format.
-          ServiceFailed: the database does not work.
+          FeedMisuse: the cursor is not at `point`, or the state format is not supported.
+          ServiceFailed: the database failed.
         """
         if point != self._cursor or state_format != FORMAT:
-            raise FeedMisuse(f"state of {point} in format {state_format}; cursor {self._cursor}, format {FORMAT}")
+            raise FeedMisuse(
+                f"cannot take a snapshot at {point} in format {state_format}: the cursor is {self._cursor} and "
+                f"the format is {FORMAT}"
+            )
         with _database():
             return StateParts(self._engine, part_bytes_max)
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
-        """Replaces the state; see `ServiceAdapter`.
+        """Replace the state with a snapshot; see `ServiceAdapter`.
 
-        Parts are committed one by one, so that a large state needs no large transaction; until the last one the
-        cursor in the database says `NO_STATE`.
+        Each part is committed separately, so that a large state does not need a large transaction. The cursor in the
+        database is `NO_STATE` until the last part is loaded.
 
         Raises:
-          MalformedUpdate: a part is not of this format; the database holds no state then.
-          FeedMisuse: the format is unknown here.
-          ServiceFailed: the database does not work.
+          MalformedUpdate: a part cannot be decoded. The database is left without a state.
+          FeedMisuse: the state format is not supported.
+          ServiceFailed: the database failed.
         """
         if state_format != FORMAT:
-            raise FeedMisuse(f"state format {state_format} is not {FORMAT}")
+            raise FeedMisuse(f"state format {state_format} is not supported; expected {FORMAT}")
         self._cursor = NO_STATE
         with _database():
             with self._engine.begin() as connection:
@@ -175,20 +182,20 @@ class RubisAdapter:
         self._cursor = point
 
     def cursor(self) -> int:
-        """The first sequence number that this replica has not been handed; 0 if it holds no state."""
+        """Return the first sequence number that this replica has not processed; 0 if it has no state."""
         return self._cursor
 
     def sync(self) -> int:
-        """Makes everything so far durable; returns the cursor.  Raises `ServiceFailed`."""
+        """Make all changes durable and return the cursor. Raises `ServiceFailed`."""
         with _database(), self._engine.connect() as connection:
-            # Written twice: a row that keeps its value leaves nothing in MariaDB's log, and nothing is synced then.
+            # Write twice to force a change: MariaDB logs nothing for an unchanged row, and would then sync nothing.
             write_cursor(connection, NO_STATE)
             write_cursor(connection, self._cursor)
             commit_durably(connection)
         return self._cursor
 
     def _serve(self, request: bytes, sequence: int) -> tuple[WebReply, bytes]:
-        """The reply of the upper tiers, and the update."""
+        """Send a request to the web server, and return the reply and the update."""
         reply = self._web.exchange(request)
         outcome = reply.headers.get(UPDATE_HEADER.lower())
         if outcome == OUTCOME_UPDATE:
@@ -196,7 +203,7 @@ class RubisAdapter:
         if outcome == OUTCOME_UNCHANGED:
             return reply, b""
         if outcome is not None or reply.status >= 500:
-            raise ServiceFailed(f"request {sequence}: a tier is out of order (status {reply.status})")
+            raise ServiceFailed(f"request {sequence}: a tier has failed (HTTP status {reply.status})")
         if reply.status != 200:
             return plain_reply(reply.status, reply.headers.get("location")), b""
         return reply, b""
@@ -204,8 +211,8 @@ class RubisAdapter:
 
 @contextmanager
 def _database() -> Iterator[None]:
-    """Names the database's errors as the failure of a tier."""
+    """Convert database errors to `ServiceFailed`."""
     try:
         yield
     except SQLAlchemyError as error:
-        raise ServiceFailed(f"the database: {error}") from error
+        raise ServiceFailed(f"the database failed: {error}") from error

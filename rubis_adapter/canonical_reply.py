@@ -1,7 +1,8 @@
-"""The reply that is voted on: status, a few headers in fixed order, body; the same bytes from every correct replica.
+"""Builds the canonical reply that is voted on, which is byte-identical on every correct replica.
 
-`Date` is the agreed time.  Everything else that web servers add (`Server`, `ETag`, `Last-Modified`, connection
-handling) is dropped, and the text of a web server's own error page is replaced.
+It consists of the status, a few headers in a fixed order, and the body. `Date` is the agreed time. Everything else that
+web servers add (`Server`, `ETag`, `Last-Modified`, connection headers) is dropped, and a web server's own error pages
+are replaced.
 """
 
 from collections.abc import Mapping
@@ -17,25 +18,25 @@ _PHRASES: Final[Mapping[int, str]] = {
     411: "Length Required", 413: "Content Too Large", 414: "URI Too Long", 415: "Unsupported Media Type",
     431: "Request Header Fields Too Large", 500: "Internal Server Error", 501: "Not Implemented",
 }  # fmt: skip
-"""Spelled out, because Python's own table changes between versions."""
+"""Listed here because Python's own table of phrases differs between versions."""
 
 
 class WebReply(NamedTuple):
-    """A reply of the web server, read completely."""
+    """A complete reply from the web server."""
 
     status: int
     headers: Mapping[str, str]
-    """By lower-case name."""
+    """Keyed by lower-case header name."""
     body: bytes
 
 
 def canonical_reply(reply: WebReply, timestamp_us: int, is_head: bool) -> bytes:
-    """The bytes for the client.
+    """Encode a reply for the client.
 
     Args:
-      reply: what the service answered.
-      timestamp_us: the request's agreed time.
-      is_head: the client wants no body; `Content-Length` tells its length all the same (RFC 9110, section 9.3.2).
+      reply: the service's reply.
+      timestamp_us: the agreed time of the request.
+      is_head: omit the body, but still report its `Content-Length` (RFC 9110, section 9.3.2).
     """
     lines = [
         f"HTTP/1.1 {reply.status} {_PHRASES.get(reply.status, 'Unnamed')}",
@@ -49,7 +50,7 @@ def canonical_reply(reply: WebReply, timestamp_us: int, is_head: bool) -> bytes:
 
 
 def plain_reply(status: int, location: str | None = None) -> WebReply:
-    """The reply of a replica's gate or web server, which differ: a fixed text in place of theirs."""
+    """Return a fixed page for a status from the request gate or a web server, whose own pages differ by product."""
     phrase = _PHRASES.get(status, "Unnamed")
     word = "" if status < 400 else "ERROR "
     body = f"<!DOCTYPE html>\n<title>{phrase}</title>\n<h1>{word}{status} {phrase}</h1>\n"

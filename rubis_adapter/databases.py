@@ -1,4 +1,4 @@
-"""What differs between MariaDB and PostgreSQL in the SQL of adapter and update manager: all of it, and nothing else."""
+"""Holds all SQL differences between MariaDB and PostgreSQL that affect the adapter and the update manager."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -6,19 +6,19 @@ from typing import Final
 from sqlalchemy import URL, Connection, Engine, Table, create_engine
 
 ISOLATION: Final = "READ COMMITTED"
-"""Requests execute one at a time; with it a locking read and a plain read see the same rows on both databases."""
+"""Requests execute one at a time. At this level, locking reads and plain reads see the same rows in both databases."""
 
 STATEMENTS_REMEMBERED_MAX: Final = 256
 _statements: dict[tuple[str, str, int, bool | None], str] = {}
 
 
 def open_engine(url: URL | str, *, ends_transactions: bool = False) -> Engine:
-    """An engine on one database of the service; connections are kept and never checked before use.
+    """Create an engine for the service's database. Connections are pooled and are not checked before use.
 
     Args:
-      url: of the database.
-      ends_transactions: whether the caller ends every transaction before it gives the connection back, as `begin()`
-        does.  The pool then does not end it once more: a round trip for every request.
+      url: the database URL.
+      ends_transactions: whether the caller always ends its transaction before returning a connection, as `begin()`
+          does. The pool then skips its own rollback, which saves one round trip per request.
     """
     return create_engine(
         url,
@@ -26,27 +26,27 @@ def open_engine(url: URL | str, *, ends_transactions: bool = False) -> Engine:
         pool_size=2,
         max_overflow=2,
         pool_reset_on_return=None if ends_transactions else "rollback",
-        # What is read back together has nothing in common but its transaction, so SQLAlchemy would warn: "SELECT
-        # statement has a cartesian product between FROM element(s)".  Every table is asked for one key.
+        # Rows that are read back together are unrelated, so SQLAlchemy would warn: "SELECT statement has a cartesian
+        # product between FROM element(s)". The product has one row, since each table is read by one key.
         enable_from_linting=False,
     )
 
 
 def is_postgres(connection: Connection) -> bool:
-    """Whether `connection` leads to PostgreSQL (otherwise: MariaDB)."""
+    """Return True for PostgreSQL and False for MariaDB."""
     return connection.dialect.name == "postgresql"
 
 
 def quoted(connection: Connection, name: str) -> str:
-    """A table's or column's name as this database wants it in a statement."""
+    """Quote a table or column name for this database."""
     return connection.dialect.identifier_preparer.quote(name)
 
 
 def insert_sql(connection: Connection, table: Table, row_count: int, is_upsert: bool) -> str:
-    """INSERT of `row_count` rows with all columns, for the driver.
+    """Return a driver-level INSERT for `row_count` rows with all columns.
 
-    With `is_upsert` rows that exist already get the new values.  MariaDB takes a row for existing on *any* unique key
-    that collides: use it only for tables with no unique key but the primary one.
+    With `is_upsert`, existing rows are updated. MariaDB treats a collision on any unique key as an existing row, so use
+    this only for tables whose only unique key is the primary key.
     """
     key = (connection.dialect.name, table.name, row_count, is_upsert)
     if key not in _statements:
@@ -59,7 +59,7 @@ def insert_sql(connection: Connection, table: Table, row_count: int, is_upsert: 
 
 
 def delete_sql(connection: Connection, table: Table, row_count: int) -> str:
-    """DELETE of `row_count` rows by id, for the driver."""
+    """Return a driver-level DELETE for `row_count` rows by id."""
     key = (connection.dialect.name, table.name, row_count, None)
     if key not in _statements:
         places = ", ".join(["%s"] * row_count)
@@ -80,12 +80,13 @@ def _remember(key: tuple[str, str, int, bool | None], statement: str) -> None:
 
 
 def commit_durably(connection: Connection) -> None:
-    """Commits the open transaction so that it and every earlier commit is on disk when this returns.
+    """Commit the open transaction, and return only when it and all earlier commits are on disk.
 
-    * PostgreSQL: `synchronous_commit` for this transaction; its commit record follows all earlier ones in the log.
-    * MariaDB: `innodb_flush_log_at_trx_commit` is global only; with 1 a commit writes and syncs the whole log so far.
-      `FLUSH ENGINE LOGS` and `FLUSH LOGS` sync nothing while it is 0 (traced on 10.11: no `fdatasync`).
-    The transaction must have changed something: an empty commit writes no log.
+    - PostgreSQL: set `synchronous_commit` for this transaction. Its commit record follows all earlier ones in the log.
+    - MariaDB: set `innodb_flush_log_at_trx_commit`, which is global only, to 1. The commit then writes and syncs the
+      whole log. `FLUSH ENGINE LOGS` and `FLUSH LOGS` do not call `fdatasync` while the setting is 0 (MariaDB 10.11).
+
+    The transaction must have changed something, because an empty commit writes nothing to the log.
     """
     if is_postgres(connection):
         connection.exec_driver_sql("SET LOCAL synchronous_commit = on")

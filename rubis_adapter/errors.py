@@ -1,45 +1,45 @@
-"""What can go wrong between the wrapper and the auction site, by whose fault it is."""
+"""Errors between the wrapper and the auction site, grouped by who is at fault."""
 
 
 class RubisError(Exception):
-    """Base of all errors of this package."""
+    """The base class of this package's errors."""
 
 
 class ServiceFailed(RubisError):
-    """Raised when a tier of the service does not work: it crashed, hangs, answers nonsense, or its disk is full.
+    """Raised when a tier of the service crashes, hangs, sends an invalid response or runs out of disk space.
 
-    Operating error of this domain; the wrapper reports `Failed` and ends its session.  An error page of a working
-    service is an ordinary reply and never raises.
+    This is an operating error of the domain: the wrapper reports `Failed` and ends its session. An error page from a
+    working service is an ordinary reply and does not raise this.
     """
 
 
 class ProcessFailed(ServiceFailed):
-    """Raised when a tier's process does not start, ends by itself or does not become ready in time.
+    """Raised when a tier's process fails to start, exits, or is not ready in time.
 
-    The text holds the end of its log.
+    If the process exited, the message includes the end of its log.
     """
 
 
 class MissingProgram(RubisError):
-    """Raised when a program of a tier is not installed; the text names the Debian package."""
+    """Raised when a program that a tier needs is not installed. The message names the Debian package."""
 
 
 class FeedMisuse(RubisError):
-    """Raised when a caller hands numbers out of order, or asks for the state of a point where it does not stand.
+    """Raised when the caller passes sequence numbers out of order, or requests a snapshot that is not at the cursor.
 
-    The caller's mistake: nothing was executed or applied.
+    This is a caller error. Nothing was executed or applied.
     """
 
 
 class MalformedUpdate(RubisError):
-    """Raised when bytes are not an update, or not a state part, of this format: the sender's fault.
+    """Raised when an update or a snapshot part cannot be decoded. The sender is at fault.
 
-    Nothing of the batch was applied.
+    Nothing from the batch was applied.
     """
 
 
 class UnsupportedStatement(RubisError):
     """Raised inside the application when the update manager cannot capture the effect of a statement.
 
-    The application's mistake: the statement was not executed, or its transaction is rolled back.
+    This is a bug in the application. The statement was not executed, or its transaction is rolled back.
     """

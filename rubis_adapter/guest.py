@@ -1,4 +1,4 @@
-"""Entry point of a domain that runs RUBiS: starts the tiers over the image's database and serves the wrapper protocol.
+"""The entry point of a RUBiS domain. Starts the tiers on the image's database and serves the wrapper protocol.
 
 `python3 -m rubis_adapter.guest --link virtio:NAME --image NAME --database mariadb --data-dir DIR --run-dir DIR`
 """
@@ -26,10 +26,10 @@ Serve = Callable[[ServiceAdapter, str, str], int]
 
 
 class ReplicaOfRubis:
-    """The tiers and the adapter of one replica, started and stopped together."""
+    """The tiers and the adapter of one replica, which are started and stopped together."""
 
     def __init__(self, configuration: ServiceConfiguration) -> None:
-        """Starts nothing yet."""
+        """Prepare the replica without starting it."""
         self._update_socket = configuration.run_dir / "updates" / "updates.sock"
         self.processes = ServiceProcesses(configuration, self._update_socket)
         self._adapter: RubisAdapter | None = None
@@ -41,12 +41,12 @@ class ReplicaOfRubis:
         return self._adapter
 
     def start(self) -> None:
-        """Starts the tiers, then opens the adapter.  Raises `ProcessFailed`, `MissingProgram`."""
+        """Start the tiers, then open the adapter. Raises `ProcessFailed` or `MissingProgram`."""
         self.processes.start()
         self.open_adapter()
 
     def open_adapter(self) -> RubisAdapter:
-        """Opens an adapter over running tiers; one that is open is closed before."""
+        """Open an adapter for the running tiers, after closing any previous one."""
         self.close_adapter()
         account = self.processes.web_account
         account.own_directory(self._update_socket.parent)
@@ -55,24 +55,24 @@ class ReplicaOfRubis:
         return self._adapter
 
     def close_adapter(self) -> None:
-        """Closes the adapter and leaves the tiers running."""
+        """Close the adapter and leave the tiers running."""
         if self._adapter is not None:
             self._adapter.close()
             self._adapter = None
 
     def stop(self) -> None:
-        """Stops everything in order."""
+        """Close the adapter and shut the tiers down cleanly."""
         self.close_adapter()
         self.processes.stop()
 
     def kill(self) -> None:
-        """Ends all tiers at once."""
+        """Close the adapter and kill the tiers."""
         self.close_adapter()
         self.processes.kill()
 
 
 def main(arguments: Sequence[str] | None = None, serve: Serve = run) -> int:
-    """Runs until the service fails or the domain is destroyed; returns the exit code."""
+    """Run until the service fails or the domain is destroyed, and return the exit code."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(name)s: %(message)s")
     options = _parser().parse_args(arguments)
     configuration = ServiceConfiguration(
@@ -92,19 +92,21 @@ def main(arguments: Sequence[str] | None = None, serve: Serve = run) -> int:
 
 
 def _end(_signal: int, _frame: object) -> None:
-    """Lets `main` stop the tiers in order."""
+    """Turn SIGTERM into `SystemExit`, so that `main` shuts the tiers down cleanly."""
     raise SystemExit(0)
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="rubis_adapter.guest", description="Run one replica of RUBiS in a domain.")
-    parser.add_argument("--link", required=True, help="how the replica manager is reached; see exec_wrapper")
+    parser.add_argument("--link", required=True, help="the channel to the replica manager; see exec_wrapper")
     parser.add_argument("--image", default="", help="name of the image that this domain was booted from")
     parser.add_argument("--database", type=DatabaseKind, choices=list(DatabaseKind), default=DatabaseKind.MARIADB)
-    parser.add_argument("--data-dir", type=Path, required=True, help="the database's files, made with the image")
-    parser.add_argument("--run-dir", type=Path, required=True, help="for sockets and logs; a short path")
-    parser.add_argument("--cache-mib", type=int, default=32, help="page cache of the database")
-    parser.add_argument("--web-account", help="who runs web and application server (default: this process's account)")
+    parser.add_argument("--data-dir", type=Path, required=True, help="the database's data directory from the image")
+    parser.add_argument("--run-dir", type=Path, required=True, help="a short path for sockets and logs")
+    parser.add_argument("--cache-mib", type=int, default=32, help="size of the database's page cache, in MiB")
+    parser.add_argument(
+        "--web-account", help="the account for the web and application servers (default: this process's account)"
+    )
     return parser
 
 

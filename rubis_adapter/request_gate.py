@@ -1,8 +1,8 @@
-"""What becomes of a client's request before the web server sees it.
+"""Validates and normalizes a client's request before it reaches the web server.
 
-Web servers differ in how they treat odd requests (encoded slashes, ranges, conditions, unknown methods), and replicas
-may run different ones.  So everything odd is answered here, the same everywhere, and what is passed on holds nothing
-but method, address, and form; the service reads nothing else.  The agreed context is added.
+Replicas may run different web servers, which treat unusual requests differently (encoded slashes, ranges, conditional
+requests, unknown methods). Such requests are therefore handled here, identically on every replica. A forwarded request
+contains only the method, the target and the form, which is all that the service reads, plus the agreed context.
 """
 
 import re
@@ -13,7 +13,7 @@ from rubis_adapter.auction.addresses import BODY_BYTES_MAX, FORM_TYPE, SERVLETS,
 from rubis_adapter.auction.agreed_context import OMIT_UPDATE_HEADER, SEED_HEADER, SEQUENCE_HEADER, TIMESTAMP_HEADER
 
 TARGET_BYTES_MAX: Final = 30 * 1024
-"""An item with the longest ASCII description fits into it, percent-encoded."""
+"""Large enough for an item with the longest ASCII description, percent-encoded."""
 CHUNKS_MAX: Final = 4096
 
 _REQUEST_LINE: Final = re.compile(rb"([A-Z]{1,16}) ([\x21\x22\x24-\x7e]+) HTTP/1\.[01]")
@@ -25,28 +25,28 @@ _STATIC: Final = frozenset(address.encode("ascii") for address in STATIC_ADDRESS
 
 
 class ServiceRequest(NamedTuple):
-    """A request that the service is to answer."""
+    """A request to forward to the service."""
 
     method: bytes
-    """`GET` or `POST`; a HEAD is a GET whose reply loses its body."""
+    """`GET` or `POST`. A HEAD request is forwarded as GET, and the body of its reply is dropped."""
     is_head: bool
     target: bytes
-    """Path and query as the client sent them."""
+    """The path and query, as the client sent them."""
     form: bytes
-    """Body of a POST."""
+    """The body of a POST request."""
     is_form: bool
-    """Whether the client declared the body to be a form, or nothing."""
+    """Whether the content type is a URL-encoded form or is absent."""
 
 
 class Rejection(NamedTuple):
-    """A request that is answered without the service."""
+    """A request that is refused without reaching the service."""
 
     status: int
     is_head: bool
 
 
 def examine(request: bytes) -> ServiceRequest | Rejection:
-    """Decides about the bytes of one whole HTTP/1 request."""
+    """Parse one complete HTTP/1 request, and decide whether to forward or reject it."""
     head, separator, rest = request.partition(b"\r\n\r\n")
     lines = head.split(b"\r\n")
     match = _REQUEST_LINE.fullmatch(lines[0])
@@ -69,7 +69,7 @@ def examine(request: bytes) -> ServiceRequest | Rejection:
 
 
 def service_request_bytes(request: ServiceRequest, context: RequestContext) -> bytes:
-    """The request as the web server gets it."""
+    """Encode a request for the web server, with the agreed context in its headers."""
     lines = [
         request.method + b" " + request.target + b" HTTP/1.1",
         b"Host: rubis",
@@ -87,7 +87,7 @@ def service_request_bytes(request: ServiceRequest, context: RequestContext) -> b
 
 
 def _refused_status(method: bytes, target: bytes) -> int:
-    """The status of a refusal by method and address, 0 if there is none."""
+    """Return the error status for an unacceptable method or target, or 0."""
     path = target.partition(b"?")[0]
     if method not in (b"GET", b"HEAD", b"POST"):
         return 405
@@ -96,10 +96,10 @@ def _refused_status(method: bytes, target: bytes) -> int:
     is_servlet = path.startswith(SERVLETS.encode("ascii"))
     if not _PATH.fullmatch(path):
         return 404
-    # Before it is known whether there is such a page: former images answer so, and vote beside this one in a roll-out.
+    # Return 405 before checking that the page exists. Older images do so, and they vote with this one in a roll-out.
     if method == b"POST" and not is_servlet:
         return 405
-    # Not left to the web server: of an address below a file nginx says that there is none, lighttpd sends the file.
+    # Web servers disagree on a path below a file: nginx returns 404, while lighttpd sends the file.
     return 0 if is_servlet or path in _STATIC else 404
 
 
@@ -120,7 +120,7 @@ def _headers(lines: list[bytes]) -> dict[bytes, bytes]:
 
 
 def _body(headers: dict[bytes, bytes], rest: bytes) -> bytes | None:
-    """The body without its framing, None if the framing is broken."""
+    """Return the body without its framing, or None if the framing is invalid."""
     if b"transfer-encoding" in headers:
         return _unchunk(rest) if headers[b"transfer-encoding"].lower() == b"chunked" else None
     length = headers.get(b"content-length", b"0")
@@ -140,7 +140,7 @@ def _unchunk(data: bytes) -> bytes | None:
         size = int(match[1], 16)
         start, position = end + 2, end + 2 + size + 2
         if size == 0:
-            return b"".join(chunks)  # what follows are trailers: nothing reads them
+            return b"".join(chunks)  # Ignore any trailers.
         if data[start + size : position] != b"\r\n":
             return None
         chunks.append(data[start : start + size])

@@ -1,9 +1,9 @@
-"""The tables of the auction site, once, for MariaDB and PostgreSQL alike.
+"""The auction site's tables, defined once for both MariaDB and PostgreSQL.
 
-Nothing here lets a database decide: ids are given out by the application (`ids`), prices are exact decimals with two
-digits, times have whole seconds, texts compare byte by byte without padding, no column has a default, and there are
-neither triggers nor foreign keys.  (The application checks references; a cascade would change rows that the update
-manager does not see.)  `spare_state` is ours and no part of the service's state.
+The schema leaves no choice to the database. The application allocates ids (`ids`). Prices are exact decimals with two
+fractional digits, and times are whole seconds. Strings are compared byte by byte without padding. There are no column
+defaults, triggers or foreign keys: the application checks references, because a cascade would change rows that the
+update manager does not see. The table `spare_state` belongs to the adapter and is not part of the service's state.
 
 Source: RUBiS's data model; SPARE §4.10.2.
 """
@@ -15,9 +15,9 @@ from sqlalchemy import BigInteger, Column, DateTime, Index, Integer, MetaData, N
 from sqlalchemy.dialects import postgresql
 
 ID_MAX: Final = 2**31 - 1
-"""Largest id, quantity, count or rating that both databases store in an `Integer`."""
+"""The largest id, quantity, count or rating that both databases can store in an `Integer`."""
 PRICE_DIGITS: Final = 12
-"""Digits of a price, two of them behind the point."""
+"""The total digits of a price, including two after the decimal point."""
 
 DESCRIPTION_CHARACTERS_MAX: Final = 8192
 COMMENT_CHARACTERS_MAX: Final = 2048
@@ -27,12 +27,12 @@ metadata: Final = MetaData(naming_convention=NAMING)
 
 
 def _text(characters: int) -> String:
-    """Text of at most `characters` code points, compared by code point in both databases."""
+    """A string type of at most `characters` code points, which both databases compare by code point."""
     return String(characters).with_variant(String(characters, collation="C"), "postgresql")
 
 
 def _long_text() -> Text:
-    """Text whose length the application limits."""
+    """A text type whose length is limited by the application."""
     return Text().with_variant(Text(collation="C"), "postgresql")
 
 
@@ -54,7 +54,7 @@ def _number(name: str) -> Column[int]:
 
 
 def _table(name: str, *parts: Column[object] | Column[int] | Column[str] | Index) -> Table:
-    """A transactional table whose texts use a binary collation that does not pad (MariaDB's default pads)."""
+    """Define a transactional table with a binary, non-padding collation. MariaDB's default collation pads."""
     options: dict[str, Any] = {
         f"{dialect}_{option}": value
         for dialect in ("mysql", "mariadb")
@@ -86,7 +86,7 @@ users: Final = _table(
 
 
 def _auctions(name: str) -> Table:
-    """Auctions; `reserve_price` and `buy_now` are 0 where the seller asked for none."""
+    """Define a table of auctions. `reserve_price` and `buy_now` are 0 if the seller set none."""
     return _table(
         name,
         _id(),
@@ -108,10 +108,10 @@ def _auctions(name: str) -> Table:
 
 
 items: Final = _auctions("items")
-"""Auctions that were running when the data set was made, and those begun since; they share ids with `old_items`."""
+"""Auctions that were running when the data set was generated, and all later ones. Shares its ids with `old_items`."""
 
 old_items: Final = _auctions("old_items")
-"""Auctions that had ended when the data set was made; never written at run time."""
+"""Auctions that had ended when the data set was generated. Never written at run time."""
 
 bids: Final = _table(
     "bids",
@@ -163,14 +163,16 @@ ids: Final = _table(
     _number("comments"),
     _number("buy_now"),
 )
-"""One row (`id` = `IDS_ROW`): per table the last id given out, 0 if none; `items` stands for `old_items` too."""
+"""A single row (`id` = `IDS_ROW`) with the last id allocated per table, or 0. `items` also covers `old_items`."""
 
 SPARE_STATE_ROW: Final = 1
 spare_state: Final = _table("spare_state", _id(), Column("cursor", BigInteger, nullable=False))
-"""One row (`id` = `SPARE_STATE_ROW`): the first sequence number whose effects are not in this database."""
+"""A single row (`id` = `SPARE_STATE_ROW`) with the first sequence number whose effects are not in this database."""
 
 SERVICE_TABLES: Final[Sequence[Table]] = (
     categories, regions, users, items, old_items, bids, comments, buy_now, ids,
 )  # fmt: skip
-"""The tables that are the service's state, in the canonical order of state parts and updates; their index is on the
-wire, so new tables go to the end."""
+"""The tables that form the service's state, in the canonical order of snapshots and updates.
+
+A table's index is part of the wire format, so add new tables only at the end.
+"""

@@ -1,7 +1,7 @@
-"""The whole state as canonical parts: every row of every table, by table and id, equal bytes from both databases.
+"""Produces a snapshot: all rows ordered by table and id, with identical bytes from MariaDB and PostgreSQL.
 
-The rows come from one transaction whose snapshot is fixed at its first read, in pieces by rising key, so that neither
-memory nor the requests that execute meanwhile feel it.
+The rows come from one transaction, whose view is fixed by its first read. They are read in small batches by ascending
+key, which bounds memory use and does not delay concurrent requests.
 """
 
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from rubis_adapter.update_application import read_cursor
 from rubis_adapter.update_manager.row_images import encode_row, split_parts
 
 ROWS_PER_READ: Final = 256
-"""With descriptions of 32 KiB 8 MiB of memory."""
+"""A batch takes up to 8 MiB of memory, with descriptions of 32 KiB."""
 SNAPSHOT_ISOLATION: Final = "REPEATABLE READ"
 
 _PIECES: Final = [
@@ -24,21 +24,21 @@ _PIECES: Final = [
 
 
 class StateParts:
-    """An iterator over the parts of a snapshot; `close` frees it, at the end it is freed by itself."""
+    """An iterator over the parts of a snapshot. It closes itself when exhausted; call `close` to abandon it earlier."""
 
     def __init__(self, engine: Engine, part_bytes_max: int) -> None:
-        """Fixes the snapshot."""
+        """Begin the transaction, which fixes the snapshot."""
         self._connection: Connection | None = engine.connect().execution_options(isolation_level=SNAPSHOT_ISOLATION)
         self.cursor = read_cursor(self._connection)
-        """The cursor in the snapshot."""
+        """The cursor as of the snapshot."""
         self._parts = split_parts(_images(self._connection), part_bytes_max)
 
     def __iter__(self) -> Iterator[bytes]:
-        """Itself."""
+        """Return this iterator."""
         return self
 
     def __next__(self) -> bytes:
-        """The next part."""
+        """Return the next part."""
         try:
             return next(self._parts)
         except BaseException:
@@ -46,7 +46,7 @@ class StateParts:
             raise
 
     def close(self) -> None:
-        """Ends the snapshot's transaction."""
+        """End the snapshot's transaction."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None

@@ -1,6 +1,6 @@
-"""Applies updates of other replicas: many at once, merged, with few statements.
+"""Applies updates from other replicas directly to the database, in merged batches.
 
-Of every row only the last image counts.  Rows go in by statements of many rows; the application is not involved.
+Only the last image of each row is written, using multi-row statements. The application is not involved.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,22 +14,26 @@ from rubis_adapter.schema import SERVICE_TABLES, SPARE_STATE_ROW, spare_state
 from rubis_adapter.update_manager.row_images import RowImage, Value, decode_images
 
 ROWS_PER_STATEMENT: Final = 200
-"""With the longest texts still below MariaDB's `max_allowed_packet` and PostgreSQL's 65,535 parameters."""
+"""Even with the longest texts, this stays below MariaDB's `max_allowed_packet` and PostgreSQL's 65,535 parameters."""
 
 Rows = Mapping[int, tuple[Value, ...] | None]
-"""By id: all columns but `id`, or None if the row is gone."""
+"""By row id: the values of all columns except `id`, or None for a deleted row."""
 
 _HAS_SECOND_KEY: Final = [any(index.unique for index in table.indexes) for table in SERVICE_TABLES]
-"""There an upsert could hit the wrong row when a value moves from one row to another; such rows are replaced."""
+"""Whether each table has a unique key besides the primary key.
+
+In such a table, an upsert could hit the wrong row when a unique value moves between rows. Its rows are therefore
+deleted and inserted again.
+"""
 
 Anything = TypeVar("Anything")
 
 
 def merge(updates: Iterable[bytes]) -> Mapping[int, Rows]:
-    """The last image of every row, by table (index in `SERVICE_TABLES`) and id.
+    """Return the last image of each row, by table (index in `SERVICE_TABLES`) and id.
 
     Raises:
-      MalformedUpdate: one of them is no update.
+      MalformedUpdate: an update cannot be decoded.
     """
     merged: dict[int, dict[int, tuple[Value, ...] | None]] = {}
     for update in updates:
@@ -39,7 +43,7 @@ def merge(updates: Iterable[bytes]) -> Mapping[int, Rows]:
 
 
 def apply_rows(connection: Connection, merged: Mapping[int, Rows]) -> None:
-    """Writes merged images within the connection's transaction."""
+    """Write merged row images in the connection's transaction."""
     for table, rows in sorted(merged.items()):
         present = sorted((row_id, *values) for row_id, values in rows.items() if values is not None)
         replaced = sorted(rows) if _HAS_SECOND_KEY[table] else sorted(i for i, values in rows.items() if values is None)
@@ -49,32 +53,32 @@ def apply_rows(connection: Connection, merged: Mapping[int, Rows]) -> None:
 
 
 def insert_images(connection: Connection, images: Iterable[RowImage]) -> None:
-    """Inserts the rows of a state part within the connection's transaction.  Raises `MalformedUpdate`."""
+    """Insert the rows of a snapshot part in the connection's transaction. Raises `MalformedUpdate`."""
     by_table: dict[int, list[tuple[Value, ...]]] = {}
     for image in images:
         if image.values is None:
-            raise MalformedUpdate(f"a state part without the values of row {image.id}")
+            raise MalformedUpdate(f"a snapshot part marks row {image.id} as deleted")
         by_table.setdefault(image.table, []).append((image.id, *image.values))
     for table, rows in by_table.items():
         _write(connection, table, rows, is_upsert=False)
 
 
 def empty_tables(connection: Connection) -> None:
-    """Removes all rows of the service.  On MariaDB this commits."""
+    """Delete all of the service's rows. On MariaDB, this commits the transaction."""
     names = [quoted(connection, table.name) for table in SERVICE_TABLES]
     for statement in [", ".join(names)] if is_postgres(connection) else names:
         connection.exec_driver_sql(f"TRUNCATE TABLE {statement}")
 
 
 def write_cursor(connection: Connection, cursor: int) -> None:
-    """Writes the cursor within the connection's transaction; the row is made if it is missing."""
+    """Write the cursor in the connection's transaction, creating its row if necessary."""
     row = spare_state.c.id == SPARE_STATE_ROW
     if connection.execute(spare_state.update().where(row).values(cursor=cursor)).rowcount == 0:
         connection.execute(spare_state.insert().values(id=SPARE_STATE_ROW, cursor=cursor))
 
 
 def read_cursor(connection: Connection) -> int:
-    """The cursor in the database; 0 if the database holds no complete state."""
+    """Return the cursor in the database; 0 if the database holds no complete state."""
     row = spare_state.c.id == SPARE_STATE_ROW
     return connection.execute(spare_state.select().with_only_columns(spare_state.c.cursor).where(row)).scalar() or 0
 

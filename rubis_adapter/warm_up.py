@@ -1,8 +1,8 @@
-"""Pages that a fresh replica shows itself before it serves, so that the first client does not wait for what is lazy.
+"""Requests that a new replica executes before it serves, so that no client waits for lazy initialization.
 
-Programs are read from disk, templates compiled and connections opened by the first request that needs them; where
-machines are emulated, their code is translated too.  A sleeper that is woken to vote would do all that while a client
-waits, and be suspected.  None of these pages changes anything, whatever the database holds.
+The first request that needs them loads programs from disk, compiles templates and opens connections. Under CPU
+emulation, the code is also translated. A passive replica that is activated to vote would do all this while a client
+waits, and would be suspected for being late. These pages are read-only, whatever the database contains.
 """
 
 from typing import Final
@@ -22,7 +22,7 @@ _PAGES: Final = (
     "PutCommentAuth?itemId=1&to=1",
     "SellItemForm?user=1&category=1",
 )
-"""Ids that are not there are answered by another page, which is as good."""
+"""If an id does not exist, the site returns another page, which warms it up just as well."""
 
 WARM_UP_REQUESTS: Final = tuple(
     f"GET {target} HTTP/1.1\r\nHost: rubis\r\n\r\n".encode("ascii")

@@ -1,7 +1,7 @@
-"""The adapter as the web server's HTTP client, with an ear for the update manager.
+"""The adapter's HTTP client for the web server. It also reads from the update manager while it waits.
 
-Both connections are read in one loop: an update longer than a socket's buffer would otherwise block the application,
-which would never send the reply that the adapter waits for.
+Both connections must be read in one loop. Otherwise an update larger than the socket buffer would block the
+application, which would then never send the reply that the adapter is waiting for.
 """
 
 import re
@@ -17,27 +17,27 @@ from rubis_adapter.update_manager.channel import UpdateReceiver
 
 HEAD_BYTES_MAX: Final = 32 * 1024
 BODY_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Largest reply; a frame of the wrapper protocol holds 16 MiB."""
+"""The size limit for a reply. A frame of the wrapper protocol holds 16 MiB."""
 IDLE_SECONDS_MAX: Final = 1000
-"""After so long without a request the web server may be about to close the connection, and would not read another."""
+"""A connection idle for longer is replaced, because the web server might close it without reading the next request."""
 _READ_BYTES: Final = 262144
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.1 ([1-5][0-9]{2})( .*)?")
 _LENGTH: Final = re.compile(r"[0-9]{1,9}")
 
 
 class WebClient:
-    """One persistent connection to the web server of this replica."""
+    """A persistent connection to this replica's web server."""
 
     def __init__(
         self, path: Path, selector: selectors.BaseSelector, receiver: UpdateReceiver, timeout_seconds: float
     ) -> None:
-        """Connects when the first request is sent.
+        """Create the client. It connects when the first request is sent.
 
         Args:
           path: the web server's Unix socket.
-          selector: holds the sockets of `receiver` already.
-          receiver: is handed what comes from the update manager.
-          timeout_seconds: for one request and its update; longer is a hanging tier.
+          selector: a selector on which the sockets of `receiver` are already registered.
+          receiver: receives the data from the update manager.
+          timeout_seconds: the timeout for a reply, and for an update. A slower tier is considered hung.
         """
         self._path = path
         self._selector = selector
@@ -48,34 +48,34 @@ class WebClient:
         self._used_at = time.monotonic()
 
     def exchange(self, request: bytes) -> WebReply:
-        """Sends one request and reads its whole reply.
+        """Send one request and return its complete reply.
 
         Raises:
-          ServiceFailed: no connection, a broken reply, none in time.  The request may have been executed.
+          ServiceFailed: the connection failed, or the reply was invalid or late. The request may have been executed.
         """
         deadline = time.monotonic() + self._timeout_seconds
         try:
             connection = self._connected()
             connection.sendall(request)
             while (reply := self._read_reply()) is None:
-                self._wait(deadline, "a reply of the web server")
+                self._wait(deadline, "a reply from the web server")
         except OSError as error:
             self.close()
-            raise ServiceFailed(f"the web server at {self._path}: {error}") from error
+            raise ServiceFailed(f"the connection to the web server at {self._path} failed: {error}") from error
         except ServiceFailed:
             self.close()
             raise
         return reply
 
     def await_update(self, sequence: int) -> bytes:
-        """The update that the application has announced for a request.  Raises `ServiceFailed`."""
+        """Wait for the update that the application has announced for a request. Raises `ServiceFailed`."""
         deadline = time.monotonic() + self._timeout_seconds
         while (update := self._receiver.take(sequence)) is None:
             self._wait(deadline, f"the update of request {sequence}")
         return update
 
     def close(self) -> None:
-        """Ends the connection; the next request opens one."""
+        """Close the connection. The next request opens a new one."""
         if self._connection is not None:
             self._selector.unregister(self._connection)
             self._connection.close()
@@ -83,7 +83,7 @@ class WebClient:
         self._buffer = b""
 
     def _connected(self) -> socket.socket:
-        """An open connection.  One that the server closed while it was idle, or may be about to, is replaced."""
+        """Return an open connection. An idle one that the server has closed, or may soon close, is replaced."""
         self._handle(self._selector.select(timeout=0))
         if time.monotonic() - self._used_at > IDLE_SECONDS_MAX:
             self.close()
@@ -97,7 +97,7 @@ class WebClient:
     def _wait(self, deadline: float, what: str) -> None:
         ready = self._selector.select(timeout=max(0.0, deadline - time.monotonic()))
         if not ready or time.monotonic() > deadline:
-            raise ServiceFailed(f"no sign of {what} after {self._timeout_seconds:.0f} s")
+            raise ServiceFailed(f"timed out after {self._timeout_seconds:.0f} s waiting for {what}")
         had_connection = self._connection is not None
         self._handle(ready)
         if had_connection and self._connection is None and what.startswith("a reply"):
@@ -114,21 +114,21 @@ class WebClient:
                 self.close()
 
     def _read_reply(self) -> WebReply | None:
-        """The reply in the buffer, None if it is not complete."""
+        """Take one reply from the buffer; return None if it is incomplete."""
         head, separator, rest = self._buffer.partition(b"\r\n\r\n")
         if not separator:
             if len(self._buffer) > HEAD_BYTES_MAX:
-                raise ServiceFailed("the web server's reply has no end of headers")
+                raise ServiceFailed("the headers of the web server's reply are too long")
             return None
         lines = head.split(b"\r\n")
         match = _STATUS_LINE.fullmatch(lines[0])
         if match is None:
-            raise ServiceFailed(f"the web server answered {lines[0][:100]!r}")
+            raise ServiceFailed(f"the web server sent an invalid status line: {lines[0][:100]!r}")
         pairs = (line.decode("latin-1").partition(":") for line in lines[1:])
         headers = {name.strip().lower(): value.strip() for name, _, value in pairs}
         length = headers.get("content-length", "")
         if not _LENGTH.fullmatch(length) or int(length) > BODY_BYTES_MAX:
-            raise ServiceFailed(f"a reply of unusable length {length!r}")
+            raise ServiceFailed(f"the web server's reply has an invalid or excessive Content-Length: {length!r}")
         if len(rest) < int(length):
             return None
         self._buffer = rest[int(length) :]

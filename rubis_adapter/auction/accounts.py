@@ -1,4 +1,4 @@
-"""Reading users, and the comments about them."""
+"""Queries for users and the comments about them."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -27,7 +27,7 @@ _COMMENTS_ABOUT = (
 
 
 def find_user(connection: Connection, user_id: int) -> Record:
-    """The user with this id.  Raises `Sorry` if there is none."""
+    """Return the user with this id. Raises `Sorry` if there is none."""
     user = connection.execute(_BY_ID, {"user_id": user_id}).one_or_none()
     if user is None:
         raise Sorry("this user does not exist.")
@@ -35,7 +35,7 @@ def find_user(connection: Connection, user_id: int) -> Record:
 
 
 def lock_user(connection: Connection, user_id: int) -> Record:
-    """The user with this id, locked until the transaction ends.  Raises `Sorry` if there is none."""
+    """Return the user with this id, locked until the transaction ends. Raises `Sorry` if there is none."""
     user = connection.execute(_BY_ID.with_for_update(), {"user_id": user_id}).one_or_none()
     if user is None:
         raise Sorry("this user does not exist.")
@@ -43,12 +43,12 @@ def lock_user(connection: Connection, user_id: int) -> Record:
 
 
 def has_nickname(connection: Connection, nickname: str) -> bool:
-    """Whether somebody has this nickname."""
+    """Return whether a user has this nickname."""
     return connection.execute(_BY_NICKNAME, {"nickname": nickname}).one_or_none() is not None
 
 
 def log_in(connection: Connection, form: Form) -> Record:
-    """The user whose nickname and password the form holds.  Raises `LoginFailed`."""
+    """Return the user with the nickname and password in the form. Raises `LoginFailed`."""
     nickname = form.text("nickname", NICKNAME_CHARACTERS_MAX)
     password = form.text("password", PASSWORD_CHARACTERS_MAX)
     user = connection.execute(_BY_NICKNAME, {"nickname": nickname}).one_or_none()
@@ -58,10 +58,10 @@ def log_in(connection: Connection, form: Form) -> Record:
 
 
 def region_name(connection: Connection, region_id: int) -> str:
-    """The name of a region, empty if there is none."""
+    """Return the name of a region; empty if it does not exist."""
     return connection.execute(_REGION_NAME, {"region_id": region_id}).scalar_one_or_none() or ""
 
 
 def comments_about(connection: Connection, user_id: int) -> Sequence[Record]:
-    """The newest comments about a user, newest first, with their authors' nicknames."""
+    """Return the latest comments about a user, newest first, with their authors' nicknames."""
     return connection.execute(_COMMENTS_ABOUT, {"user_id": user_id}).all()

@@ -1,4 +1,4 @@
-"""What a user takes part in: bids, auctions won, purchases, sales."""
+"""Queries for a user's activity: bids, auctions won, purchases and sales."""
 
 from collections.abc import Sequence
 from datetime import datetime, timedelta
@@ -73,27 +73,27 @@ _PURCHASES = (
 
 
 def running_bids(connection: Connection, user_id: int, now: datetime) -> Sequence[Record]:
-    """Running auctions that the user bids in, with the user's highest bid as `own_bid`; the next to end first."""
+    """Return the running auctions that the user has bid in, soonest end first. `own_bid` is their highest bid."""
     return connection.execute(_RUNNING_BIDS, {"user_id": user_id, "now": now}).all()
 
 
 def running_sales(connection: Connection, user_id: int, now: datetime) -> Sequence[Record]:
-    """Running auctions of the user; the next to end first."""
+    """Return the user's running auctions, soonest end first."""
     return connection.execute(_RUNNING_SALES, {"user_id": user_id, "now": now}).all()
 
 
 def won_items(connection: Connection, user_id: int, now: datetime) -> Sequence[Record]:
-    """Auctions that ended lately with the user's bid as the highest, above the reserve; the newest first."""
+    """Return recently ended auctions in which the user's bid was highest and met the reserve, newest first."""
     return _newest(connection, _WON, user_id, now)
 
 
 def ended_sales(connection: Connection, user_id: int, now: datetime) -> Sequence[Record]:
-    """Auctions of the user that ended lately; the newest first."""
+    """Return the user's recently ended auctions, newest first."""
     return _newest(connection, _ENDED_SALES, user_id, now)
 
 
 def purchases(connection: Connection, user_id: int, now: datetime) -> Sequence[Record]:
-    """What the user bought at once lately; the newest first."""
+    """Return the user's recent buy-now purchases, newest first."""
     return connection.execute(_PURCHASES, {"user_id": user_id, "since": now - LOOK_BACK}).all()
 
 

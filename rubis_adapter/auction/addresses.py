@@ -1,6 +1,7 @@
-"""What of the site's pages is agreed on by everybody who speaks HTTP with it: addresses, files and forms.
+"""The site's URL paths, static files and form limits.
 
-Apart from the pages, so that the adapter of a replica, the tiers and clients load nothing of what draws them.
+They are separate from the pages, so that the adapter, the tiers and clients can use them without loading the
+application.
 """
 
 from pathlib import Path
@@ -9,13 +10,13 @@ from typing import Final
 SERVLETS: Final = "/rubis_servlets/servlet/edu.rice.rubis.servlets."
 STATIC: Final = "/rubis_servlets/"
 STATIC_ROOT: Final = Path(__file__).parent / "static"
-"""Document root of the web server."""
+"""The web server's document root."""
 STATIC_ADDRESSES: Final = frozenset(
     ["/", STATIC.rstrip("/"), STATIC]
     + [f"/{path.relative_to(STATIC_ROOT)}" for path in STATIC_ROOT.rglob("*") if path.is_file()]
 )
-"""Everything but servlets: there is nothing at any other address."""
+"""All valid paths other than servlets."""
 
 FORM_TYPE: Final = "application/x-www-form-urlencoded"
 BODY_BYTES_MAX: Final = 256 * 1024
-"""More than the longest description, every byte of it percent-encoded."""
+"""Larger than the longest description with every byte percent-encoded."""

@@ -1,4 +1,4 @@
-"""Time, randomness and sequence number of a request: the same in every replica, because they come with the request."""
+"""A request's sequence number, time and random seed. They arrive in headers and are equal on all replicas."""
 
 import re
 from collections.abc import Mapping
@@ -10,10 +10,13 @@ SEQUENCE_HEADER: Final = "X-Spare-Sequence"
 TIMESTAMP_HEADER: Final = "X-Spare-Timestamp-Us"
 SEED_HEADER: Final = "X-Spare-Seed"
 OMIT_UPDATE_HEADER: Final = "X-Spare-Omit-Update"
-"""Of a request: there, with any value, if nobody will apply its update."""
+"""A request header. If present, with any value, no replica will apply the request's update."""
 UPDATE_HEADER: Final = "X-Spare-Update"
-"""Of a reply: `OUTCOME_UPDATE` if an update follows on the update manager's connection, `OUTCOME_UNCHANGED` if none
-does, `OUTCOME_FAILED` if the application cannot go on.  Missing: the web server answered by itself."""
+"""A reply header that tells the adapter whether an update follows.
+
+`OUTCOME_UPDATE`: an update follows on the update manager's connection. `OUTCOME_UNCHANGED`: there is none.
+`OUTCOME_FAILED`: the application cannot continue. If the header is missing, the web server itself replied.
+"""
 
 OUTCOME_UPDATE: Final = "1"
 OUTCOME_UNCHANGED: Final = "0"
@@ -21,40 +24,40 @@ OUTCOME_FAILED: Final = "failed"
 
 _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - the databases hold UTC without a zone
 TIMESTAMP_US_MAX: Final = (datetime(9000, 1, 1) - _EPOCH) // timedelta(microseconds=1)  # noqa: DTZ001
-"""Leaves room for auctions that end later, in databases that know years up to 9999."""
+"""The databases support years up to 9999. This limit leaves a margin for the end dates of auctions."""
 _NUMBER: Final = re.compile(r"[0-9]{1,18}")
 _SEED: Final = re.compile(r"[0-9a-f]{64}")
 
 
 class MissingContext(Exception):
-    """Raised when a request comes without a usable agreed context: it did not come from the adapter."""
+    """Raised when a request has no valid agreed context, which means that it did not come from the adapter."""
 
 
 @dataclass(frozen=True)
 class AgreedContext:
-    """What a page may know besides the request itself."""
+    """The only inputs that a page may use besides the request and the database."""
 
     sequence: int
-    """Position of the request in the agreed order."""
+    """The request's sequence number in the agreed log."""
     now: datetime
-    """Agreed time, UTC without zone, whole seconds (cut off, not rounded)."""
+    """The agreed time as a naive UTC value, truncated to whole seconds."""
     seed: bytes
-    """32 bytes, the only randomness."""
+    """32 bytes, the only source of randomness."""
     wants_update: bool = True
-    """Whether the request's changes are to be read back and reported; nothing for pages."""
+    """Whether the request's changes must be read back and reported. Pages must not depend on it."""
 
     @property
     def reference(self) -> str:
-        """A receipt number that nobody can guess beforehand, for the confirmation of an action."""
+        """An unpredictable receipt number for confirmation pages."""
         digits = self.seed[:6].hex().upper()
         return f"{digits[:4]}-{digits[4:8]}-{digits[8:]}"
 
 
 def read_context(headers: Mapping[str, str]) -> AgreedContext:
-    """The agreed context of a request.
+    """Parse the agreed context from a request's headers.
 
     Raises:
-      MissingContext: a header is missing or not what the adapter writes.
+      MissingContext: a header is missing or invalid.
     """
     sequence, timestamp_us = headers.get(SEQUENCE_HEADER, ""), headers.get(TIMESTAMP_HEADER, "")
     seed = headers.get(SEED_HEADER, "")

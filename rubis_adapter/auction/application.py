@@ -1,7 +1,7 @@
-"""The Flask application: finds the page, runs it in one transaction, renders it, reports the update.
+"""The Flask application. It finds the page, runs it in one transaction, renders it and reports the update.
 
-What a page refuses is a page too.  A database that is out of order is none: then the reply says that this replica
-cannot go on (`OUTCOME_FAILED`), because the next replica might well be able to answer.
+A refused request produces an ordinary page. A database failure does not, because other replicas may still be able to
+answer. The reply then reports that this replica cannot continue (`OUTCOME_FAILED`).
 """
 
 import logging
@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 
 def create_application(engine: Engine, reporter: UpdateReporter) -> Flask:
-    """The site over one database; `reporter` learns what each request changed."""
+    """Create the site for one database. `reporter` is called before and after each request."""
     application = Flask(__name__, static_folder=None)
     application.config["MAX_CONTENT_LENGTH"] = BODY_BYTES_MAX
     site = AuctionSite(engine, reporter, page_environment())
@@ -53,7 +53,7 @@ class AuctionSite:
         self._environment = environment
 
     def serve(self, name: str) -> Response:
-        """One request, from its headers to its reply."""
+        """Handle one request."""
         try:
             context = read_context(dict(request.headers))
         except MissingContext as error:
@@ -68,18 +68,18 @@ class AuctionSite:
         return Response(rendered[1], rendered[0], headers, content_type="text/html; charset=utf-8")
 
     def _supervise(self, name: str, context: AgreedContext) -> _Rendered | None:
-        """The supervisor of page functions: a mistake in one is an answer like any other, equal in every replica.
+        """Run a page function. A bug in it produces an error page, which is the same on every replica.
 
-        Returns None if the database is out of order.
+        Return None if the database has failed.
         """
         try:
             return self._run(name, context)
         except (OperationalError, InterfaceError, InternalError):
-            _log.exception("request %d: the database is out of order", context.sequence)
+            _log.exception("request %d: the database has failed", context.sequence)
             return None
         except DBAPIError as error:
             if error.connection_invalidated:
-                _log.exception("request %d: the database went away", context.sequence)
+                _log.exception("request %d: the database connection was lost", context.sequence)
                 return None
             _log.exception("request %d: the database refused a statement", context.sequence)
         except Exception:  # noqa: BLE001 - the supervisor

@@ -1,4 +1,4 @@
-"""Reading items, categories and regions; every list has an order without ties."""
+"""Queries for items, categories and regions. Every list has a total order, so that all replicas agree on it."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -39,34 +39,34 @@ _BIDS = (
 
 
 def all_categories(connection: Connection) -> Sequence[Record]:
-    """All categories by name."""
+    """Return all categories, sorted by name."""
     return connection.execute(_CATEGORIES).all()
 
 
 def all_regions(connection: Connection) -> Sequence[Record]:
-    """All regions by name."""
+    """Return all regions, sorted by name."""
     return connection.execute(_REGIONS).all()
 
 
 def find_category(connection: Connection, category_id: int) -> Record:
-    """The category with this id.  Raises `Sorry`."""
+    """Return the category with this id. Raises `Sorry` if there is none."""
     return _found(connection.execute(_CATEGORY, {"category_id": category_id}).one_or_none(), "this category")
 
 
 def find_region(connection: Connection, region_id: int) -> Record:
-    """The region with this id.  Raises `Sorry`."""
+    """Return the region with this id. Raises `Sorry` if there is none."""
     return _found(connection.execute(_REGION, {"region_id": region_id}).one_or_none(), "this region")
 
 
 def find_region_by_name(connection: Connection, name: str) -> Record:
-    """The region of this name.  Raises `Sorry`."""
+    """Return the region with this name. Raises `Sorry` if there is none."""
     return _found(connection.execute(_REGION_BY_NAME, {"region_name": name}).one_or_none(), "this region")
 
 
 def running_items(
     connection: Connection, category_id: int, region_id: int | None, now: datetime, first_row: int, row_count: int
 ) -> Sequence[Record]:
-    """Some of the auctions of a category (of sellers of one region) that end after `now`, the next to end first."""
+    """Return one page of a category's running auctions, soonest end first, optionally for one seller region."""
     values = {"category_id": category_id, "now": now, "first_row": first_row, "row_count": row_count}
     if region_id is None:
         return connection.execute(_RUNNING, values).all()
@@ -74,43 +74,42 @@ def running_items(
 
 
 def find_item(connection: Connection, item_id: int) -> Record:
-    """The item with this id, also one whose auction ended long ago.  Raises `Sorry`."""
+    """Return the item with this id, even if its auction has ended. Raises `Sorry` if there is none."""
     item = _read_item(connection, items, item_id) or _read_item(connection, old_items, item_id)
     return _found(item, "this item")
 
 
 def lock_running_item(connection: Connection, item_id: int, now: datetime) -> Record:
-    """The item with this id, locked until the transaction ends.  Raises `Sorry`, also if its auction has ended."""
+    """Return an item, locked until the transaction ends. Raises `Sorry` if it is missing or its auction has ended."""
     item = connection.execute(_LOCKED_ITEM, {"item_id": item_id}).one_or_none()
     return require_running(_found(item or _read_item(connection, old_items, item_id), "this item"), now)
 
 
 def require_running(item: Record, now: datetime) -> Record:
-    """The item itself.  Raises `Sorry` if its auction has ended or nothing is left of it."""
+    """Return `item`, or raise `Sorry` if its auction has ended or it is sold out."""
     if item.end_date <= now or item.quantity < 1:
         raise Sorry("this auction has ended.")
     return item
 
 
 def bids_on(connection: Connection, item_id: int) -> Sequence[Record]:
-    """The bids on an item, the highest first, with the bidders' nicknames."""
+    """Return the bids on an item, highest first, with the bidders' nicknames."""
     return connection.execute(_BIDS, {"item_id": item_id}).all()
 
 
 def current_price(item: Record) -> Decimal:
-    """The highest bid, or what the seller asked for."""
+    """Return the highest bid, or the initial price if that is higher."""
     price: Decimal = max(item.max_bid, item.initial_price)
     return price
 
 
 def minimum_bid(item: Record) -> Decimal:
-    """The lowest bid that is acceptable now."""
+    """Return the lowest acceptable bid."""
     return item.initial_price if item.nb_of_bids == 0 else current_price(item) + BID_STEP
 
 
 def purchase_price(item: Record) -> Decimal:
-    """For how much the item is sold at once: what the seller set for it or wants to get at least, but never less than
-    the next bid would be."""
+    """Return the buy-now price, or the reserve price if there is none, but at least the minimum bid."""
     price: Decimal = max(item.buy_now or item.reserve_price, minimum_bid(item))
     return price
 

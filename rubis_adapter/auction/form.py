@@ -1,7 +1,7 @@
-"""The parameters of a request: decoded strictly, then checked one by one.
+"""Decodes a request's parameters strictly, and validates them individually.
 
-Decoding is done here and not by a library, because libraries of different versions repair bad input differently, and
-replicas may run different versions.  Of a parameter that comes twice the first counts; the query comes before the body.
+No library is used for decoding, because replicas may run library versions that handle bad input differently. If a
+parameter occurs twice, the first value counts. The query string precedes the body.
 """
 
 import re
@@ -15,24 +15,24 @@ PRICE_MAX: Final = Decimal(10 ** (PRICE_DIGITS - 2)) - Decimal("0.01")
 
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,12}", re.ASCII)
 _PRICE: Final = re.compile(r"[0-9]{1,12}(\.[0-9]{0,12})?([eE]\+?[0-9])?", re.ASCII)
-"""Also what a program prints that computes with floats: `17.300001`, `1.2E7`."""
+"""Also accepts the output of programs that compute with floats, such as `17.300001` and `1.2E7`."""
 _ESCAPE: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f]")
 _CONTROL_BUT_LINES: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
 class FormError(Exception):
-    """Raised when a form cannot be decoded or a parameter is not acceptable; the text says which and why."""
+    """Raised when a form cannot be decoded or a parameter is invalid. The message is shown on the page."""
 
 
 class Form:
     """The decoded parameters of one request."""
 
     def __init__(self, *encoded: bytes) -> None:
-        """Decodes `application/x-www-form-urlencoded` bytes, first the query string, then the body.
+        """Decode `application/x-www-form-urlencoded` data: first the query string, then the body.
 
         Raises:
-          FormError: too many fields, a broken escape, or not UTF-8.
+          FormError: there are too many fields, an escape is invalid, or the data is not UTF-8.
         """
         self._fields: dict[str, str] = {}
         parts = [part for data in encoded for part in data.split(b"&") if part]
@@ -43,19 +43,19 @@ class Form:
             self._fields.setdefault(_decode(name), _decode(value))
 
     def has(self, name: str) -> bool:
-        """Whether the parameter is there and not empty."""
+        """Return whether the parameter is present and not empty."""
         return bool(self._fields.get(name))
 
     def text(self, name: str, characters_max: int) -> str:
-        """A single line of 1 to `characters_max` characters."""
+        """Return a single-line parameter of 1 to `characters_max` characters."""
         return self._text(name, characters_max, _CONTROL)
 
     def long_text(self, name: str, characters_max: int) -> str:
-        """A text of 1 to `characters_max` characters that may have several lines; they end with a line feed."""
+        """Return a multi-line parameter of 1 to `characters_max` characters, with line endings converted to LF."""
         return self._text(name, characters_max, _CONTROL_BUT_LINES).replace("\r\n", "\n").replace("\r", "\n")
 
     def integer(self, name: str, least: int, most: int, default: int | None = None) -> int:
-        """A whole number from `least` to `most`; `default` if the parameter is missing."""
+        """Return an integer from `least` to `most`, or `default` if the parameter is missing."""
         text = self._fields.get(name, "")
         if not text and default is not None:
             return default
@@ -64,11 +64,11 @@ class Form:
         return int(text)
 
     def row_id(self, name: str) -> int:
-        """An id; it need not exist.  0 is accepted: nothing has it."""
+        """Return a row id, which need not exist. 0 is accepted and matches no row."""
         return self.integer(name, 0, ID_MAX)
 
     def price(self, name: str, default: Decimal | None = None) -> Decimal:
-        """An amount of money from 0, rounded to two digits (half up); `default` if the parameter is missing."""
+        """Return a non-negative amount, rounded half up to two decimals, or `default` if the parameter is missing."""
         text = self._fields.get(name, "")
         if not text and default is not None:
             return default

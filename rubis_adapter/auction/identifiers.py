@@ -1,4 +1,4 @@
-"""New ids, given out by the application: a database's own counter keeps the numbers of rolled-back inserts."""
+"""Allocates row ids in the application, because a database's own counter does not roll back with a transaction."""
 
 from sqlalchemy import Connection, bindparam, select, update
 
@@ -16,10 +16,10 @@ _COUNTERS = {
 
 
 def next_id(connection: Connection, counter: str) -> int:
-    """Gives out the next id of the table `counter`, a column of `ids`.
+    """Allocate the next id for the table `counter`, which is a column of `ids`.
 
     Raises:
-      Sorry: all ids are used up.
+      Sorry: the ids are exhausted.
     """
     read, write = _COUNTERS[counter]
     last_id: int = connection.execute(read).scalar_one()

@@ -1,4 +1,4 @@
-"""What a page function gets and gives, and the ways in which it can refuse."""
+"""The argument and result of a page function, and the exceptions with which it refuses a request."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,7 +11,7 @@ from rubis_adapter.auction.agreed_context import AgreedContext
 from rubis_adapter.auction.form import Form
 
 Record = Any
-"""A row as the database gave it, columns as attributes (SQLAlchemy 2.0 and 2.1 name its type differently)."""
+"""A database row with its columns as attributes. SQLAlchemy 2.0 and 2.1 name this type differently."""
 
 
 @dataclass(frozen=True)
@@ -32,36 +32,38 @@ class Page:
 
 
 class PageRefused(Exception):
-    """Base of the refusals: the transaction is rolled back and a page says why.  The text may hold user input."""
+    """The base class of refusals. The transaction is rolled back, and a page shows the message (may hold user
+    input).
+    """
 
     status = HTTPStatus.BAD_REQUEST
     template = "refused.html"
 
 
 class InvalidInput(PageRefused):
-    """Raised when a parameter is missing or not what it must be: the client's mistake."""
+    """Raised when a parameter is missing or invalid. A client error."""
 
 
 class LoginFailed(PageRefused):
-    """Raised when nickname and password belong to nobody."""
+    """Raised when no user has this nickname and password."""
 
     status = HTTPStatus.FORBIDDEN
 
 
 class NicknameTaken(PageRefused):
-    """Raised when somebody registers under a nickname that exists."""
+    """Raised when a registration uses a nickname that already exists."""
 
     status = HTTPStatus.CONFLICT
 
 
 class UnknownPage(PageRefused):
-    """Raised when there is no page of this name."""
+    """Raised when there is no page with this name."""
 
     status = HTTPStatus.NOT_FOUND
 
 
 class Sorry(PageRefused):
-    """Raised when a valid request finds nothing, or comes too late (sold, ended, outbid).  Nobody's mistake."""
+    """Raised when a valid request finds nothing or comes too late (sold, ended, outbid). This is not an error."""
 
     status = HTTPStatus.OK
     template = "sorry.html"

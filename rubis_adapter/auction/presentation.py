@@ -1,8 +1,8 @@
-"""Templates and how values become text in them.
+"""The template environment, and the filters that format values.
 
-Emulated users read pages as text: `itemId=`, `userId=`, `to=` and `&page=` begin a value to use, `Sorry` and `ERROR`
-tell how a request ended.  Links therefore hold a bare `&`, and no text of a user can form one of these words: such
-characters are written as references, which a browser shows as they were.
+Emulated users scan pages as plain text. `itemId=`, `userId=`, `to=` and `&page=` precede values that they use, and
+`Sorry` and `ERROR` show the outcome of a request. Links therefore contain a bare `&`. User input must not form any of
+these markers, so the characters in question are written as character references, which browsers display unchanged.
 """
 
 from datetime import datetime, timedelta
@@ -19,7 +19,7 @@ _DISGUISES: Final = {"=": "&#61;", "Sorry": "S&#111;rry", "ERROR": "E&#82;ROR"}
 
 
 def page_environment() -> Environment:
-    """The templates, all of them compiled, so that no request pays for it."""
+    """Return the template environment with all templates precompiled, so that no request pays for compilation."""
     environment = Environment(
         loader=PackageLoader("rubis_adapter.auction"),
         autoescape=True,
@@ -37,28 +37,28 @@ def page_environment() -> Environment:
 
 
 def link(servlet: str, **parameters: object) -> Markup:
-    """The address of a page with its parameters, in their order."""
+    """Return the URL of a page, with the parameters in the given order."""
     query = "&".join(f"{name}={quote_plus(str(value))}" for name, value in parameters.items())
     return Markup(SERVLETS + servlet + ("?" + query if query else ""))  # noqa: S704 - the query is quoted
 
 
 def money(amount: Decimal) -> str:
-    """An amount with a currency sign and thousands separators."""
+    """Format an amount with a currency sign and thousands separators."""
     return f"${amount:,.2f}"
 
 
 def minute(time: datetime) -> str:
-    """A point in time, to the minute."""
+    """Format a time to the minute."""
     return f"{time.year:04}-{time.month:02}-{time.day:02} {time.hour:02}:{time.minute:02}"
 
 
 def place(region: str) -> str:
-    """The name of a region, which is `ST--City` in the database, for people."""
+    """Format a region name, which the database stores as `ST--City`."""
     return region.replace("--", " · ")
 
 
 def left(end: datetime, now: datetime) -> str:
-    """How long an auction runs yet, in its two largest units."""
+    """Format the remaining time of an auction in its two largest units."""
     rest = max(end - now, timedelta())
     hours, minutes = rest.seconds // 3600, rest.seconds // 60 % 60
     if rest.days:
@@ -67,7 +67,7 @@ def left(end: datetime, now: datetime) -> str:
 
 
 def _disguise(value: Any) -> Any:
-    """Escapes a text and takes from it what an emulated user would read as the page's own words."""
+    """Escape a string, and mask the markers that an emulated user would mistake for the page's own."""
     if not isinstance(value, str) or isinstance(value, Markup):
         return value
     text = str(escape(value))

@@ -1,24 +1,24 @@
-"""Brackets each request for the update manager and reports its update before the reply leaves."""
+"""The interface through which the site reports each request's update before it sends the reply."""
 
 from typing import Protocol
 
 
 class UpdateReporter(Protocol):
-    """What the site does around every dynamic request so that its changes become known."""
+    """The hooks that the site calls before and after every dynamic request."""
 
     def begin(self, sequence: int, *, wants_update: bool) -> None:
-        """A request starts; whether somebody wants to know its changes."""
+        """Start a request. `wants_update` is False if its changes need not be reported."""
 
     def finish(self, sequence: int) -> bool:
-        """The request has ended, its transaction too; whether it changed anything."""
+        """End a request whose transaction has ended, and return whether an update was sent."""
 
 
 class Unreported:
-    """Runs the site alone, as without a cell: nobody wants to know the changes."""
+    """The reporter for a site that runs without a cell. It reports nothing."""
 
     def begin(self, sequence: int, *, wants_update: bool) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
     def finish(self, sequence: int) -> bool:
-        """Reports nothing."""
+        """Return False."""
         return False

@@ -1,7 +1,7 @@
-"""The pages that the web server serves from files, rendered from the same templates as the dynamic ones.
+"""Renders the static pages from the same templates as the dynamic ones.
 
-`python -m rubis_adapter.auction.static_site` writes them to `static/`; they are kept there, so that neither an image
-nor a start of the service has to render them.
+`python -m rubis_adapter.auction.static_site` writes them to `static/`. They are checked in, so that neither an image
+build nor a start of the service has to render them.
 """
 
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ _PAGES: Final = {
 
 
 def static_pages() -> Mapping[str, str]:
-    """Contents of the static pages by file name below `/rubis_servlets/`."""
+    """Return the content of each static page, by its file name under `/rubis_servlets/`."""
     environment = page_environment()
     return {
         file_name: environment.get_template(template).render(page=page, regions=REGIONS)
@@ -30,7 +30,7 @@ def static_pages() -> Mapping[str, str]:
 
 
 def main() -> None:
-    """Writes the static pages."""
+    """Write the static pages."""
     for file_name, text in static_pages().items():
         (STATIC_ROOT / STATIC.strip("/") / file_name).write_text(text, encoding="utf-8")
 

@@ -1,7 +1,7 @@
-"""What the application server runs: `gunicorn`, or another WSGI server, `rubis_adapter.auction.wsgi:application`.
+"""The WSGI entry point for the application server: `rubis_adapter.auction.wsgi:application`.
 
-Environment: `RUBIS_DATABASE_URL`, an SQLAlchemy address; `RUBIS_UPDATE_SOCKET`, where the adapter listens for updates
-(empty: the site runs without a cell).
+`RUBIS_DATABASE_URL` is the SQLAlchemy URL of the database. `RUBIS_UPDATE_SOCKET` is the socket on which the adapter
+receives updates; if it is empty, the site runs without a cell.
 """
 
 import logging
@@ -15,7 +15,8 @@ from rubis_adapter.update_manager.channel import UpdateSender
 from rubis_adapter.update_manager.manager import UpdateManager
 from rubis_adapter.update_manager.reporter import SocketReporter
 
-# waitress warns of a queue when a request finds its one thread on the way back from the one before: a line per request.
+# waitress logs a queue warning whenever a request arrives before its only thread is idle, which would be one line per
+# request.
 logging.getLogger("waitress.queue").setLevel(logging.ERROR)
 
 _engine = open_engine(os.environ["RUBIS_DATABASE_URL"], ends_transactions=True)

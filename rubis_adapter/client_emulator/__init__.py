@@ -1,12 +1,13 @@
-"""Emulated users of the auction site: thousands of them in one process, over plain HTTP.
+"""A load generator that emulates thousands of auction site users in one process, over plain HTTP.
 
-In:     settings (addresses, clients, mix, think time, phases, seed) and the pages of the site.
-Out:    a report on the runtime session: requests, failures by reason, interactions, throughput, latencies.
-Owns:   the transition tables (`mixes/`), the walk through them, the HTTP client, the statistics.
-Never:  imports the site, reads its database, or repeats a request that may have been executed.
+In:     the settings (addresses, clients, mix, think time, phases, seed); the site's pages.
+Out:    a report on the measured phase: requests, failures by reason, interactions, throughput and latencies.
+Owns:   the transition tables (`mixes/`), the random walk through them, the HTTP client and the statistics.
+Never:  imports the site, reads its database, or retries a request that may have been executed.
 Source: SPARE §4.11.1; the RUBiS client emulator.
 
-A client's side without I/O is `visitor` (walk, requests, pages); `http_client` and `emulated_client` are its shell.
+`visitor` decides what a client does, using `walk`, `requests` and `pages`. `emulated_client` and `http_client` perform
+the I/O.
 """
 
 from rubis_adapter.client_emulator.emulation import run_emulation

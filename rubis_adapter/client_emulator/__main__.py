@@ -1,4 +1,4 @@
-"""`python -m rubis_adapter.client_emulator`: runs an emulation against web servers that are up."""
+"""`python -m rubis_adapter.client_emulator`: runs an emulation against running web servers."""
 
 import asyncio
 import json
@@ -27,14 +27,24 @@ def _address(text: str) -> tuple[str, int]:
 @click.option("--clients", type=int, default=50, show_default=True)
 @click.option("--mix", type=click.Choice(MIX_NAMES), default="bidding", show_default=True)
 @click.option("--data-set", type=click.Choice(list(DATA_SETS)), default="tiny", show_default=True)
-@click.option("--think-time-scale", type=float, default=1.0, show_default=True, help="Factor on the mean of 7 s.")
+@click.option(
+    "--think-time-scale",
+    type=float,
+    default=1.0,
+    show_default=True,
+    help="Multiplier for the think time, whose mean is 7 s.",
+)
 @click.option("--up-ramp", type=float, default=60.0, show_default=True, help="Seconds.")
-@click.option("--session", type=float, default=240.0, show_default=True, help="Seconds that are measured.")
+@click.option(
+    "--session", type=float, default=240.0, show_default=True, help="Length of the measured phase, in seconds."
+)
 @click.option("--down-ramp", type=float, default=60.0, show_default=True, help="Seconds.")
-@click.option("--seed", type=int, default=1, show_default=True, help="Take another one for a second run.")
-@click.option("--timeout", type=float, default=DEFAULT_TIMEOUT_S, show_default=True, help="Seconds per request.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Use a new seed for each run on one database.")
+@click.option("--timeout", type=float, default=DEFAULT_TIMEOUT_S, show_default=True, help="Request timeout in seconds.")
 @click.option("--images/--no-images", "loads_images", default=False, show_default=True, help="Fetch images too.")
-@click.option("--report", type=click.Path(dir_okay=False, path_type=Path), help="Write the whole report as JSON here.")
+@click.option(
+    "--report", type=click.Path(dir_okay=False, path_type=Path), help="Write the full report to this JSON file."
+)
 def main(
     addresses: tuple[str, ...],
     clients: int,
@@ -49,7 +59,7 @@ def main(
     loads_images: bool,
     report: Path | None,
 ) -> None:
-    """Emulates users of the auction site at HOST:PORT and prints what they saw in the runtime session."""
+    """Emulate users of the auction site at HOST:PORT, and print the results of the measured phase."""
     try:
         settings = EmulatorSettings(
             addresses=tuple(_address(text) for text in addresses),
@@ -81,7 +91,7 @@ def _show(progress: Progress) -> None:
 
 
 def summary(report: EmulationReport) -> str:
-    """The report on one screen."""
+    """Return a short text summary of a report."""
     document = report.to_json()
     latency_ms = document["latency_ms"]
     counts = (

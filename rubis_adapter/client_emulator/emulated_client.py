@@ -1,4 +1,4 @@
-"""The shell of one emulated client: sends what its visitor wants when it is due, and records what comes of it."""
+"""Drives one emulated client: sends its `Visitor`'s requests when they are due, and records the results."""
 
 import asyncio
 from collections import deque
@@ -15,7 +15,7 @@ from rubis_adapter.client_emulator.statistics import SessionStatistics
 from rubis_adapter.client_emulator.visitor import Visitor
 
 RETRY_PAUSE_S: Final = 0.2
-"""Least pause after a lost connection, so that clients without think time do not storm a dead server."""
+"""The minimum delay after a connection failure, so that clients without think time do not flood a dead server."""
 _NO_CONNECTION: Final = frozenset({Failure.CONNECT, Failure.CONNECTION_LOST, Failure.TRUNCATED})
 
 
@@ -23,24 +23,24 @@ class Timers(Protocol):
     """The part of an event loop that a client needs."""
 
     def time(self) -> float:
-        """Monotonic seconds."""
+        """Return the monotonic time in seconds."""
 
     def call_at(self, when: float, callback: Callable[[], object], /) -> asyncio.TimerHandle:
-        """Calls back at `when`, or later if the loop is busy."""
+        """Schedule `callback` for the time `when`. It runs later if the loop is busy."""
 
 
 class Requester(Protocol):
     """Sends one request at a time; implemented by `http_client.HttpClient`."""
 
     def request(self, request: HttpRequest, done: Done) -> None:
-        """Sends and calls `done` once."""
+        """Send a request, and call `done` exactly once with the result."""
 
     def close(self) -> None:
-        """Gives up everything."""
+        """Close the connection and abandon any pending request."""
 
 
 class EmulatedClient:
-    """One client from its start to its stop."""
+    """One emulated client, with its timers and its connection."""
 
     def __init__(
         self,
@@ -67,19 +67,19 @@ class EmulatedClient:
         self._images: deque[str] = deque()
 
     def start(self, start_s: float, stop_s: float) -> None:
-        """Sends the first request at `start_s` and none that is due at `stop_s` or later."""
+        """Send the first request at `start_s`, and no request that is due at or after `stop_s`."""
         self.is_running = True
         self._stop_s = stop_s
         self._schedule(start_s)
 
     def finish(self) -> None:
-        """Sends nothing any more; a request under way is still waited for."""
+        """Send no more requests, but wait for the pending one."""
         self._stop_s = min(self._stop_s, self._timers.time())
         if self._timer is not None:
             self.close()
 
     def close(self) -> None:
-        """Stops at once; a request under way is not counted."""
+        """Stop immediately. A pending request is not counted."""
         self.is_running = False
         if self._timer is not None:
             self._timer.cancel()
@@ -123,7 +123,7 @@ class EmulatedClient:
             return
         target = urljoin(ROOT, self._images.popleft())
         if not target.startswith("/"):
-            self._on_image(FailedRequest(Failure.STATUS, "image of another server"))
+            self._on_image(FailedRequest(Failure.STATUS, "the image is on another server"))
             return
         self._requester.request(HttpRequest(target), self._on_image)
 

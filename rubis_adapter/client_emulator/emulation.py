@@ -1,4 +1,4 @@
-"""Runs an emulation: all clients on one event loop, phase after phase."""
+"""Runs an emulation through its phases, with all clients on one event loop."""
 
 import asyncio
 import resource
@@ -18,21 +18,21 @@ PROGRESS_INTERVAL_S: Final = 1.0
 FINISHING_POLL_S: Final = 0.05
 FINISHING_MARGIN_S: Final = 1.0
 SPARE_DESCRIPTORS: Final = 64
-"""Open files of the process besides the clients' connections."""
+"""File descriptors reserved for uses other than the clients' connections."""
 
 
 async def run_emulation(settings: EmulatorSettings, progress: Callable[[Progress], None]) -> EmulationReport:
-    """Runs all phases and waits for the last replies.
+    """Run all phases and wait for the last replies.
 
     Args:
-        settings: What to do.
-        progress: Called about once a second, and once at the end.
+        settings: The emulation to run.
+        progress: Called about once per second, and once at the end.
 
     Returns:
-        The report on the runtime session.  Failing requests are part of it and raise nothing.
+        The report on the measured phase. Failed requests are counted in it and do not raise.
 
     Raises:
-        InvalidSettings: The process may not open a connection for every client.
+        InvalidSettings: The open file limit does not allow one connection per client.
     """
     require_descriptors(settings.clients)
     loop = asyncio.get_running_loop()
@@ -53,16 +53,16 @@ async def run_emulation(settings: EmulatorSettings, progress: Callable[[Progress
 
 
 def require_descriptors(clients: int) -> None:
-    """Raises the process's limit of open files so that every client can have a connection.
+    """Raise this process's open file limit so that every client can have a connection.
 
     Raises:
-        InvalidSettings: The hard limit is below that.
+        InvalidSettings: The hard limit is too low.
     """
     wanted = clients + SPARE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         if hard != resource.RLIM_INFINITY and hard < wanted:
-            raise InvalidSettings(f"{clients} clients need {wanted} open files; this process may have {hard}")
+            raise InvalidSettings(f"{clients} clients need {wanted} open files, but the hard limit is {hard}")
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
@@ -84,7 +84,7 @@ def _make_clients(
 
 
 class _Watch:
-    """Waits for the end of an emulation and tells how far it is."""
+    """Waits for an emulation to finish, and reports its progress."""
 
     def __init__(
         self,
@@ -106,29 +106,29 @@ class _Watch:
         self._total_s = self._ends_s[-1][1]
         self._finishing_s = settings.timeout_s + FINISHING_MARGIN_S
         self._progress = progress
-        self._told_s = 0.0
-        self._told_requests = 0
+        self._reported_s = 0.0
+        self._reported_requests = 0
 
     async def run(self) -> None:
-        """Returns when all phases are over and no request is under way, at most a time-out later."""
+        """Return when all phases are over and all requests have finished or timed out."""
         while (left_s := self._total_s - self._elapsed_s()) > 0:
             await asyncio.sleep(min(PROGRESS_INTERVAL_S, left_s))
-            self._tell()
+            self._report()
         while any(client.is_running for client in self._clients):
             if self._elapsed_s() > self._total_s + self._finishing_s:
                 break
             await asyncio.sleep(FINISHING_POLL_S)
-        self._tell()
+        self._report()
 
     def _elapsed_s(self) -> float:
         return self._loop.time() - self._start_s
 
-    def _tell(self) -> None:
+    def _report(self) -> None:
         elapsed_s = self._elapsed_s()
         requests = self._statistics.requests_of_all_phases
-        passed_s = max(elapsed_s - self._told_s, 1e-9)
-        per_s = (requests - self._told_requests) / passed_s
-        self._told_s, self._told_requests = elapsed_s, requests
+        passed_s = max(elapsed_s - self._reported_s, 1e-9)
+        per_s = (requests - self._reported_requests) / passed_s
+        self._reported_s, self._reported_requests = elapsed_s, requests
         self._progress(
             Progress(
                 phase=next((phase for phase, end_s in self._ends_s if elapsed_s < end_s), Phase.FINISHING),

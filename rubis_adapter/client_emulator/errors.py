@@ -1,24 +1,21 @@
-"""Errors of the client emulator; all of them are its user's to correct.
+"""Errors that prevent an emulation from running. All of them are usage errors.
 
-What goes wrong with a request is no error here but a measurement: see `replies.Failure`.
+A failed request is a measurement rather than an error; see `replies.Failure`.
 """
 
 from rubis_adapter.errors import RubisError
 
 
 class EmulatorError(RubisError):
-    """Raised when an emulation cannot be run; the base of all errors of this package."""
+    """The base class of the client emulator's errors."""
 
 
 class InvalidTransitionTable(EmulatorError):
-    """A transition table has an unknown name, lacks a row, or has a value that is no probability.
+    """Raised when a transition table has an unknown name, lacks a row, or has a value that is not a probability.
 
-    The file's author corrects it.  `InvalidSettings` covers everything that is not in a table.
+    Problems outside the tables raise `InvalidSettings`.
     """
 
 
 class InvalidSettings(EmulatorError):
-    """A setting is out of its range, or the process may not open a connection for every client.
-
-    Whoever called corrects it; nothing has been sent.
-    """
+    """Raised when a setting is out of range, or the open file limit is too low. No request has been sent."""

@@ -1,4 +1,4 @@
-"""How often each interaction is expected, from walks through the transition table alone."""
+"""Estimates how often each interaction should occur, by simulating walks through the transition table."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -11,14 +11,14 @@ from rubis_adapter.client_emulator.transitions import MIX_NAMES, load_mix
 from rubis_adapter.client_emulator.walk import SessionWalk
 
 SAMPLED_INTERACTIONS: Final = 250_000
-"""Interactions from which shares are taken: a share of 1 % is then known to ± 0.02 points; half a second."""
+"""The sample size. It estimates a share of 1 % to ± 0.02 percentage points, and takes half a second."""
 
 
 @lru_cache(maxsize=len(MIX_NAMES))
 def expected_shares(mix: str) -> Mapping[Interaction, float]:
-    """The share of every interaction in a long run of the mix, without failures and pages that find nothing.
+    """Return each interaction's share in a long run of the mix, assuming no failures and no empty results.
 
-    Sampled and not solved, because the way back makes the next interaction depend on more than the present one.
+    The shares are sampled rather than computed, because `Back` makes the next interaction depend on the history.
     """
     table, random = load_mix(mix), Random("expected shares")
     counts: Counter[Interaction] = Counter()

@@ -1,4 +1,4 @@
-"""Latencies in a fixed number of buckets whose width grows with the value."""
+"""A latency histogram with a fixed number of buckets whose width grows with the value."""
 
 import math
 from typing import Final
@@ -6,13 +6,13 @@ from typing import Final
 _SUB_BUCKET_BITS: Final = 7
 _SUB_BUCKETS: Final = 1 << _SUB_BUCKET_BITS
 VALUE_BITS_MAX: Final = 36
-"""Values below 2³⁶ µs, 19 hours, are told apart; larger ones count as that."""
+"""Values of 2³⁶ µs (19 hours) or more are clamped."""
 RELATIVE_ERROR: Final = 1 / _SUB_BUCKETS
-"""A reported percentile is at most this share too high, and never too low."""
+"""A reported percentile is too high by at most this fraction, and never too low."""
 
 
 class LatencyHistogram:
-    """Counts microseconds: exact below 256, then 128 buckets per power of two."""
+    """Counts latencies in microseconds: exactly below 256, and in 128 buckets per power of two above."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -20,7 +20,7 @@ class LatencyHistogram:
         self._counts = [0] * (_SUB_BUCKETS * (VALUE_BITS_MAX - _SUB_BUCKET_BITS + 1))
 
     def record(self, latency_us: int) -> None:
-        """Counts one latency; negative ones (a clock's granularity) count as 0."""
+        """Count one latency. A negative value, which clock granularity can cause, counts as 0."""
         value = min(max(latency_us, 0), (1 << VALUE_BITS_MAX) - 1)
         shift = max(0, value.bit_length() - _SUB_BUCKET_BITS - 1)
         self._counts[shift * _SUB_BUCKETS + (value >> shift)] += 1
@@ -29,13 +29,13 @@ class LatencyHistogram:
             self.max_us = value
 
     def add(self, other: "LatencyHistogram") -> None:
-        """Counts everything that `other` has counted."""
+        """Add the counts of `other` to this histogram."""
         self._counts = [mine + theirs for mine, theirs in zip(self._counts, other._counts, strict=True)]
         self.count += other.count
         self.max_us = max(self.max_us, other.max_us)
 
     def percentile_us(self, percent: float) -> int:
-        """The least recorded latency that `percent` (0 to 100) of all do not exceed; 0 if there are none."""
+        """Return the latency at the percentile `percent` (0 to 100), or 0 if the histogram is empty."""
         wanted = max(1, math.ceil(self.count * percent / 100))
         seen = 0
         for index, count in enumerate(self._counts):

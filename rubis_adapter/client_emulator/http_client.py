@@ -1,6 +1,6 @@
-"""One client's connection to a web server: kept alive, opened anew when lost, one request at a time.
+"""One client's keep-alive HTTP connection. It carries one request at a time, and is reopened when lost.
 
-A request is never sent twice: whoever repeats it could execute it twice.
+A request is never retried, because the retry could execute it twice.
 """
 
 import asyncio
@@ -11,11 +11,11 @@ from rubis_adapter.client_emulator.replies import FailedRequest, Failure, Malfor
 from rubis_adapter.client_emulator.requests import HttpRequest
 
 Done = Callable[[Reply | FailedRequest], None]
-"""Told once how a request ended."""
+"""Called once with the result of a request."""
 
 
 class _Connection(asyncio.Protocol):
-    """One TCP connection; hands bytes and its end to the client that opened it."""
+    """One TCP connection. Forwards received data and the close event to its `HttpClient`."""
 
     def __init__(self, owner: "HttpClient") -> None:
         self.transport: asyncio.Transport | None = None
@@ -32,7 +32,7 @@ class _Connection(asyncio.Protocol):
 
 
 class HttpClient:
-    """Sends requests one after the other; must be used from its event loop's thread."""
+    """Sends requests one at a time. Use it only from its event loop's thread."""
 
     def __init__(
         self,
@@ -55,11 +55,11 @@ class HttpClient:
 
     @property
     def is_connected(self) -> bool:
-        """Whether the next request goes out on a connection that is open already."""
+        """Whether a connection is already open for the next request."""
         return self._connection is not None
 
     def request(self, request: HttpRequest, done: Done) -> None:
-        """Sends `request`, after connecting if need be, and calls `done` once, never before returning."""
+        """Send `request`, connecting first if necessary. `done` is called once, and never before this returns."""
         assert self._done is None, "one request at a time"
         self._request, self._done = request, done
         self._deadline_s = self._loop.time() + self._timeout_s
@@ -71,7 +71,7 @@ class HttpClient:
             self._write()
 
     def close(self) -> None:
-        """Ends the connection; a request under way is forgotten, its `done` is not called."""
+        """Close the connection. A pending request is abandoned without calling its `done`."""
         self._done = None
         if self._timer is not None:
             self._timer.cancel()
@@ -79,7 +79,7 @@ class HttpClient:
         self._drop()
 
     async def _connect(self) -> None:
-        """Connects to the present address, or to the next one that answers: nothing has been sent yet."""
+        """Connect to the current address, or try the others in turn. This is safe, since nothing has been sent."""
         errors: list[str] = []
         for _ in self._addresses:
             host, port = self._addresses[self._address]
@@ -114,7 +114,7 @@ class HttpClient:
         return name if port == 80 else f"{name}:{port}"
 
     def on_data(self, connection: _Connection, data: bytes) -> None:
-        """Bytes have come on `connection`."""
+        """Handle data received on `connection`."""
         if connection is not self._connection:
             return
         if self._done is None:
@@ -132,7 +132,7 @@ class HttpClient:
         self._finish(reply)
 
     def on_lost(self, connection: _Connection, error: Exception | None) -> None:
-        """`connection` has ended; between two requests that is the server's right."""
+        """Handle the loss of `connection`. Between requests, this is not a failure."""
         if connection is not self._connection:
             return
         self._connection = None
@@ -141,7 +141,7 @@ class HttpClient:
             self._finish(FailedRequest(failure, str(error) if error else "closed by the server"))
 
     def _on_timer(self) -> None:
-        """One timer per client that is seldom right is cheaper than one per request that is always cancelled."""
+        """Check the deadline. One timer that is re-armed on expiry is cheaper than a cancelled timer per request."""
         self._timer = None
         if self._done is None:
             return
@@ -160,7 +160,7 @@ class HttpClient:
             done(result)
 
     def _drop(self) -> None:
-        """Gives up the connection and what has come on it."""
+        """Abort the connection and discard any partial reply."""
         self._reader = ReplyReader()
         connection, self._connection = self._connection, None
         if connection is not None and connection.transport is not None:

@@ -1,6 +1,6 @@
-"""What an emulated user can do on the auction site: the states of the transition tables, in their column order.
+"""The interactions of an emulated user, which are the states of the transition tables.
 
-Source: the RUBiS client emulator's state names; the marks are an agreement with the site's templates.
+Source: the state names of the RUBiS client emulator. The page marks must match the site's templates.
 """
 
 from enum import StrEnum
@@ -8,7 +8,7 @@ from typing import Final
 
 
 class Interaction(StrEnum):
-    """One request of an emulated user; the order of the members is the column order of the transition tables."""
+    """A kind of request. The order of the members is the column order of the transition tables."""
 
     HOME = "Home"
     REGISTER = "Register"
@@ -40,9 +40,9 @@ class Interaction(StrEnum):
 
 
 BACK: Final = "Back"
-"""Column of the transition tables: the interaction before this one is repeated."""
+"""The column of the transition tables that returns to the previous interaction."""
 END_OF_SESSION: Final = "EndOfSession"
-"""Column of the transition tables: the user leaves, another one comes."""
+"""The column of the transition tables that ends the session. A new user then starts."""
 
 STATIC: Final = frozenset(
     {Interaction.HOME, Interaction.REGISTER, Interaction.BROWSE, Interaction.SELL, Interaction.ABOUT_ME_AUTH}
@@ -69,13 +69,13 @@ _SERVLET_OF: Final = {
 
 
 def servlet_name(interaction: Interaction) -> str:
-    """The page that serves `interaction`: a servlet's name, or the interaction's own for a static page."""
+    """Return the name of the servlet that serves `interaction`, or the interaction's own name for a static page."""
     return _SERVLET_OF.get(interaction, interaction.value)
 
 
 def page_mark(interaction: Interaction) -> bytes:
-    """What the page of `interaction` must contain: `<body data-page="…">` with its servlet's name.
+    """Return the mark that identifies the page of `interaction`: `data-page="…"` with the servlet's name.
 
-    A static page carries its interaction's name: `Home`, `Register`, `Browse`, `Sell`, `AboutMeAuth`.
+    A static page uses the name of its interaction: `Home`, `Register`, `Browse`, `Sell` or `AboutMeAuth`.
     """
     return f'data-page="{servlet_name(interaction)}"'.encode("ascii")

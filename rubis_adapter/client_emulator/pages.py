@@ -1,6 +1,6 @@
-"""What an emulated user reads from the page before it: ids in links, values of forms, images.
+"""Extracts ids, form values and image URLs from the page that an emulated user last received.
 
-Source: the original emulator, which looks for these very strings.
+Source: the original emulator, which searches for the same strings.
 """
 
 import re
@@ -17,47 +17,47 @@ _MAX_QUANTITY: Final = re.compile(rb"name=maxQty value=(\d{1,9})")
 _IMAGE: Final = re.compile(rb'<IMG SRC="([^"\s]{1,200})"')
 
 _CHOSEN_LINKS_MAX: Final = 2
-"""Of the links to other result pages the first two count: previous and next."""
+"""Only the first two links to other result pages are used: previous and next."""
 
 
 def item_id(page: bytes, random: Random) -> int | None:
-    """The item of a random one of the links to items."""
+    """Return the id in a randomly chosen item link."""
     return _one_of(_ITEM_ID.findall(page), random)
 
 
 def user_id(page: bytes, random: Random) -> int | None:
-    """The user of a random one of the links to users."""
+    """Return the id in a randomly chosen user link."""
     return _one_of(_USER_ID.findall(page), random)
 
 
 def addressee(page: bytes) -> int | None:
-    """The user whom the page's link for commenting names."""
+    """Return the user id in the page's comment link."""
     return _first(_TO, page)
 
 
 def form_addressee(page: bytes) -> int | None:
-    """The user in the form for a comment."""
+    """Return the id of the rated user in a comment form."""
     return _first(_TO_VALUE, page)
 
 
 def result_page(page: bytes, random: Random) -> int:
-    """The previous or the next page of a search, whichever a coin says; 0 where there is neither."""
+    """Return the number of the previous or the next result page, chosen at random; 0 if there is neither."""
     return _one_of(_PAGE.findall(page)[:_CHOSEN_LINKS_MAX], random) or 0
 
 
 def min_bid_cents(page: bytes) -> int | None:
-    """The least acceptable bid in the form for a bid, in cents."""
+    """Return the minimum bid in a bid form, in cents."""
     match = _MIN_BID.search(page)
     return None if match is None else round(float(match[1]) * 100)
 
 
 def max_quantity(page: bytes) -> int | None:
-    """The largest quantity in the form for a bid or a purchase."""
+    """Return the maximum quantity in a bid or purchase form."""
     return _first(_MAX_QUANTITY, page)
 
 
 def images(page: bytes) -> list[str]:
-    """The images that a browser would load with the page, in their order, each once."""
+    """Return the URLs of the page's images in order, without duplicates."""
     return list(dict.fromkeys(source.decode("ascii", "replace") for source in _IMAGE.findall(page)))
 
 

@@ -1,6 +1,6 @@
-"""Replies of the web server: cutting them out of the byte stream, and judging what they say.
+"""Parses HTTP replies from a byte stream, and classifies them as successes or failures.
 
-Source: RFC 9112 (message syntax); the original emulator's words for "failed" and "nothing found".
+Source: RFC 9112 (message syntax); the original emulator's markers for a failure and for an empty result.
 """
 
 import re
@@ -11,9 +11,9 @@ from typing import Final
 from rubis_adapter.client_emulator.interactions import Interaction, page_mark
 
 HEAD_BYTES_MAX: Final = 16 * 1024
-"""Status line and header; web servers send below 1 KiB."""
+"""The size limit for the status line and headers. Web servers normally send less than 1 KiB."""
 BODY_BYTES_MAX: Final = 16 * 1024 * 1024
-"""A page; the largest of the site are a few hundred KiB."""
+"""The size limit for a page. The site's largest pages have a few hundred KiB."""
 
 SORRY: Final = b"Sorry"
 ERROR: Final = b"ERROR"
@@ -26,28 +26,28 @@ class Failure(StrEnum):
     CONNECT = "connect"
     """No connection could be opened."""
     CONNECTION_LOST = "connection_lost"
-    """The connection ended before the first byte of the reply."""
+    """The connection closed before the first byte of the reply."""
     TRUNCATED = "truncated"
-    """The connection ended in the middle of the reply."""
+    """The connection closed in the middle of the reply."""
     TIMEOUT = "timeout"
-    """No complete reply in time."""
+    """The reply was not complete within the timeout."""
     MALFORMED = "malformed"
-    """What came is no HTTP/1.1 reply with Content-Length."""
+    """The data is not an HTTP/1.1 reply with a Content-Length."""
     STATUS = "status"
     """The status is neither 2xx nor 3xx."""
     ERROR_PAGE = "error_page"
-    """The page says ERROR."""
+    """The page contains `ERROR`."""
     MARK_MISSING = "mark_missing"
-    """The page is not the one that was asked for."""
+    """The page is not the one that was requested."""
 
 
 class MalformedReply(Exception):
-    """Raised when the server sends bytes that are no reply of the accepted form: the server's fault."""
+    """Raised when the server sends data that is not a reply in the accepted form. The server is at fault."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """One whole reply; `closes` says that the server ends the connection after it."""
+    """A complete reply. `closes` means that the server closes the connection after it."""
 
     status: int
     body: bytes
@@ -56,14 +56,14 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class FailedRequest:
-    """A request without a usable reply; `detail` is for the reader of the report."""
+    """A request without a usable reply. `detail` appears in the report."""
 
     failure: Failure
     detail: str
 
 
 class ReplyReader:
-    """Collects the bytes of one reply at a time; the sender must not run ahead."""
+    """Parses one reply at a time. Data after the end of the reply is an error."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -74,17 +74,17 @@ class ReplyReader:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no byte of a reply has come yet."""
+        """Whether no byte of the reply has arrived yet."""
         return not self._buffer
 
     def feed(self, data: bytes) -> Reply | None:
-        """Takes the next bytes of the stream.
+        """Add the next bytes of the stream.
 
         Returns:
-            The reply if it is complete now.
+            The reply, if it is now complete.
 
         Raises:
-            MalformedReply: The bytes are no reply with Content-Length, too long, or more than one reply.
+            MalformedReply: The data is not a reply with a Content-Length, is too long, or continues after the reply.
         """
         self._buffer += data
         if self._end < 0 and not self._read_head():
@@ -132,12 +132,12 @@ def _content_length(head: bytes, status: int) -> int:
         raise MalformedReply("no single Content-Length")
     length = int(lengths.pop())
     if length > BODY_BYTES_MAX:
-        raise MalformedReply(f"page of {length} bytes, at most {BODY_BYTES_MAX} are read")
+        raise MalformedReply(f"the page has {length} bytes, but at most {BODY_BYTES_MAX} are accepted")
     return length
 
 
 def judge(interaction: Interaction, reply: Reply) -> FailedRequest | None:
-    """Why `reply` is no success for `interaction`; None if it is one (a page that found nothing is)."""
+    """Return why `reply` is a failure for `interaction`, or None. An empty result counts as a success."""
     if not 200 <= reply.status < 400:
         return FailedRequest(Failure.STATUS, f"status {reply.status}")
     if ERROR in reply.body:
@@ -148,7 +148,7 @@ def judge(interaction: Interaction, reply: Reply) -> FailedRequest | None:
 
 
 def found_nothing(reply: Reply) -> bool:
-    """Whether the page says that nothing matched, so that the user goes back."""
+    """Return whether the page reports an empty result, which makes the user go back."""
     return SORRY in reply.body
 
 

@@ -1,4 +1,4 @@
-"""The report on an emulation: everything in it is about the runtime session."""
+"""The report on the measured phase of an emulation, which RUBiS calls the runtime session."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
@@ -15,14 +15,14 @@ PERCENTILES: Final = (50, 90, 99)
 
 @dataclass(frozen=True, slots=True)
 class EmulationReport:
-    """What an emulation measured; `to_json` is its documented form."""
+    """The results of an emulation. `to_json` returns the documented format."""
 
     settings: EmulatorSettings
     statistics: SessionStatistics
 
     @property
     def sorry_share(self) -> float:
-        """The share of requests whose page found nothing."""
+        """The fraction of requests that had an empty result."""
         return self.statistics.sorry_pages / max(1, self.statistics.requests)
 
     @property
@@ -31,10 +31,10 @@ class EmulationReport:
         return sum(self.statistics.completed_per_second) / self.settings.session_s
 
     def to_json(self) -> dict[str, Any]:
-        """The report as a value for `json.dumps`.
+        """Return the report as a value for `json.dumps`.
 
-        Latencies are milliseconds, from when a request was due to its whole reply, of successful requests.
-        `expected_interactions` are the numbers that the mix alone would give for as many requests.
+        Latencies are in milliseconds and cover successful requests, from the time a request was due to the end of its
+        reply. `expected_interactions` has the counts that the mix predicts for the same number of requests.
         """
         statistics = self.statistics
         per_interaction = {name.value: part for name, part in statistics.per_interaction.items() if part.requests}

@@ -1,4 +1,4 @@
-"""Builds the request of an interaction from the user, the page before it, and a random source."""
+"""Builds the request for an interaction from the current user, the previous page and a random source."""
 
 import base64
 import hashlib
@@ -35,18 +35,18 @@ Parameters = Mapping[str, Parameter]
 
 @dataclass(frozen=True, slots=True)
 class HttpRequest:
-    """One request: a GET if `body` is None, else a POST of a form."""
+    """One request: a GET if `body` is None, otherwise a POST with a form."""
 
     target: str
     body: bytes | None = None
 
     @property
     def path(self) -> str:
-        """The target without its query, which holds passwords."""
+        """The target without its query, which may contain a password."""
         return self.target.partition("?")[0]
 
     def encode(self, host: str) -> bytes:
-        """The request's bytes, for the server that is called `host`."""
+        """Encode the request, with `host` in its Host header."""
         if self.body is None:
             return f"GET {self.target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode("ascii")
         head = (
@@ -57,18 +57,18 @@ class HttpRequest:
 
 
 class RequestBuilder:
-    """Makes the requests of one client.
+    """Builds the requests of one client.
 
-    Ids of categories and regions are drawn from 0 as in the original, so a few searches find nothing.
+    As in the original emulator, category and region ids are drawn starting from 0, so a few searches find nothing.
     """
 
     def __init__(self, random: Random, users: int, client_token: str) -> None:
-        """Prepares for a site with users 1 to `users`.
+        """Create a builder for a site with the user ids 1 to `users`.
 
         Args:
             random: The client's random source.
-            users: Users in the data set.
-            client_token: Unique for the client and the run; new nicknames are derived from it.
+            users: The number of users in the data set.
+            client_token: A string unique to this client and run, from which new nicknames are derived.
         """
         self.user_id = 1
         self._random = random
@@ -102,11 +102,11 @@ class RequestBuilder:
         }
 
     def draw_user(self) -> None:
-        """Another user sits down: the one for the following requests is drawn."""
+        """Choose a random user for the following requests."""
         self.user_id = self._random.randint(1, self._users)
 
     def build(self, interaction: Interaction, page: bytes) -> HttpRequest | None:
-        """The request for `interaction`; None if `page`, the one before it, lacks an id or value that it needs."""
+        """Return the request for `interaction`, or None if the previous `page` lacks a value that it needs."""
         static_path = STATIC_PATHS.get(interaction)
         if static_path is not None:
             return HttpRequest(static_path)
@@ -206,7 +206,7 @@ class RequestBuilder:
         }
 
     def _register_user(self) -> Parameters:
-        """A new user: the nickname is unique for the client and its number of registrations so far."""
+        """Return the parameters for a new user, whose nickname is unique to this client and registration."""
         self._registered += 1
         nick = new_nickname(self._client_token, self._registered)
         return {
@@ -220,9 +220,9 @@ class RequestBuilder:
 
 
 def new_nickname(client_token: str, number: int) -> str:
-    """A nickname of 20 characters for the `number`-th user whom a client registers.
+    """Return a 20-character nickname for a client's `number`-th registration.
 
-    85 bits of a digest: that two of a billion registrations meet has a chance below 10⁻⁷.
+    It contains 85 bits of a digest, so the probability of a collision among a billion registrations is below 10⁻⁷.
     """
     digest = hashlib.blake2b(f"{client_token}:{number}".encode(), digest_size=16).digest()
     return "new" + base64.b32encode(digest).decode("ascii").lower()[: NEW_NICKNAME_CHARACTERS - 3]

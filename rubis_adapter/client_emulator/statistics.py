@@ -1,4 +1,4 @@
-"""Counts what happens to requests; only those that were due in the runtime session are measured."""
+"""Counts the results of requests. Only requests that were due during the runtime session are measured."""
 
 import math
 from dataclasses import dataclass, field
@@ -13,7 +13,7 @@ SAMPLES_PER_FAILURE_MAX: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class FailureSample:
-    """One failed request as an example; `path` is without the query, which may hold a password."""
+    """An example of a failed request. `path` omits the query, which may contain a password."""
 
     interaction: Interaction
     path: str
@@ -30,7 +30,7 @@ class FailureStatistics:
 
 @dataclass(slots=True)
 class InteractionStatistics:
-    """The measured requests of one interaction; latencies are those of successful requests."""
+    """The measured requests of one interaction. Latencies cover only successful requests."""
 
     requests: int = 0
     failed: int = 0
@@ -39,10 +39,10 @@ class InteractionStatistics:
 
 
 class SessionStatistics:
-    """Statistics of the runtime session `[begin_s, end_s)`, on the event loop's clock.
+    """Statistics for the runtime session `[begin_s, end_s)`, on the event loop's clock.
 
-    A request belongs to the session if it was *due* in it.  Latencies count from that moment, not from when the
-    client came to send: a client that is held up must not hide how long its user waited.
+    A request belongs to the session if it was due during it. Its latency is measured from when it was due, not from
+    when it was sent, so that a delayed client cannot hide how long its user waited (coordinated omission).
     """
 
     def __init__(self, begin_s: float, end_s: float) -> None:
@@ -61,7 +61,7 @@ class SessionStatistics:
         self._end_s = end_s
 
     def record_page(self, interaction: Interaction, due_s: float, done_s: float, *, is_sorry: bool) -> None:
-        """A request succeeded; `is_sorry`: its page found nothing."""
+        """Record a successful request. `is_sorry` means that its result was empty."""
         self.requests_of_all_phases += 1
         second = int(done_s - self._begin_s)
         if self._begin_s <= done_s < self._end_s and second < len(self.completed_per_second):
@@ -79,7 +79,7 @@ class SessionStatistics:
             self.modifying_requests += 1
 
     def record_failure(self, interaction: Interaction, due_s: float, failed: FailedRequest, path: str) -> None:
-        """A request failed."""
+        """Record a failed request."""
         self.requests_of_all_phases += 1
         self.failed_requests_of_all_phases += 1
         if not self._begin_s <= due_s < self._end_s:
@@ -95,7 +95,7 @@ class SessionStatistics:
             reason.samples.append(FailureSample(interaction, path, failed.detail))
 
     def record_image(self, due_s: float, *, is_failed: bool) -> None:
-        """An image of a page that was due at `due_s` has been fetched, or not."""
+        """Record the result of fetching an image for a page that was due at `due_s`."""
         if self._begin_s <= due_s < self._end_s:
             self.images += 1
             self.failed_images += is_failed

@@ -1,4 +1,4 @@
-"""Transition tables: which interaction follows which, with what probability, as data files of this package."""
+"""Loads the transition tables in `mixes/`, which define the probabilities of the next interaction."""
 
 import tomllib
 from collections.abc import Mapping
@@ -15,25 +15,26 @@ COLUMNS: Final[tuple[str, ...]] = (*Interaction, BACK, END_OF_SESSION)
 
 @dataclass(frozen=True, slots=True)
 class TransitionTable:
-    """The probabilities of one mix, ready to draw from.
+    """The transition probabilities of one mix, in cumulative form.
 
     Attributes:
-        name: The mix's name.
-        rows: Per interaction its possible columns with the running sum of probabilities up to and with them.
+        name: The name of the mix.
+        rows: For each interaction, its possible successors, each with the cumulative probability up to and including
+            it.
     """
 
     name: str
     rows: Mapping[Interaction, tuple[tuple[float, str], ...]]
 
     def draw(self, current: Interaction, uniform: float) -> str:
-        """The column that follows `current`.
+        """Choose the column that follows `current`.
 
         Args:
-            current: The interaction that has just been answered.
-            uniform: A uniform draw from [0, 1).
+            current: The interaction that has just finished.
+            uniform: A uniform random number from [0, 1).
 
         Returns:
-            The first column whose running sum exceeds `uniform`; `current` if the row's total does not.
+            The first column whose cumulative probability exceeds `uniform`, or `current` if none does.
         """
         for running_sum, column in self.rows[current]:
             if uniform < running_sum:
@@ -41,15 +42,15 @@ class TransitionTable:
         return current
 
     def allows_back(self, interaction: Interaction) -> bool:
-        """Whether `interaction`'s row has a way back."""
+        """Return whether `Back` can follow `interaction`."""
         return any(column == BACK for _, column in self.rows[interaction])
 
 
 def load_mix(name: str) -> TransitionTable:
-    """The mix `name` of this package.
+    """Load one of this package's mixes.
 
     Raises:
-        InvalidTransitionTable: There is no such mix, or its file is wrong.
+        InvalidTransitionTable: The mix does not exist, or its file is invalid.
     """
     if name not in MIX_NAMES:
         raise InvalidTransitionTable(f"there is no mix {name!r}; there are {', '.join(MIX_NAMES)}")
@@ -58,15 +59,15 @@ def load_mix(name: str) -> TransitionTable:
 
 
 def parse_mix(name: str, text: str) -> TransitionTable:
-    """A transition table from its TOML text, `from = { to = probability }`.
+    """Parse a transition table from TOML of the form `from = { to = probability }`.
 
     Raises:
-        InvalidTransitionTable: Not TOML, an unknown name, a row is missing, or a value is no probability.
+        InvalidTransitionTable: The text is not TOML, or has an unknown name, a missing row or an invalid probability.
     """
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise InvalidTransitionTable(f"mix {name!r} is no TOML: {error}") from error
+        raise InvalidTransitionTable(f"mix {name!r} is not valid TOML: {error}") from error
     unknown = sorted(document.keys() - set(Interaction))
     missing = [interaction for interaction in Interaction if interaction not in document]
     if unknown or missing:
@@ -83,7 +84,9 @@ def _running_sums(name: str, row: Interaction, probabilities: Mapping[str, Any])
     for column in COLUMNS:
         probability = probabilities.get(column, 0)
         if isinstance(probability, bool) or not isinstance(probability, int | float) or not 0 <= probability <= 1:
-            raise InvalidTransitionTable(f"mix {name!r}, row {row}, column {column}: {probability!r} is no probability")
+            raise InvalidTransitionTable(
+                f"mix {name!r}, row {row}, column {column}: {probability!r} is not a probability"
+            )
         if probability:
             total += probability
             sums.append((total, column))

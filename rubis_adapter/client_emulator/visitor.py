@@ -1,6 +1,6 @@
-"""One emulated client without I/O: sessions of random users, one request after the other.
+"""Decides the requests of one emulated client, which runs one session after another as a random user. No I/O.
 
-Order of a step: `next_request`, then `record_page` or `record_failure`, then think for `think_s`, then `advance`.
+For each step, call `next_request`, then `record_page` or `record_failure`, then `think_s`, then `advance`.
 """
 
 import math
@@ -15,11 +15,11 @@ from rubis_adapter.client_emulator.walk import SessionWalk
 
 THINK_MEAN_S: Final = 7.0
 THINK_MAX_S: Final = 70.0
-"""TPC-W's think time, which RUBiS uses: negative exponential, cut off at ten times the mean."""
+"""RUBiS uses TPC-W's think time: exponentially distributed, and capped at ten times the mean."""
 
 
 class Visitor:
-    """The client number `client`; everything it draws comes from one random source of its own."""
+    """The behaviour of client number `client`. All of its choices come from its own random source."""
 
     def __init__(self, table: TransitionTable, users: int, seed: int, client: int) -> None:
         self._table = table
@@ -35,10 +35,10 @@ class Visitor:
         return SessionWalk(self._table, self._random)
 
     def next_request(self) -> tuple[Interaction, HttpRequest]:
-        """What to send now.
+        """Return the current interaction and its request.
 
-        Where the page before lacks what the drawn interaction needs (a list without items, say) the user goes back
-        until a request can be made; the one for `Home` always can.
+        If the previous page lacks something that the interaction needs, such as an item link, the user goes back until
+        a request can be built. The request for `Home` can always be built.
         """
         request = self._requests.build(self._walk.current, self._page)
         while request is None:
@@ -47,26 +47,26 @@ class Visitor:
         return self._walk.current, request
 
     def record_page(self, reply: Reply) -> None:
-        """The request succeeded: the next one is made from this page."""
+        """Record a successful request. The next request is built from this page."""
         self._page = reply.body
         self._found_nothing = found_nothing(reply)
 
     def record_failure(self) -> None:
-        """The request failed: the user returns to `Home`."""
+        """Record a failed request, after which the user returns to `Home`."""
         self._page = b""
         self._found_nothing = False
         self._has_failed = True
 
     def think_s(self) -> float:
-        """Draws the seconds until the next interaction."""
+        """Draw the think time before the next interaction, in seconds."""
         uniform = self._random.random()
         return THINK_MAX_S if uniform <= 0 else min(THINK_MAX_S, -THINK_MEAN_S * math.log(uniform))
 
     def advance(self) -> None:
-        """Goes to the next interaction.
+        """Move to the next interaction.
 
-        After the last one of a session another user starts at `Home`.  After a page that found nothing the draw is
-        made all the same and then taken back, as in the original: it decides how far back the user goes.
+        When a session ends, a new user starts at `Home`. After an empty result, the next interaction is still drawn and
+        then undone, as in the original emulator. That draw determines how far back the user goes.
         """
         if self._has_failed:
             self._has_failed = False

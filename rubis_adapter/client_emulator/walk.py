@@ -1,6 +1,6 @@
-"""One user's way through the site: draws the next interaction, keeps the way back.
+"""One user's random walk through the site, with a history for going back.
 
-Source: the RUBiS client emulator's transition rule.
+Source: the transition rule of the RUBiS client emulator.
 """
 
 from random import Random
@@ -10,14 +10,14 @@ from rubis_adapter.client_emulator.interactions import BACK, END_OF_SESSION, Int
 from rubis_adapter.client_emulator.transitions import TransitionTable
 
 TRANSITIONS_MAX: Final = 1000
-"""Interactions after which a session ends whatever the table says; the original emulator's default."""
+"""The maximum number of interactions in a session; the original emulator's default."""
 
 
 class SessionWalk:
-    """The walk of one session, from `Home` to the end of the session.
+    """The walk of one session, starting at `Home`.
 
-    `current` is the interaction whose request is to be sent or has been sent last.  The history is the way back from
-    it: it grows while the interactions allow going back and is dropped as soon as one does not.
+    `current` is the interaction whose request is sent next or was sent last. The history holds the interactions before
+    it. It grows while interactions allow `Back`, and is cleared when one does not.
     """
 
     def __init__(self, table: TransitionTable, random: Random, transitions_max: int = TRANSITIONS_MAX) -> None:
@@ -28,7 +28,7 @@ class SessionWalk:
         self._history: list[Interaction] = []
 
     def advance(self) -> Interaction | None:
-        """Draws what follows the answered `current`; None at the end of the session."""
+        """Draw the interaction that follows `current`; return None at the end of the session."""
         if self._transitions_left <= 0:
             return None
         self._transitions_left -= 1
@@ -46,15 +46,15 @@ class SessionWalk:
         return chosen
 
     def go_back(self) -> Interaction:
-        """Returns to the interaction before `current`, or to `Home` where the history has none.
+        """Return to the previous interaction, or to `Home` if the history is empty.
 
-        Also the way out of a page that found nothing ("Sorry") and of one that lacks what the next request needs.
+        This is also used after an empty result ("Sorry"), and when a page lacks a value that the next request needs.
         """
         self.current = self._history.pop() if self._history else Interaction.HOME
         return self.current
 
     def reset(self) -> Interaction:
-        """Returns to `Home` after a failed request; the history is dropped, the session goes on."""
+        """Return to `Home` after a failed request. The history is cleared, and the session continues."""
         self._history.clear()
         self.current = Interaction.HOME
         return self.current

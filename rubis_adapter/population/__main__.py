@@ -1,4 +1,4 @@
-"""`python -m rubis_adapter.population`: fills a database, writes the files for filling one, or prints a digest."""
+"""`python -m rubis_adapter.population`: loads a data set, writes it as bulk files, or prints its digest."""
 
 import sys
 from pathlib import Path
@@ -18,14 +18,18 @@ DEFAULT_SEED = 1
 @click.command()
 @click.option("--data-set", "data_set_name", type=click.Choice(list(DATA_SETS)), default="tiny", show_default=True)
 @click.option("--seed", type=int, default=DEFAULT_SEED, show_default=True)
-@click.option("--start-time-us", type=click.IntRange(0), required=True, help="Agreed start, microseconds since 1970.")
-@click.option("--url", help="Fill this empty database, as SQLAlchemy names it (mariadb+pymysql://…).")
-@click.option("--files", type=click.Path(path_type=Path), help="Write load.sql and one file per table to this folder.")
+@click.option("--start-time-us", type=click.IntRange(0), required=True, help="Start time in microseconds since 1970.")
+@click.option("--url", help="Load the data into the empty database at this SQLAlchemy URL (mariadb+pymysql://…).")
+@click.option(
+    "--files", type=click.Path(path_type=Path), help="Write load.sql and one file per table to this directory."
+)
 @click.option("--dialect", type=click.Choice(DIALECTS), default="mariadb", show_default=True, help="For --files.")
 @click.option(
-    "--seen-by-server", type=click.Path(path_type=Path), help="For --files: the server's path for the folder."
+    "--seen-by-server",
+    type=click.Path(path_type=Path),
+    help="With --files: the directory's path as the database server sees it.",
 )
-@click.option("--tables/--no-tables", default=True, show_default=True, help="For --files: create the tables too.")
+@click.option("--tables/--no-tables", default=True, show_default=True, help="With --files: also create the tables.")
 def main(
     data_set_name: str,
     seed: int,
@@ -36,7 +40,7 @@ def main(
     seen_by_server: Path | None,
     tables: bool,
 ) -> None:
-    """Makes a RUBiS data set: into a database (--url), as files for a fast load (--files), or only its digest."""
+    """Generate a RUBiS data set. Load it (--url), write it as bulk files (--files), or print only its digest."""
     population = Population(data_set(data_set_name), seed, start_time_us)
     if url is not None:
         _fill(url, population)
@@ -61,7 +65,7 @@ def _fill(url: str, population: Population) -> None:
         load(engine, population, show)
     except SQLAlchemyError as error:
         cause = error.__cause__ or error
-        raise click.ClickException(f"the database could not be filled: {str(cause).splitlines()[0]}") from error
+        raise click.ClickException(f"the data set could not be loaded: {str(cause).splitlines()[0]}") from error
     finally:
         engine.dispose()
 

@@ -1,8 +1,8 @@
-"""Auctions and their bids: what is planned for all of them at once, and how one of them is worked out.
+"""Generates auctions and their bids.
 
-A plan is a few bytes per auction (who sells it, how many bids it has, …), so that totals and shares are exact.
-Everything else of an auction is a function of the seed and its id: items and bids are streamed separately and still
-agree.  Money is in cents and time in whole seconds since the epoch here.
+A plan fixes a few bytes per auction in advance (seller, number of bids and so on), so that totals and proportions are
+exact. Everything else about an auction is a function of the seed and its id, so items and bids can be streamed
+separately and still match. In this module, money is in cents and time in whole seconds since the epoch.
 """
 
 import math
@@ -27,7 +27,7 @@ ENDED_AGO_S_MAX: Final = 90 * DAY_S
 
 @dataclass(frozen=True, slots=True)
 class Bid:
-    """One bid of an auction, money in cents, `at_s` in seconds since the epoch."""
+    """One bid. Amounts are in cents, and `at_s` is in seconds since the epoch."""
 
     user_id: int
     quantity: int
@@ -38,9 +38,9 @@ class Bid:
 
 @dataclass(frozen=True, slots=True)
 class Auction:
-    """One auction as it stands at the start time.
+    """One auction as of the start time.
 
-    `reserve_cents` and `buy_now_cents` are 0 where there is none; `bids` rise.
+    `reserve_cents` and `buy_now_cents` are 0 if not set. `bids` are in ascending order.
     """
 
     item_id: int
@@ -56,12 +56,12 @@ class Auction:
 
     @property
     def max_bid_cents(self) -> int:
-        """The highest bid, 0 if there is none."""
+        """The highest bid, or 0 if there is none."""
         return self.bids[-1].bid_cents if self.bids else 0
 
 
 class AuctionPlan:
-    """What is known of all auctions; ids 1 to `old_items` have ended, the ids above them are still running."""
+    """The plan for all auctions. Those with ids from 1 to `old_items` have ended; the others are running."""
 
     def __init__(self, data_set: DataSet, seed: int, start_s: int) -> None:
         self.old_items = data_set.old_items
@@ -79,15 +79,15 @@ class AuctionPlan:
         self.buy_now_items = array("I", (index + 1 for index, flag in enumerate(self._buy_nows) if flag))
 
     def _flags(self, random: Random, share: float) -> bytearray:
-        """Flags whose share is exact among the old and among the running auctions."""
+        """Draw flags such that `share` holds exactly among both the old and the running auctions."""
         return flags(random, self.old_items, share) + flags(random, self.total - self.old_items, share)
 
     def seller(self, item_id: int) -> int:
-        """Who sells `item_id`."""
+        """Return the id of the user who sells an item."""
         return self._sellers[item_id - 1]
 
     def auction(self, item_id: int) -> tuple[Auction, Random]:
-        """The auction `item_id`, and the random source from which its texts are to be drawn next."""
+        """Generate an auction. Also return the random source from which its texts must be drawn."""
         random = Random(f"{self._seed}:item {item_id}")
         index = item_id - 1
         start_s, end_s = self._times(random, item_id)
@@ -110,7 +110,7 @@ class AuctionPlan:
         return auction, random
 
     def _times(self, random: Random, item_id: int) -> tuple[int, int]:
-        """Start and end: a running auction has at least half of its days before it, so 12 hours or more."""
+        """Draw start and end times. A running auction has at least half of its duration left, so 12 hours or more."""
         length_s = random.randint(1, DAYS_MAX) * DAY_S
         if item_id > self.old_items:
             start_s = self._start_s - random.randrange(length_s // 2)
@@ -133,13 +133,13 @@ class AuctionPlan:
 
 
 def other_user(random: Random, users: int, than: int) -> int:
-    """A user drawn from 1 to `users`, but not `than`."""
+    """Draw a user id from 1 to `users`, excluding `than`."""
     drawn = random.randint(1, users - 1)
     return drawn + 1 if drawn >= than else drawn
 
 
 def _categories(random: Random, items: int) -> bytearray:
-    """Category ids of `items` auctions, in the proportion of the original's categories."""
+    """Draw the category ids of `items` auctions, in the proportions of the original RUBiS."""
     parts = proportional(items, [ITEMS_PER_CATEGORY[name] for name in CATEGORIES])
     ids = bytearray(category_id for category_id, part in enumerate(parts, start=1) for _ in range(part))
     random.shuffle(ids)

@@ -1,8 +1,8 @@
-"""The fast way into a database, for building images: one file of tab-separated rows per table, and a script.
+"""Writes a data set as one tab-separated file per table and an SQL script, for fast loading in image builds.
 
-Both databases read the same rows: MariaDB by LOAD DATA, PostgreSQL by COPY in its text format.  The script can create
-the tables, with the indexes after the rows, so that a server in bootstrap mode can run it; it changes into no
-database: the caller chooses one.
+Both databases read the same files: MariaDB with LOAD DATA, and PostgreSQL with COPY in text format. The script can also
+create the tables, adding the indexes after the rows, so that a server in bootstrap mode can run it. It does not select
+a database; the caller does.
 """
 
 import hashlib
@@ -33,23 +33,23 @@ def write_bulk_files(
     seen_by_server: Path | None = None,
     creates_tables: bool = True,
 ) -> Path:
-    """Writes `<table>.tsv` per table and the script that loads them.
+    """Write `<table>.tsv` for each table, and the script that loads them.
 
     Args:
-        population: The rows.
-        directory: Where to; made if missing, files in it are replaced.
+        population: The rows to write.
+        directory: The output directory. It is created if necessary, and existing files are replaced.
         dialect_name: One of `DIALECTS`.
-        seen_by_server: The directory's path for the server that will read the files (in an image, say), which needs
-            the right to read files.  None: the client that runs the script reads them and sends them
+        seen_by_server: The directory's path as the database server sees it, for example inside an image. The server
+            needs the privilege to read files. If None, the client that runs the script reads and sends the files
             (`mariadb --local-infile=1`, `psql`).
-        creates_tables: Whether the script creates the tables; if not, they must be there and empty.
+        creates_tables: Whether the script creates the tables. If not, they must exist and be empty.
 
     Returns:
-        The script's path.
+        The path of the script.
 
     Raises:
-        UnknownDialect: `dialect_name` is none of `DIALECTS`.
-        OSError: The directory cannot be written.
+        UnknownDialect: `dialect_name` is not in `DIALECTS`.
+        OSError: The directory is not writable.
     """
     by_client = seen_by_server is None
     source = directory if seen_by_server is None else seen_by_server
@@ -64,12 +64,12 @@ def write_bulk_files(
 
 
 def encoded_rows(population: Population, table_name: str) -> Iterator[str]:
-    """The rows of one table as lines of tab-separated text, which both databases read."""
+    """Return the rows of one table as tab-separated lines that both databases can read."""
     return (_line(row) for row in population.rows(table_name))
 
 
 def digest(population: Population) -> str:
-    """SHA-256 over all rows of all tables: two populations with the same digest fill equal databases."""
+    """Return the SHA-256 digest of all rows. Populations with equal digests produce equal databases."""
     total = hashlib.sha256()
     for table_name in population.row_counts():
         total.update(f"{table_name}\n".encode())
@@ -81,15 +81,15 @@ def digest(population: Population) -> str:
 def script_text(
     population: Population, directory: Path, dialect_name: str, *, by_client: bool, creates_tables: bool
 ) -> str:
-    """The SQL that loads all tables from `directory`; see `write_bulk_files` for the arguments.
+    """Return the SQL that loads all tables from `directory`; see `write_bulk_files` for the arguments.
 
-    One line per statement: MariaDB's bootstrap mode and psql's `\\copy` both end at the line's end.
+    Each statement takes one line, because MariaDB's bootstrap mode and psql's `\\copy` both stop at a newline.
 
     Raises:
-        UnknownDialect: `dialect_name` is none of `DIALECTS`.
+        UnknownDialect: `dialect_name` is not in `DIALECTS`.
     """
     if dialect_name not in DIALECTS:
-        raise UnknownDialect(f"there is no dialect {dialect_name!r}; there are {', '.join(DIALECTS)}")
+        raise UnknownDialect(f"there is no dialect {dialect_name!r}; choose one of {', '.join(DIALECTS)}")
     load_statement, driver = (
         (_load_data, "mariadb+pymysql") if dialect_name == "mariadb" else (_copy, "postgresql+psycopg")
     )

@@ -1,4 +1,4 @@
-"""The sizes of the data sets, and what is the same in all of them: regions, categories, how users are named.
+"""The sizes of the data sets, and the regions, categories and user names that they all share.
 
 Source: SPARE §4.11.1 (small and large); RUBiS's region and category lists.
 """
@@ -13,7 +13,7 @@ from rubis_adapter.population.errors import UnknownDataSet
 
 @dataclass(frozen=True, slots=True)
 class DataSet:
-    """Rows per table of one data set."""
+    """The number of rows per table in one data set."""
 
     name: str
     users: int
@@ -34,14 +34,14 @@ DATA_SETS: Final[Mapping[str, DataSet]] = MappingProxyType(
         )
     }
 )
-"""Tiny is for tests and emulated virtual machines; the thesis measures with the other two."""
+"""`tiny` is for tests and emulated virtual machines. The thesis uses the other two for its measurements."""
 
 
 def data_set(name: str) -> DataSet:
-    """The data set called `name`.
+    """Return the data set called `name`.
 
     Raises:
-        UnknownDataSet: There is none.
+        UnknownDataSet: There is no such data set.
     """
     found = DATA_SETS.get(name)
     if found is None:
@@ -73,10 +73,10 @@ ITEMS_PER_CATEGORY: Final[Mapping[str, int]] = MappingProxyType(
         "Everything Else": 825,
     }
 )
-"""Active items of the small data set; the others are divided in the same proportion."""
+"""The running auctions per category in the small data set. The other data sets use the same proportions."""
 
 CATEGORIES: Final = tuple(ITEMS_PER_CATEGORY)
-"""Names of the categories; the one at index `i` has the id `i + 1`."""
+"""The category names. The name at index `i` has the id `i + 1`."""
 
 REGIONS: Final = (
     "AZ--Phoenix", "CA--Los Angeles", "CA--Oakland", "CA--Sacramento", "CA--San Diego", "CA--San Francisco",
@@ -91,19 +91,19 @@ REGIONS: Final = (
     "TX--Dallas-Fort Worth", "TX--Houston", "TX--San Antonio", "UT--Salt Lake City", "VA--Norfolk-VA Beach",
     "VA--Richmond", "WA--Seattle-Tacoma", "WI--Milwaukee",
 )  # fmt: skip
-"""Names of the regions; the one at index `i` has the id `i + 1`."""
+"""The region names. The name at index `i` has the id `i + 1`."""
 
 
 def nickname(user_id: int) -> str:
-    """The nickname of the user `user_id`, from 1."""
+    """Return a user's nickname. User ids start at 1."""
     return f"user{user_id}"
 
 
 def password(user_id: int) -> str:
-    """The password of the user `user_id`, from 1."""
+    """Return a user's password."""
     return f"password{user_id}"
 
 
 def region_id(user_id: int) -> int:
-    """The region in which the user `user_id` lives."""
+    """Return the id of the region in which a user lives."""
     return 1 + user_id % len(REGIONS)

@@ -1,15 +1,15 @@
-"""Errors of the population; what a database refuses is SQLAlchemy's to say."""
+"""Errors in generating data sets. Database errors are raised as SQLAlchemy exceptions."""
 
 from rubis_adapter.errors import RubisError
 
 
 class PopulationError(RubisError):
-    """Raised when a data set cannot be made; the base of all errors of this package."""
+    """The base class of errors in generating a data set."""
 
 
 class UnknownDataSet(PopulationError):
-    """A data set was asked for that does not exist; whoever called corrects the name."""
+    """Raised when the requested data set does not exist. A caller error."""
 
 
 class UnknownDialect(PopulationError):
-    """Files were asked for a database that is neither MariaDB nor PostgreSQL; whoever called corrects the name."""
+    """Raised when bulk files are requested for a database other than MariaDB or PostgreSQL. A caller error."""

@@ -1,4 +1,4 @@
-"""Fills a database through SQLAlchemy: any dialect, no files; about 20,000 rows a second."""
+"""Loads a data set through SQLAlchemy, at about 20,000 rows per second. Works with any dialect and needs no files."""
 
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -10,22 +10,22 @@ from rubis_adapter.population.rows import Population, Row
 from rubis_adapter.schema import metadata
 
 ROWS_PER_INSERT: Final = 1000
-"""Rows per statement: with descriptions of 8,192 characters below MariaDB's default `max_allowed_packet` of 16 MiB."""
+"""With descriptions of 8,192 characters, a statement stays below MariaDB's default `max_allowed_packet` of 16 MiB."""
 
 Progress = Callable[[str, int], None]
-"""Called with a table's name and the rows that it has so far."""
+"""Called with a table's name and the number of rows loaded into it so far."""
 
 
 def load(engine: Engine, population: Population, progress: Progress = lambda table_name, rows: None) -> None:
-    """Creates the tables and fills them, one transaction per table.
+    """Create the tables and load them, in one transaction per table.
 
     Args:
-        engine: An empty database.
-        population: The rows.
-        progress: Told after every insert.
+        engine: Connects to an empty database.
+        population: The rows to load.
+        progress: Called after every INSERT.
 
     Raises:
-        sqlalchemy.exc.SQLAlchemyError: The database refused, for instance because a table has rows already.
+        sqlalchemy.exc.SQLAlchemyError: A statement failed, for example because a table already has rows.
     """
     metadata.create_all(engine)
     for table_name in population.row_counts():

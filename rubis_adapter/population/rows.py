@@ -1,6 +1,7 @@
-"""The rows of a data set, table by table, as a stream.
+"""Streams the rows of a data set, table by table.
 
-A population holds a few bytes per auction and user (6 MB for the large data set); rows are made one at a time.
+A population keeps only a few bytes per auction and user in memory (6 MB for the large data set). Rows are generated one
+at a time.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -16,29 +17,29 @@ from rubis_adapter.population.texts import RATINGS, comment_text, item_descripti
 
 Value = int | str | Decimal | datetime
 Row = tuple[Value, ...]
-"""The values of one row, in the order of its table's columns; times are UTC without a zone."""
+"""The values of one row, in column order. Times are naive UTC values."""
 
 COMMENTS_PER_USER_MAX: Final = 20
 RATING_WEIGHTS: Final = (5, 5, 12, 38, 40)
 MEMBER_DAYS: Final = (100, 1_000)
-"""Users registered between these many days before the start time: before the first auction began."""
+"""The range of account ages at the start time, in days. Every user registered before the first auction started."""
 COMMENTED_AGO_S_MAX: Final = 90 * DAY_S
 
 FIRST_SEQUENCE: Final = 1
-"""The cursor of a database into which no request has been executed yet."""
+"""The cursor of a database in which no request has been executed."""
 
 
 class Population:
-    """All rows of one data set, a function of its name, the seed and the start time."""
+    """All rows of one data set. They are fully determined by its name, the seed and the start time."""
 
     def __init__(self, data_set: DataSet, seed: int, start_time_us: int) -> None:
-        """Plans the data set.
+        """Plan the data set.
 
         Args:
-            data_set: Which rows.
-            seed: Any integer; another one gives other people, auctions and texts.
-            start_time_us: The agreed time, in microseconds since the epoch, at which the service starts; the running
-                auctions end 12 hours to 7 days after it.
+            data_set: The table sizes.
+            seed: Any integer. Different seeds produce different users, auctions and texts.
+            start_time_us: The agreed time at which the service starts, in microseconds since the epoch. The running
+                auctions end between 12 hours and 7 days later.
         """
         self.data_set = data_set
         self._seed = seed
@@ -48,7 +49,7 @@ class Population:
         self._comment_counts = spread(random, data_set.comments, data_set.users, COMMENTS_PER_USER_MAX)
 
     def row_counts(self) -> Mapping[str, int]:
-        """Rows per table, in the order in which the tables are to be filled."""
+        """Return the number of rows per table, in the order in which the tables must be loaded."""
         sizes = self.data_set
         return {
             "categories": len(CATEGORIES),
@@ -64,7 +65,7 @@ class Population:
         }
 
     def rows(self, table_name: str) -> Iterator[Row]:
-        """The rows of one table of `row_counts`, by rising id."""
+        """Return the rows of one of the tables in `row_counts`, in ascending id order."""
         makers: Mapping[str, Callable[[], Iterator[Row]]] = {
             "categories": lambda: iter(enumerate(CATEGORIES, start=1)),
             "regions": lambda: iter(enumerate(REGIONS, start=1)),
@@ -107,7 +108,7 @@ class Population:
                 )  # fmt: skip
 
     def _comments(self) -> Iterator[Row]:
-        """Comments by their addressee; each is left by the seller of an auction that has ended."""
+        """Yield the comments, ordered by the rated user. Each author is the seller of an ended auction."""
         comment_id = 0
         for to_user_id in range(1, self.data_set.users + 1):
             ratings, random = self._ratings(to_user_id)
@@ -121,7 +122,7 @@ class Population:
                 )  # fmt: skip
 
     def _ratings(self, to_user_id: int) -> tuple[list[int], Random]:
-        """The ratings of the comments about a user, and the random source for the rest of these comments."""
+        """Draw the ratings that a user has received. Also return the random source for the rest of those comments."""
         random = Random(f"{self._seed}:comments {to_user_id}")
         return random.choices(RATINGS, RATING_WEIGHTS, k=self._comment_counts[to_user_id - 1]), random
 

@@ -1,11 +1,11 @@
-"""How a fixed number of things is divided over places, exactly and in little memory."""
+"""Distributes a fixed total over a number of slots, exactly and with little memory."""
 
 from collections.abc import Sequence
 from random import Random
 
 
 def proportional(total: int, weights: Sequence[int]) -> list[int]:
-    """Divides `total` in the proportion of `weights` by largest remainders; the parts sum to `total`."""
+    """Split `total` in proportion to `weights`, by the largest remainder method. The parts sum to `total`."""
     weight_total = sum(weights)
     parts = [total * weight // weight_total for weight in weights]
     remainders = [total * weight % weight_total for weight in weights]
@@ -16,11 +16,11 @@ def proportional(total: int, weights: Sequence[int]) -> list[int]:
 
 
 def spread(random: Random, total: int, places: int, most: int) -> bytearray:
-    """Gives every one of `places` a count of at most `most` (below 256), so that the counts sum to `total`.
+    """Return `places` random counts that sum to `total`. Each is at most `most`, which must be below 256.
 
-    Counts are drawn evenly from 0 to twice the mean and then corrected one by one at random places.
+    The counts are drawn uniformly from 0 to twice the mean, and then adjusted by one at random until the sum is exact.
     """
-    assert 0 <= total <= places * most, "more than the places can hold"
+    assert 0 <= total <= places * most, "the total must be between 0 and places * most"
     if not places:
         return bytearray()
     widest = min(most, round(2 * total / places))
@@ -36,7 +36,7 @@ def spread(random: Random, total: int, places: int, most: int) -> bytearray:
 
 
 def flags(random: Random, places: int, share: float) -> bytearray:
-    """One byte per place, 1 at exactly `share` of them (rounded), chosen at random, 0 elsewhere."""
+    """Return `places` bytes, of which exactly the fraction `share` (rounded) are 1, at random positions."""
     marked = round(places * share)
     chosen = bytearray(b"\1" * marked + b"\0" * (places - marked))
     random.shuffle(chosen)

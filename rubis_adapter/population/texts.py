@@ -1,7 +1,7 @@
-"""Plausible names, descriptions and comments, made from the package's vocabulary.
+"""Generates plausible item names, descriptions and comments from `vocabulary.toml`.
 
-Names look like "Walnut writing desk"; lengths of longer texts are spread evenly over their orders of magnitude, so
-that most are short and some reach the limit, like those that people write.
+Names look like "Walnut writing desk". The lengths of longer texts are log-uniform, so that most are short and a few
+reach the limit, as with texts that people write.
 """
 
 import math
@@ -19,7 +19,7 @@ DESCRIPTION_CHARACTERS_MIN: Final = 40
 COMMENT_CHARACTERS_MIN: Final = 30
 
 RATINGS: Final = (-5, -3, 0, 3, 5)
-"""Ratings that a comment can give."""
+"""The possible ratings of a comment."""
 _MOODS: Final = dict(zip(RATINGS, ("very_bad", "bad", "neutral", "good", "very_good"), strict=True))
 
 
@@ -41,7 +41,7 @@ def _extras() -> Sequence[str]:
 
 
 def item_name(random: Random, category: str) -> str:
-    """The name of an item of `category`, at most 100 characters."""
+    """Generate a name of at most 100 characters for an item in `category`."""
     qualifier = random.choice(_words("qualifiers", category))
     thing = random.choice(_words("things", category))
     extra = random.choice(_extras())
@@ -49,13 +49,13 @@ def item_name(random: Random, category: str) -> str:
 
 
 def item_description(random: Random, name: str, characters_max: int = DESCRIPTION_CHARACTERS_MAX) -> str:
-    """A description of the item `name`, at most `characters_max` characters."""
+    """Generate a description of at most `characters_max` characters for the item `name`."""
     characters = _length(random, DESCRIPTION_CHARACTERS_MIN, characters_max)
     return _prose(random, f"{name}.", _words("texts", "description"), characters, name)
 
 
 def comment_text(random: Random, rating: int, characters_max: int = COMMENT_CHARACTERS_MAX) -> str:
-    """A comment that goes with `rating` (one of `RATINGS`), at most `characters_max` characters."""
+    """Generate a comment of at most `characters_max` characters that suits `rating`, one of `RATINGS`."""
     characters = _length(random, COMMENT_CHARACTERS_MIN, characters_max)
     mood = random.choice(_words("texts", _MOODS[rating]))
     return _prose(random, mood, _words("texts", "remark"), characters, "item")
@@ -66,7 +66,7 @@ def _length(random: Random, least: int, most: int) -> int:
 
 
 def _prose(random: Random, opening: str, sentences: Sequence[str], characters: int, name: str) -> str:
-    """`opening` and as many sentences as fit into `characters`; the opening stands even if it is longer."""
+    """Return `opening` followed by as many sentences as fit in `characters`. The opening is never shortened."""
     text = [_fill(opening, random, name)]
     left = characters - len(text[0])
     for sentence in cycle(random.sample(sentences, len(sentences))):

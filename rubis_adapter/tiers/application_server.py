@@ -1,7 +1,4 @@
-"""The application tier: runs the auction site for one request at a time, because requests execute one at a time.
-
-gunicorn and waitress are its two kinds.
-"""
+"""The base class of the application tier, which is gunicorn or waitress. It handles one request at a time."""
 
 import os
 import sys
@@ -22,7 +19,7 @@ class ApplicationServer(ABC):
     """Runs the auction site behind a Unix socket."""
 
     def __init__(self, run_dir: Path, account: Account, database: URL, update_socket: Path | None) -> None:
-        """`update_socket`: where the adapter takes updates; None: the site runs without a cell."""
+        """`update_socket` is where the adapter receives updates, or None if the site runs without a cell."""
         self._account = account
         self._run_dir = run_dir
         self.socket = run_dir / "application.sock"
@@ -39,26 +36,28 @@ class ApplicationServer(ABC):
         self._process = TierProcess(command, run_dir / "application.log", account, environment)
 
     def start(self) -> None:
-        """Starts the server; returns when it takes connections.  Raises `ProcessFailed`."""
+        """Start the server and wait until it accepts connections. Raises `ProcessFailed`."""
         self._account.own_directory(self._run_dir)
         self._process.start()
-        self._process.wait_until(lambda: accepts_connections(self.socket), START_TIMEOUT_SECONDS, "takes connections")
+        self._process.wait_until(
+            lambda: accepts_connections(self.socket), START_TIMEOUT_SECONDS, "accepted connections"
+        )
 
     def stop(self) -> None:
-        """Stops the server.  No request is under way then."""
+        """Stop the server. No request may be in progress."""
         self._process.stop(self._stop_signal())
 
     def kill(self) -> None:
-        """Ends the server at once."""
+        """Kill the server."""
         self._process.kill()
 
     def is_running(self) -> bool:
-        """Whether the server is there."""
+        """Return whether the server is running."""
         return self._process.is_running()
 
     @property
     def pid(self) -> int:
-        """Process id of the server; workers are children of it."""
+        """The server's process id. Workers are its children."""
         return self._process.pid
 
     @abstractmethod
@@ -69,5 +68,5 @@ class ApplicationServer(ABC):
 
 
 def _code_root() -> Path:
-    """The directory that holds this package."""
+    """Return the directory that contains this package."""
     return Path(__file__).resolve().parents[2]

@@ -1,7 +1,8 @@
-"""The database tier as a private server process on a Unix socket; MariaDB and PostgreSQL are its two kinds.
+"""The base class of the database tier: a private MariaDB or PostgreSQL server on a Unix socket.
 
-No server syncs its log at every commit: the cell asks for durability at chosen points (`rubis_adapter.databases`),
-and what a power cut takes away is fed again, because the cursor is committed together with the data.
+The server does not sync its log on every commit. The cell requests durability when it needs it (see
+`rubis_adapter.databases`). Commits that a power failure loses are replayed, because the cursor is committed together
+with the data.
 """
 
 from abc import ABC, abstractmethod
@@ -17,20 +18,20 @@ from rubis_adapter.tiers.tier_process import Account, TierProcess
 
 DATABASE: Final = "rubis"
 APPLICATION_USER: Final = "rubis_application"
-"""May read and write rows and nothing else."""
+"""This database user may only read and write rows."""
 CONNECTIONS_MAX: Final = 16
 START_TIMEOUT_SECONDS: Final = 180.0
-"""A guest on an emulated processor and a busy host may need more than a minute to recover its log."""
+"""Log recovery can take more than a minute on an emulated CPU and a busy host."""
 
 
 class DatabaseServer(ABC):
-    """One database server with its data directory (kept) and its run directory (socket and log, mode 0700).
+    """A database server with a persistent data directory, and a run directory (mode 0700) for its socket and log.
 
-    `initialise` and `create_tables` are done once per data directory, `start` and `stop` as often as wanted.
+    Call `initialise` and `create_tables` once per data directory, and `start` and `stop` any number of times.
     """
 
     def __init__(self, data_dir: Path, run_dir: Path, account: Account, cache_mib: int = 32) -> None:
-        """`cache_mib`: memory for the server's page cache; `account`: whose processes and files these are."""
+        """`account` owns the processes and files. `cache_mib` is the size of the server's page cache."""
         self._data_dir = data_dir
         self._run_dir = run_dir
         self._account = account
@@ -39,40 +40,40 @@ class DatabaseServer(ABC):
 
     @property
     def pid(self) -> int:
-        """Process id of the running server."""
+        """The process id of the running server."""
         assert self._process is not None, "not started"
         return self._process.pid
 
     def initialise(self) -> None:
-        """Makes an empty data directory.  Raises `MissingProgram`, `ProcessFailed`."""
+        """Create an empty data directory. Raises `MissingProgram` or `ProcessFailed`."""
         self._account.own_directory(self._data_dir)
         self._account.own_directory(self._run_dir)
         self._account.run(self._initialise_command(), self._run_dir / "initialise.log")
 
     def start(self) -> None:
-        """Starts the server; returns when it answers.  Raises `MissingProgram`, `ProcessFailed`."""
+        """Start the server and wait until it accepts connections. Raises `MissingProgram` or `ProcessFailed`."""
         self._account.own_directory(self._run_dir)
         process = TierProcess(self._command(), self._run_dir / "database.log", self._account)
         process.start()
-        process.wait_until(self._answers, START_TIMEOUT_SECONDS, "answers")
+        process.wait_until(self._answers, START_TIMEOUT_SECONDS, "accepted connections")
         self._process = process
 
     def is_running(self) -> bool:
-        """Whether the server process is there."""
+        """Return whether the server is running."""
         return self._process is not None and self._process.is_running()
 
     def stop(self) -> None:
-        """Stops the server in order: all that was committed is on disk then."""
+        """Shut the server down cleanly. Afterwards, all commits are on disk."""
         if self._process is not None:
             self._process.stop(self._stop_signal())
 
     def kill(self) -> None:
-        """Ends the server at once, as a crash would."""
+        """Kill the server, as in a crash."""
         if self._process is not None:
             self._process.kill()
 
     def create_tables(self) -> None:
-        """Makes the database, its empty tables, and the application's user; rows come from a data set or a state."""
+        """Create the database, its empty tables and the application's user. Rows come from a data set or a snapshot."""
         self._create_database()
         engine = open_engine(self.administrator_url())
         with engine.begin() as connection:
@@ -83,11 +84,11 @@ class DatabaseServer(ABC):
 
     @abstractmethod
     def administrator_url(self) -> URL:
-        """Address of the database for the adapter and for loading data."""
+        """Return the database URL for the adapter and for loading data."""
 
     @abstractmethod
     def application_url(self) -> URL:
-        """Address of the database for the auction site."""
+        """Return the database URL for the auction site."""
 
     @abstractmethod
     def _initialise_command(self) -> Sequence[str]: ...

@@ -1,4 +1,4 @@
-"""gunicorn as the application tier: one process that watches one worker."""
+"""gunicorn as the application tier: a master process with one worker."""
 
 import signal
 from collections.abc import Sequence
@@ -9,9 +9,9 @@ from rubis_adapter.tiers.application_server import APPLICATION, ApplicationServe
 _OPTIONS: Final = (
     "--workers=1",
     "--worker-class=sync",
-    # nginx has parsed the request already; HTTP would be parsed a second time, in Python.
+    # nginx has already parsed the request. With HTTP, Python would parse it a second time.
     "--protocol=uwsgi",
-    # No heartbeat: a suspended domain must not come back to a killed worker; the cell has time-outs of its own.
+    # No worker timeout, or resuming a suspended domain would kill the worker. The cell has its own timeouts.
     "--timeout=0",
     "--no-control-socket",
     "--log-level=warning",

@@ -18,15 +18,15 @@ server.socket-perms = "0600"
 server.document-root = "{root}"
 server.upload-dirs = ("{run_dir}")
 server.tag = ""
-# The gate lets no odd path through; what it lets through in a query must reach the application as it was sent.
+# The request gate rejects unusual paths. A query must reach the application unchanged.
 server.http-parseopts = ("url-normalize" => "disable")
 server.max-request-field-size = 65535
-# Nothing of a file's age or place on the disk may show in a reply.
+# A reply must not depend on a file's modification time or inode.
 static-file.etags = "disable"
 server.range-requests = "disable"
-# A container that slept for half an hour would restart it at its first request: to lighttpd that is a clock that jumps.
+# After half an hour of suspension, lighttpd would see a clock jump and restart at the next request.
 server.feature-flags = ("server.clock-jump-restart" => 0)
-# As much as the 16 bits of these settings hold, 18 hours.  The adapter opens a new connection after it.
+# The maximum of these 16-bit settings (18 hours). The adapter reconnects when a limit is reached.
 server.max-keep-alive-requests = 65535
 server.max-keep-alive-idle = 65535
 server.max-read-idle = 65535

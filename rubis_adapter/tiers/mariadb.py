@@ -24,13 +24,13 @@ _OPTIONS: Final = (
     "--performance-schema=off",
     "--character-set-server=utf8mb4",
     "--collation-server=utf8mb4_nopad_bin",
-    # Too long, out of range or impossible values are refused as PostgreSQL refuses them, never cut off.
+    # Refuse values that are too long, out of range or invalid, as PostgreSQL does, instead of truncating them.
     "--sql-mode=STRICT_ALL_TABLES,NO_ZERO_DATE,NO_ZERO_IN_DATE,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION",
     "--default-time-zone=+00:00",
     "--transaction-isolation=READ-COMMITTED",
     f"--max-connections={CONNECTIONS_MAX}",
     "--max-allowed-packet=16M",
-    # Idle connections outlive a suspended night: the default closes them after eight hours.
+    # Idle connections must survive a long suspension. By default they are closed after eight hours.
     "--wait-timeout=31536000",
     "--interactive-timeout=31536000",
     "--key-buffer-size=1M",
@@ -74,7 +74,7 @@ class MariaDbServer(DatabaseServer):
             find_program("mariadb-install-db", PACKAGE),
             "--no-defaults",
             f"--datadir={self._data_dir}",
-            # A server that starts deletes the temporary tables in its directory, also those of other servers.
+            # At start-up, a server deletes all temporary tables in its tmpdir, including those of other servers.
             f"--tmpdir={self._run_dir}",
             "--auth-root-authentication-method=normal",
             "--skip-test-db",
@@ -95,7 +95,7 @@ class MariaDbServer(DatabaseServer):
         )
 
     def _answers(self) -> bool:
-        if not accepts_connections(Path(self._socket)):  # PyMySQL leaks a socket that it cannot connect
+        if not accepts_connections(Path(self._socket)):  # PyMySQL leaks the socket when a connection fails.
             return False
         try:
             pymysql.connect(unix_socket=self._socket, user=ADMINISTRATOR).close()

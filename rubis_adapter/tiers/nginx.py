@@ -18,10 +18,10 @@ error_log stderr warn;
 events {{ worker_connections 64; }}
 http {{
   access_log off;
-  # The log is in the guest's memory, and clients could fill it by asking for what is not there.
+  # The log is in the guest's memory, and clients could fill it by requesting missing pages.
   log_not_found off;
   server_tokens off;
-  # Nothing of a file's age or place on the disk may show in a reply.
+  # A reply must not depend on a file's modification time or inode.
   etag off;
   if_modified_since off;
   absolute_redirect off;
@@ -55,7 +55,7 @@ http {{
     }}
     location {servlets} {{
       uwsgi_pass application;
-      # Not REQUEST_URI: all of these together have to fit into 64 KiB.
+      # REQUEST_URI is omitted, because all parameters together must fit in 64 KiB.
       uwsgi_param REQUEST_METHOD $request_method;
       uwsgi_param PATH_INFO $document_uri;
       uwsgi_param QUERY_STRING $query_string;
@@ -81,7 +81,7 @@ class Nginx(WebServer):
 
     def _configuration(self, root: Path) -> str:
         return _CONFIGURATION.format(
-            # An nginx that starts as root would run its worker as nobody, who cannot enter the run directory.
+            # Started as root, nginx would run its worker as the user `nobody`, which cannot enter the run directory.
             user_line="user root root;\n" if self._account.user_id == 0 else "",
             run_dir=self._run_dir,
             root=root,

@@ -59,7 +59,7 @@ class PostgresServer(DatabaseServer):
             f"--pgdata={self._data_dir}",
             "--locale=C",
             "--encoding=UTF8",
-            "--auth=trust",  # the socket's directory, mode 0700, is the lock
+            "--auth=trust",  # Access is restricted by the socket directory's mode, 0700.
             f"--username={ADMINISTRATOR}",
         )
 
@@ -94,7 +94,7 @@ class PostgresServer(DatabaseServer):
         )
 
     def _stop_signal(self) -> int:
-        # "Fast shutdown": SIGTERM would wait for the sessions of clients that keep their connection.
+        # SIGINT selects "fast shutdown". SIGTERM would wait for all clients to disconnect.
         return signal.SIGINT
 
 

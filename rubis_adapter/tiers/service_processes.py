@@ -1,4 +1,4 @@
-"""All three tiers of one replica together, started from the database upwards and stopped in the other order."""
+"""Manages the three tiers of one replica. They start from the database upwards and stop in reverse order."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ from rubis_adapter.tiers.web_server import WebServer
 
 
 class DatabaseKind(StrEnum):
-    """Which database a replica runs, and with it which other tiers."""
+    """The database that a replica runs. It also determines the web server and the application server."""
 
     MARIADB = "mariadb"
     POSTGRESQL = "postgresql"
@@ -27,7 +27,7 @@ DATABASE_ACCOUNTS: Final[Mapping[DatabaseKind, str]] = {
     DatabaseKind.MARIADB: "mysql",
     DatabaseKind.POSTGRESQL: "postgres",
 }
-"""Accounts that the databases' Debian packages make."""
+"""The accounts that the databases' Debian packages create."""
 _WEB_SERVERS: Final[Mapping[DatabaseKind, type[WebServer]]] = {
     DatabaseKind.MARIADB: Nginx,
     DatabaseKind.POSTGRESQL: Lighttpd,
@@ -36,35 +36,35 @@ _APPLICATION_SERVERS: Final[Mapping[DatabaseKind, type[ApplicationServer]]] = {
     DatabaseKind.MARIADB: Gunicorn,
     DatabaseKind.POSTGRESQL: Waitress,
 }
-"""Replicas of different kinds have no server program in common: a defect of one is a fault of one replica."""
+"""The two kinds of replica share no server program, so a defect in one program affects only one kind."""
 
 
 @dataclass(frozen=True)
 class ServiceConfiguration:
-    """Where one replica of the service lives and what it may use."""
+    """The directories, accounts and resources of one replica."""
 
     database: DatabaseKind
     data_dir: Path
-    """The database's files; they outlive the processes."""
+    """The database's files, which persist across restarts."""
     run_dir: Path
-    """Sockets, logs, generated configuration; at most some 80 characters long, because it holds Unix sockets."""
+    """For sockets, logs and generated configuration. At most about 80 characters, the limit for Unix sockets."""
     cache_mib: int = 32
-    """Page cache of the database."""
+    """The size of the database's page cache."""
     web_account: str | None = None
-    """Who runs web and application server; None: whoever runs this process.  It must be able to enter `run_dir`."""
+    """The account for the web and application servers, or None for the current one. It needs access to `run_dir`."""
     is_bound: bool = False
     """See `Account.is_bound`."""
 
 
 def database_server(configuration: ServiceConfiguration) -> DatabaseServer:
-    """The database tier alone: for making and filling a data directory.  Raises `MissingProgram`."""
+    """Return the database tier alone, for creating and loading a data directory. Raises `MissingProgram`."""
     account = _account(configuration, DATABASE_ACCOUNTS[configuration.database])
     make = _database_class(configuration.database)
     return make(configuration.data_dir, configuration.run_dir / "database", account, configuration.cache_mib)
 
 
 def _database_class(kind: DatabaseKind) -> type[DatabaseServer]:
-    """The class that runs `kind`, imported when it is wanted: an image has the driver of its own database alone."""
+    """Return the server class for `kind`. It is imported lazily, because an image has only its own database driver."""
     match kind:
         case DatabaseKind.MARIADB:
             from rubis_adapter.tiers.mariadb import MariaDbServer
@@ -87,10 +87,10 @@ class ServiceProcesses:
     """The tiers of one replica."""
 
     def __init__(self, configuration: ServiceConfiguration, update_socket: Path | None) -> None:
-        """`update_socket`: where the adapter takes updates; None: the site runs without a cell.
+        """`update_socket` is where the adapter receives updates, or None if the site runs without a cell.
 
         Raises:
-          MissingProgram: an account is missing; the text names the package that makes it.
+          MissingProgram: an account does not exist.
         """
         self.web_account = _account(configuration, configuration.web_account)
         self._run_dir = configuration.run_dir
@@ -102,13 +102,13 @@ class ServiceProcesses:
         self.web = _WEB_SERVERS[configuration.database](run_dir, self.web_account, self.application.socket)
 
     def start(self) -> None:
-        """Starts all tiers over an existing data directory; returns when a request can be served.
+        """Start all tiers on an existing data directory, and wait until requests can be served.
 
         Raises:
-          MissingProgram: a program is missing; the text names its package.
-          ProcessFailed: a tier did not start; the ones before it are stopped again.
+          MissingProgram: a program is not installed. The message names its package.
+          ProcessFailed: a tier failed to start. The tiers that had started are stopped.
         """
-        # The two accounts meet in this directory; each has its own below it.
+        # Both accounts must be able to traverse this directory. Each owns one subdirectory.
         self._run_dir.mkdir(parents=True, exist_ok=True)
         self._run_dir.chmod(0o711)
         try:
@@ -119,15 +119,15 @@ class ServiceProcesses:
             raise
 
     def stop(self) -> None:
-        """Stops all tiers in order; tiers that do not run are passed over."""
+        """Shut down all running tiers cleanly."""
         for tier in (self.web, self.application, self.database):
             tier.stop()
 
     def kill(self) -> None:
-        """Ends all tiers at once, as a power cut would."""
+        """Kill all tiers, as in a power failure."""
         for tier in (self.web, self.application, self.database):
             tier.kill()
 
     def is_running(self) -> bool:
-        """Whether all tiers are there."""
+        """Return whether all tiers are running."""
         return all(tier.is_running() for tier in (self.database, self.application, self.web))

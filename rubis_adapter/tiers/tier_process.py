@@ -1,4 +1,4 @@
-"""One process of a tier: started as some account, watched until it is ready, stopped or killed, its log at hand."""
+"""Starts a tier's process under a given account, waits until it is ready, and stops or kills it."""
 
 import contextlib
 import os
@@ -24,64 +24,69 @@ _UNTIL_PARENT_ENDS: Final = ("setpriv", "--pdeathsig", "TERM", "--")
 
 @dataclass(frozen=True)
 class Account:
-    """Whose processes and files the tiers are."""
+    """The user and group that own a tier's processes and files."""
 
     user_id: int
     group_id: int
     is_bound: bool = False
-    """Whether its processes share the fate of the thread that starts them: they are in its process group, so that they
-    are suspended and killed together, and are told to end when it ends, however that ends."""
+    """Whether the account's processes are tied to the thread that starts them.
+
+    Bound processes share its process group, so that they are suspended and killed together with it. They also receive
+    SIGTERM when it exits for any reason.
+    """
 
     @classmethod
     def current(cls) -> "Account":
-        """The account of this process."""
+        """Return the account of this process."""
         return cls(os.getuid(), os.getgid())
 
     def bound(self) -> "Account":
-        """The same account with `is_bound`."""
+        """Return a copy with `is_bound` set."""
         return replace(self, is_bound=True)
 
     @classmethod
     def named(cls, name: str) -> "Account":
-        """The account `name` if this process may change to it (it is root's), otherwise the account of this process.
+        """Return the account `name` if this process runs as root and can switch to it, otherwise the current account.
 
         Raises:
-          MissingProgram: there is no such account; the Debian package that makes it is named.
+          MissingProgram: the account does not exist.
         """
         if os.getuid() != 0:
             return cls.current()
         try:
             entry = pwd.getpwnam(name)
         except KeyError:
-            raise MissingProgram(f"no account {name!r}; the Debian package of the database makes it") from None
+            raise MissingProgram(
+                f"there is no account {name!r}; install the database's Debian package, which creates it"
+            ) from None
         return cls(entry.pw_uid, entry.pw_gid)
 
     def own_directory(self, directory: Path) -> None:
-        """Makes `directory` with mode 0700 if it is missing, and gives it to this account."""
+        """Create `directory` if necessary, set its mode to 0700, and make this account its owner."""
         directory.mkdir(parents=True, exist_ok=True)
         directory.chmod(0o700)
         self.own(directory)
 
     def own(self, path: Path) -> None:
-        """Gives one file or directory to this account."""
+        """Make this account the owner of a file or directory. This has no effect unless running as root."""
         if os.getuid() == 0:
             os.chown(path, self.user_id, self.group_id)
 
     def run(self, command: Sequence[str], log: Path) -> None:
-        """Runs `command` to its end.
+        """Run `command` as this account and wait for it to exit.
 
         Raises:
-          ProcessFailed: it failed; the text holds the end of its output.
+          ProcessFailed: the command failed. The message includes the end of its output.
         """
         with log.open("ab") as output:
             done = subprocess.run(
                 command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=False, **self.options()
             )
         if done.returncode != 0:
-            raise ProcessFailed(f"{command[0]} ended with status {done.returncode}:\n{log_tail(log)}")
+            raise ProcessFailed(f"{command[0]} exited with status {done.returncode}:\n{log_tail(log)}")
 
     def options(self) -> dict[str, Any]:
-        """Arguments of `subprocess.Popen` that make a child run as this account."""
+        """Return the `subprocess.Popen` arguments that run a child as this account."""
         if os.getuid() != 0 or self.user_id == 0:
             return {}
         return {"user": self.user_id, "group": self.group_id, "extra_groups": [self.group_id]}
@@ -93,7 +98,7 @@ class TierProcess:
     def __init__(
         self, command: Sequence[str], log: Path, account: Account, environment: Mapping[str, str] | None = None
     ) -> None:
-        """`log` receives what the process prints; `environment` replaces this process's own if given."""
+        """`log` receives the process's output. `environment`, if given, replaces the inherited environment."""
         self._command = list(command)
         self._log = log
         self._account = account
@@ -102,12 +107,12 @@ class TierProcess:
 
     @property
     def pid(self) -> int:
-        """Process id of the running process."""
+        """The id of the running process."""
         assert self._process is not None, "not started"
         return self._process.pid
 
     def start(self) -> None:
-        """Starts the process; one that is not bound in a session of its own, out of a terminal's reach."""
+        """Start the process. Unless it is bound, it gets its own session, so that terminal signals do not reach it."""
         self._log.parent.mkdir(parents=True, exist_ok=True)
         with self._log.open("ab") as output:
             self._process = subprocess.Popen(
@@ -122,26 +127,26 @@ class TierProcess:
             )
 
     def wait_until(self, is_ready: Callable[[], bool], timeout_seconds: float, what: str) -> None:
-        """Polls `is_ready` until it is true.
+        """Poll `is_ready` until it returns True. `what` completes the phrase "before it ..." in error messages.
 
         Raises:
-          ProcessFailed: the process ended, or `timeout_seconds` passed; it is killed then.
+          ProcessFailed: the process exited, or it was not ready within `timeout_seconds` and has been killed.
         """
         deadline = time.monotonic() + timeout_seconds
         while not is_ready():
             if not self.is_running():
-                raise ProcessFailed(f"{self._command[0]} ended before it {what}:\n{log_tail(self._log)}")
+                raise ProcessFailed(f"{self._command[0]} exited before it {what}:\n{log_tail(self._log)}")
             if time.monotonic() > deadline:
                 self.kill()
-                raise ProcessFailed(f"{self._command[0]}: not {what} after {timeout_seconds:.0f} s")
+                raise ProcessFailed(f"{self._command[0]} timed out after {timeout_seconds:.0f} s, before it {what}")
             time.sleep(POLL_SECONDS)
 
     def is_running(self) -> bool:
-        """Whether the process has been started and has not ended."""
+        """Return whether the process has started and has not exited."""
         return self._process is not None and self._process.poll() is None
 
     def stop(self, signal_number: int = signal.SIGTERM) -> None:
-        """Asks the process to end and waits; kills it after `STOP_TIMEOUT_SECONDS`."""
+        """Signal the process and wait for it to exit. Kill it after `STOP_TIMEOUT_SECONDS`."""
         if self._process is None or self._process.poll() is not None:
             return
         self._process.send_signal(signal_number)
@@ -151,10 +156,10 @@ class TierProcess:
             self.kill()
 
     def kill(self) -> None:
-        """Ends the process and its descendants at once; returns when they are gone.
+        """Kill the process and its descendants, and wait until they have exited.
 
-        PostgreSQL's server processes are not in the group of the one that started them, and a new server refuses to
-        start while one of them is left.
+        Killing the process group is not enough: PostgreSQL's backends leave it, and a new server refuses to start while
+        one of them remains.
         """
         if self._process is None or self._process.poll() is not None:
             return
@@ -177,7 +182,7 @@ def _descendants(pid: int) -> list[int]:
 
 
 def _is_alive(pid: int) -> bool:
-    """Whether a process exists and is no zombie that waits for its parent."""
+    """Return whether a process exists and is not a zombie."""
     try:
         status = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, ProcessLookupError):
@@ -186,10 +191,10 @@ def _is_alive(pid: int) -> bool:
 
 
 def find_program(name: str, debian_package: str, *directories: Path) -> str:
-    """Path of a program, looked for in `directories` first.
+    """Return the path of a program, searching `directories` before `PATH`.
 
     Raises:
-      MissingProgram: it is not installed.
+      MissingProgram: the program is not installed.
     """
     for directory in directories:
         if (directory / name).is_file():
@@ -201,7 +206,7 @@ def find_program(name: str, debian_package: str, *directories: Path) -> str:
 
 
 def accepts_connections(path: Path) -> bool:
-    """Whether somebody listens on a Unix socket."""
+    """Return whether a process is listening on a Unix socket."""
     try:
         with socket.socket(socket.AF_UNIX) as probe:
             probe.connect(str(path))
@@ -211,5 +216,5 @@ def accepts_connections(path: Path) -> bool:
 
 
 def log_tail(log: Path) -> str:
-    """The end of a tier's log, for an error message."""
+    """Return the end of a tier's log, for an error message."""
     return log.read_text(encoding="utf-8", errors="replace")[-LOG_TAIL_CHARACTERS:].strip()

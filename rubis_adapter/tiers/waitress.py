@@ -9,7 +9,7 @@ from rubis_adapter.tiers.application_server import APPLICATION, ApplicationServe
 _OPTIONS: Final = (
     "--unix-socket-perms=600",
     "--threads=1",
-    # A suspended domain finds its connections as they were; the cell has time-outs of its own.
+    # Connections must survive the suspension of a domain. The cell has its own timeouts.
     "--channel-timeout=31536000",
     "--no-expose-tracebacks",
     "--ident=",

@@ -1,7 +1,7 @@
-"""The web tier: serves the static pages and hands the servlet addresses to the application server.
+"""The base class of the web tier, nginx or lighttpd. It serves static pages and proxies servlet requests.
 
-nginx and lighttpd are its two kinds.  What a reply must not depend on is settled in the configuration of each and in
-the adapter, which keeps three headers and replaces the pages of errors.
+Replies must not depend on the product. Each server's configuration removes differences, and the adapter keeps only
+three headers and replaces error pages.
 """
 
 import shutil
@@ -15,14 +15,14 @@ from rubis_adapter.tiers.tier_process import Account, TierProcess, accepts_conne
 
 START_TIMEOUT_SECONDS: Final = 60.0
 CACHE_CONTROL: Final = "public, max-age=3600"
-"""Of static pages; among the headers that are voted on."""
+"""The `Cache-Control` header of static pages. It is part of the reply that is voted on."""
 
 
 class WebServer(ABC):
-    """One web server with a generated configuration; everything it writes is in the run directory."""
+    """A web server with a generated configuration. It writes only to the run directory."""
 
     def __init__(self, run_dir: Path, account: Account, application_socket: Path) -> None:
-        """`application_socket`: where the application server listens."""
+        """`application_socket` is where the application server listens."""
         self._run_dir = run_dir
         self._account = account
         self._application_socket = application_socket
@@ -30,40 +30,43 @@ class WebServer(ABC):
         self._process: TierProcess | None = None
 
     def start(self) -> None:
-        """Starts the server; returns when it takes connections.  Raises `MissingProgram`, `ProcessFailed`."""
+        """Start the server and wait until it accepts connections. Raises `MissingProgram` or `ProcessFailed`."""
         self._account.own_directory(self._run_dir)
-        self.socket.unlink(missing_ok=True)  # a killed nginx leaves it behind, and the next one does not replace it
+        # A killed nginx leaves its socket behind, and a new nginx does not replace it.
+        self.socket.unlink(missing_ok=True)
         root = self._copy_static_pages()
         configuration = self._run_dir / self._configuration_name()
         configuration.write_text(self._configuration(root), encoding="utf-8")
         self._account.own(configuration)
         process = TierProcess(self._command(configuration), self._run_dir / "web.log", self._account)
         process.start()
-        process.wait_until(lambda: accepts_connections(self.socket), START_TIMEOUT_SECONDS, "takes connections")
+        process.wait_until(lambda: accepts_connections(self.socket), START_TIMEOUT_SECONDS, "accepted connections")
         self._process = process
 
     def stop(self) -> None:
-        """Stops the server."""
+        """Stop the server."""
         if self._process is not None:
             self._process.stop()
 
     def kill(self) -> None:
-        """Ends the server at once."""
+        """Kill the server."""
         if self._process is not None:
             self._process.kill()
 
     def is_running(self) -> bool:
-        """Whether the server is there."""
+        """Return whether the server is running."""
         return self._process is not None and self._process.is_running()
 
     @property
     def pid(self) -> int:
-        """Process id of the server; workers are children of it."""
+        """The server's process id. Workers are its children."""
         assert self._process is not None, "not started"
         return self._process.pid
 
     def _copy_static_pages(self) -> Path:
-        """Return a copy that the server may read: the code may lie where its account cannot."""
+        """Copy the static pages to the run directory, because the server's account may be unable to read the
+        originals.
+        """
         root = self._run_dir / "static"
         shutil.copytree(STATIC_ROOT, root, dirs_exist_ok=True)
         for path in (root, *root.rglob("*")):

@@ -1,9 +1,9 @@
-"""The update manager's own connection to the adapter: one frame per dynamic request.
+"""The connection that carries updates from the update manager to the adapter, one frame per modifying request.
 
     frame = length: u32 (of what follows) | sequence: u64 | update
 
-The frame leaves before the application hands its reply to the web server, so it stands for "request `sequence` has
-ended, and this is all that it changed".
+The application sends the frame before it passes its reply to the web server. A frame therefore means that request
+`sequence` has finished and that the update contains all of its changes.
 """
 
 import os
@@ -22,29 +22,29 @@ _SEQUENCE_BYTES: Final = 8
 _READ_BYTES: Final = 65536
 _BACKLOG: Final = 4
 CONNECTIONS_MAX: Final = 4
-"""A restarted application server connects before the death of the old one is seen; more are refused."""
+"""A restarted application server may connect before the old connection is seen to close. Further ones are refused."""
 
 
 class UpdateSender:
-    """The application's end.  Connects when the first update is sent, and again if the adapter has been restarted."""
+    """The application's end. It connects for the first update, and reconnects if the adapter has restarted."""
 
     def __init__(self, path: Path) -> None:
-        """`path`: the Unix socket on which the adapter listens."""
+        """`path` is the Unix socket on which the adapter listens."""
         self._path = path
         self._connection: socket.socket | None = None
 
     def send(self, sequence: int, update: bytes) -> None:
-        """Reports the end of a request.  Raises `OSError` if the adapter is not there."""
+        """Send the update of a finished request. Raises `OSError` if the adapter is unreachable."""
         self._connected().sendall(_FRAME.pack(_SEQUENCE_BYTES + len(update), sequence) + update)
 
     def close(self) -> None:
-        """Ends the connection; the next update opens one."""
+        """Close the connection. The next update opens a new one."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
     def _connected(self) -> socket.socket:
-        # The adapter never sends anything: what can be read is the end of the connection.
+        # The adapter never sends data, so a readable socket means that the connection was closed.
         if self._connection is not None and select.select([self._connection], [], [], 0)[0]:
             self.close()
         if self._connection is None:
@@ -54,13 +54,13 @@ class UpdateSender:
 
 
 class UpdateReceiver:
-    """The adapter's end: takes connections and frames as they come, keeps the update of the newest request.
+    """The adapter's end. It accepts connections, reads frames and keeps the newest update.
 
-    Register its sockets with a selector; when one of them is readable, call `receive`.
+    It registers its sockets with a selector. Call `receive` when one of them is readable.
     """
 
     def __init__(self, path: Path, selector: selectors.BaseSelector, user_id: int, group_id: int) -> None:
-        """Listens at `path`, for processes of the given account and of this one."""
+        """Listen on `path`. Only the given account and root can connect."""
         path.unlink(missing_ok=True)
         self._selector = selector
         self._listener = socket.socket(socket.AF_UNIX)
@@ -74,7 +74,7 @@ class UpdateReceiver:
         selector.register(self._listener, selectors.EVENT_READ, self)
 
     def take(self, sequence: int) -> bytes | None:
-        """The update of request `sequence`, None if its frame has not come yet."""
+        """Return the update of request `sequence`, or None if it has not arrived yet."""
         if self._newest is None or self._newest[0] != sequence:
             return None
         update = self._newest[1]
@@ -82,10 +82,10 @@ class UpdateReceiver:
         return update
 
     def receive(self, ready: socket.socket) -> None:
-        """Reads what is there on one of the registered sockets.
+        """Handle a readable socket.
 
         Raises:
-          ServiceFailed: it is no frame, or longer than an update may be.
+          ServiceFailed: a frame is too short, or exceeds the size limit for updates.
         """
         if ready is self._listener:
             self._accept()
@@ -99,7 +99,7 @@ class UpdateReceiver:
         self._take_frames(buffer)
 
     def close(self) -> None:
-        """Closes all sockets."""
+        """Close all sockets."""
         for connection in list(self._buffers):
             self._drop(connection)
         self._selector.unregister(self._listener)
@@ -123,7 +123,7 @@ class UpdateReceiver:
             length, sequence = _FRAME.unpack_from(buffer)
             end = _FRAME.size - _SEQUENCE_BYTES + length
             if not _SEQUENCE_BYTES <= length <= _SEQUENCE_BYTES + UPDATE_BYTES_MAX:
-                raise ServiceFailed(f"the update manager sent a frame of {length} bytes")
+                raise ServiceFailed(f"the update manager sent a frame of {length} bytes, which is not a valid size")
             if len(buffer) < end:
                 return
             self._newest = (sequence, bytes(buffer[_FRAME.size : end]))

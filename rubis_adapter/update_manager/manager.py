@@ -1,9 +1,10 @@
-"""Follows the application's transactions and gives, per request, the update: what its commit changed.
+"""Observes the application's transactions and produces each request's update: the rows that its commit changed.
 
-Life of a request: `begin(sequence)`; statements and at most one commit that changed something; `finish()`.
-Just before the commit what the statements have touched is read back, and the cursor is moved past the request, so that
-it and the change become durable together or not at all; a rollback drops both.  For a request whose update nobody
-wants no row is read, and the cursor moves all the same.
+A request consists of `begin(sequence)`, statements with at most one modifying commit, and `finish()`.
+
+Just before the commit, the manager reads back the touched rows and advances the cursor past the request. Both happen in
+the request's transaction, so the change and the cursor become durable together, and a rollback discards both. If the
+request's update is not needed, no rows are read, but the cursor still advances.
 """
 
 import re
@@ -19,7 +20,7 @@ from rubis_adapter.update_manager.row_images import FORMAT_BYTE, encode_image
 from rubis_adapter.update_manager.statement_capture import Former, StatementCapture, begin_capture
 
 UPDATE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Largest update of one request; a frame of the wrapper protocol holds 16 MiB."""
+"""The size limit for one request's update. A frame of the wrapper protocol holds 16 MiB."""
 STATEMENTS_REMEMBERED_MAX: Final = 1000
 
 _READS: Final = re.compile(r"\s*\(?\s*select\b", re.IGNORECASE)
@@ -27,10 +28,10 @@ _MAY_WRITE: Final = re.compile(r";|\binto\b", re.IGNORECASE)
 
 
 class UpdateManager:
-    """Captures what an engine's connections change.  One request at a time."""
+    """Captures the changes made through an engine's connections, for one request at a time."""
 
     def __init__(self, engine: Engine) -> None:
-        """Begins to watch `engine`; from here on it refuses every change outside of a request."""
+        """Attach to `engine`. From now on, any change outside a request is refused."""
         self._sequence: int | None = None
         self._update = b""
         self._pending: _Pending | None = None
@@ -38,7 +39,7 @@ class UpdateManager:
         self._is_reading = False
         self._wants_update = True
         self._is_changing = False
-        """Whether a statement that may change rows is on its way to the driver."""
+        """Whether a modifying statement is being passed to the driver."""
         self._harmless: set[str] = set()
         event.listen(engine, "before_execute", self._before_execute)
         event.listen(engine, "after_execute", self._after_execute)
@@ -51,14 +52,14 @@ class UpdateManager:
         event.listen(engine, "begin_twophase", self._refuse_transaction)
 
     def begin(self, sequence: int, *, wants_update: bool = True) -> None:
-        """A request starts: what is committed from now on is its effect."""
+        """Start a request. Everything committed from now on belongs to it."""
         self._sequence = sequence
         self._wants_update = wants_update
         self._update = b""
         self._pending = None
 
     def finish(self) -> bytes:
-        """The request's update, empty if it changed nothing.  Its transactions have ended."""
+        """Return the request's update, which is empty if nothing changed. All its transactions must have ended."""
         assert self._pending is None or self._pending.is_committed, "a transaction is open at the end of a request"
         self._sequence = None
         self._pending = None
@@ -91,13 +92,15 @@ class UpdateManager:
             self._is_reading = False
 
     def _require_transaction(self, connection: Connection) -> None:
-        """A request changes the database in one transaction only: the cursor moves with it."""
+        """Enforce that a request has only one modifying transaction, because the cursor advances in that
+        transaction.
+        """
         pending = self._pending
         is_another = pending is not None and (pending.connection is not connection or pending.is_committed)
         if self._sequence is None or is_another:
-            raise UnsupportedStatement("a change outside of the one modifying transaction of a request")
+            raise UnsupportedStatement("the database may be changed only in a single transaction within a request")
         if connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT":
-            raise UnsupportedStatement("a change that commits by itself cannot be captured")
+            raise UnsupportedStatement("a change in autocommit mode cannot be captured")
         self._pending = pending or _Pending(connection)
 
     def _after_execute(self, _connection: Connection, *_rest: object) -> None:
@@ -112,7 +115,7 @@ class UpdateManager:
     def _before_cursor_execute(
         self, _connection: Connection, _cursor: object, statement: str, _parameters: object, context: Any, _many: bool
     ) -> None:
-        """The last gate: whatever reaches the driver is a plain SELECT or a statement that is being captured."""
+        """The final check: allow only plain SELECTs and captured statements to reach the driver."""
         if self._is_reading or statement in self._harmless:
             return
         if self._is_changing and (context.isinsert or context.isupdate or context.isdelete):
@@ -126,16 +129,16 @@ class UpdateManager:
     # --- transactions
 
     def _on_commit(self, connection: Connection) -> None:
-        """Runs just before the database commits."""
+        """Read back the changes and advance the cursor, just before the database commits."""
         pending = self._pending
         if pending is None or pending.connection is not connection or pending.is_committed:
             return
-        self._pending = None  # if this refuses, the transaction ends without another word
+        self._pending = None  # If the code below raises, the transaction ends without a rollback event.
         update = self._read_back(pending) if self._wants_update else b""
         if self._wants_update and not update:
             return
         if len(update) > UPDATE_BYTES_MAX:
-            raise UnsupportedStatement(f"an update of {len(update)} bytes; {UPDATE_BYTES_MAX} are allowed")
+            raise UnsupportedStatement(f"the update has {len(update)} bytes, but the limit is {UPDATE_BYTES_MAX}")
         self._pass_cursor(connection)
         self._update = update
         self._pending = pending
@@ -160,15 +163,15 @@ class UpdateManager:
         finally:
             self._is_reading = False
         if passed.rowcount != 1:
-            raise UnsupportedStatement(f"request {self._sequence} is in the database already")
+            raise UnsupportedStatement(f"request {self._sequence} has already been applied to the database")
 
     def _on_begin(self, _connection: Connection) -> None:
-        # The next transaction begins: the commit before it has succeeded, no rollback takes it back.
+        # A new transaction shows that the previous commit succeeded, so a later rollback must not discard its update.
         if self._pending is not None and self._pending.is_committed:
             self._pending.is_sealed = True
 
     def _on_error(self, context: ExceptionContext) -> None:
-        # A COMMIT that the database refused: no rollback is announced after it.
+        # The database refused a COMMIT. SQLAlchemy sends no rollback event in this case.
         if context.connection is not None and context.statement is None:
             self._on_rollback(context.connection)
 
@@ -183,31 +186,31 @@ class UpdateManager:
 
 
 class _Pending:
-    """What one transaction has changed so far."""
+    """The changes of one transaction so far."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.is_committed = False
         self.is_sealed = False
         self._before: dict[Key, dict[int, bytes] | None] = {}
-        """What rows held before the transaction, in the columns that it may have changed; None: they were not there."""
+        """Each row's values before the transaction, for the columns that may have changed; None if it did not exist."""
         self._touched: dict[Key, bool] = {}
-        """Whether the row has to be there after the last statement about it."""
+        """Whether each row must exist after the last statement that touched it."""
 
     def record(self, capture: StatementCapture) -> None:
-        """A statement has been executed."""
+        """Record an executed statement."""
         for row_id, former in capture.before.items():
             key = (capture.table, row_id)
             self._touched[key] = capture.must_exist
             if key not in self._before:
                 self._before[key] = None if former is None else dict(former)
             elif (before := self._before[key]) is not None:
-                # A column that no statement before this one named still holds what it held before all of them.
+                # A column that no earlier statement named still has its value from before the transaction.
                 for place, value in (former or {}).items():
                     before.setdefault(place, value)
 
     def read_back(self) -> bytes:
-        """The rows that differ from what they were before the transaction, by table and id."""
+        """Return the update: the rows that the transaction changed, ordered by table and id."""
         after = read_back(self.connection, self._touched) if self._touched else {}
         changed = [encode_image(*key, after[key]) for key in sorted(after) if _differs(self._before[key], after[key])]
         return FORMAT_BYTE + b"".join(changed) if changed else b""

@@ -1,7 +1,7 @@
-"""Reads back what a transaction has changed, just before it commits.
+"""Reads back the rows that a transaction has changed, just before it commits.
 
-Once per transaction and not once per statement, because every statement to the database is a round trip: an interaction
-of the site changes one row each of two or three tables, which one SELECT reads together.
+Rows are read once per transaction rather than once per statement, to save round trips. A typical request changes one
+row in each of two or three tables, and a single SELECT reads them all.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,22 +18,22 @@ KEYS_PER_READ: Final = 500
 STATEMENTS_REMEMBERED_MAX: Final = 256
 
 Key = tuple[int, int]
-"""Index of the table in `SERVICE_TABLES`, id of the row."""
+"""The table's index in `SERVICE_TABLES`, and the row's id."""
 Values = list[bytes] | None
-"""Encoded values of all columns but `id`, in the table's order; None: the row is not there."""
+"""The encoded values of all columns except `id`, in table order; None if the row does not exist."""
 
 _BY_IDS: Final = [select(table).where(table.c.id.in_(bindparam("keys", expanding=True))) for table in SERVICE_TABLES]
 
 
 def read_back(connection: Connection, touched: Mapping[Key, bool]) -> dict[Key, Values]:
-    """Rows as they are now.
+    """Return the current values of the touched rows.
 
     Args:
-      connection: in the transaction that has changed them.
-      touched: the rows, and whether each has to be there: unless the last statement about it has deleted it.
+      connection: the connection with the transaction that changed the rows.
+      touched: for each row, whether it must exist; False if the last statement that touched it was a DELETE.
 
     Raises:
-      UnsupportedStatement: a row is not there under its key, although no statement has deleted it.
+      UnsupportedStatement: a row is missing although no statement deleted it.
     """
     by_table: dict[int, list[int]] = {}
     for table, row_id in sorted(touched):
@@ -53,7 +53,7 @@ def read_back(connection: Connection, touched: Mapping[Key, bool]) -> dict[Key, 
 
 
 def _read_together(connection: Connection, keys: Sequence[Key]) -> dict[Key, list[bytes]]:
-    """Rows of different tables; nothing if one of them is not there."""
+    """Read one row from each of several tables in one query. The result is empty if any row is missing."""
     statement = _joined(tuple(table for table, _ in keys))
     values = connection.execute(statement, {f"id_{number}": row_id for number, (_, row_id) in enumerate(keys)}).first()
     if values is None:
@@ -68,7 +68,7 @@ def _read_together(connection: Connection, keys: Sequence[Key]) -> dict[Key, lis
 
 @lru_cache(maxsize=STATEMENTS_REMEMBERED_MAX)
 def _joined(tables: tuple[int, ...]) -> Select[Any]:
-    """One row of each of these tables, side by side; every one is found by its key alone."""
+    """Build a query that joins one row from each table, each selected by its own key."""
     first, *others = (SERVICE_TABLES[table] for table in tables)
     rows: Any = first
     for number, table in enumerate(others, 1):

@@ -1,8 +1,9 @@
-"""Row images: the uniform representation of rows, equal bytes for equal rows of MariaDB and PostgreSQL.
+"""Encodes rows as row images, which are byte-identical for equal rows in MariaDB and PostgreSQL.
 
-Layout, big-endian.  An update is `format: u8` followed by images; a state likewise, cut into parts anywhere:
+All numbers are big-endian. An update is `format: u8` followed by images. A snapshot has the same layout, and may be
+split into parts at any offset:
 
-    image = table: u8 (index in SERVICE_TABLES) | kind: u8 (0 the row is gone, 1 its values follow) | id: i64 | values
+    image = table: u8 (index in SERVICE_TABLES) | kind: u8 (0 deleted, 1 values follow) | id: i64 | values
     values = the other columns in the order of the table, each `tag: u8 | …`:
         0 NULL             nothing
         1 integer          i64
@@ -11,8 +12,8 @@ Layout, big-endian.  An update is `format: u8` followed by images; a state likew
         4 time             i64, microseconds since 1970-01-01 (UTC)
         5 other decimal    u32 length, ASCII: a number that hundredths or an i64 cannot hold
 
-A value is tagged by what the database gave back, not by what the column should hold: a database that rounds,
-converts or cuts shows in its images.
+A value's tag follows the type that the database returned, not the type in the schema. If a database rounds, converts
+or truncates a value, its images therefore show it.
 """
 
 import re
@@ -30,7 +31,7 @@ FORMAT_BYTE: Final = bytes([FORMAT])
 GONE: Final = 0
 PRESENT: Final = 1
 VALUE_BYTES_MAX: Final = 4 * 65536
-"""No column holds a longer text."""
+"""No column can hold a longer text."""
 
 Value = None | int | str | Decimal | datetime
 
@@ -49,20 +50,20 @@ COLUMN_COUNTS: Final = tuple(len(table.columns) for table in SERVICE_TABLES)
 
 
 class RowImage(NamedTuple):
-    """One row after a request, or before it: the state of the row with this key."""
+    """The state of one row at some moment: its values, or the fact that it does not exist."""
 
     table: int
-    """Index in `SERVICE_TABLES`."""
+    """The table's index in `SERVICE_TABLES`."""
     id: int
     values: tuple[Value, ...] | None
-    """All columns but `id`; None: there is no such row."""
+    """The values of all columns except `id`; None if the row does not exist."""
 
 
 def encode_values(table: int, row: Sequence[Any]) -> list[bytes]:
-    """The values of a row as the database gave them, without `id`, which comes first.
+    """Encode the values of a row from the database, omitting its first column, `id`.
 
     Raises:
-      UnsupportedStatement: a value of a kind that no column of the schema has.
+      UnsupportedStatement: a value has a type that no column of the schema uses.
     """
     try:
         return [_ENCODERS[type(value)](value) for value in row[1:]]
@@ -73,20 +74,20 @@ def encode_values(table: int, row: Sequence[Any]) -> list[bytes]:
 
 
 def encode_image(table: int, row_id: int, values: Sequence[bytes] | None) -> bytes:
-    """The image of a row that holds these encoded values in all its columns; None: it is not there."""
+    """Encode a row image from encoded values. `None` marks a deleted row."""
     return _HEAD.pack(table, GONE if values is None else PRESENT, row_id) + b"".join(values or ())
 
 
 def encode_row(table: int, row: Sequence[Any]) -> bytes:
-    """The image of a row as the database gave it, `id` first.  Raises as `encode_values`."""
+    """Encode a row from the database, with `id` as its first column. Raises as `encode_values` does."""
     return encode_image(table, row[0], encode_values(table, row))
 
 
 def decode_images(data: bytes) -> list[RowImage]:
-    """The images of an update; `data` may be any bytes.
+    """Decode the row images of an update. `data` is untrusted.
 
     Raises:
-      MalformedUpdate: not of this format.
+      MalformedUpdate: the data is not a valid update.
     """
     reader = ImageReader()
     images = reader.feed(data)
@@ -95,20 +96,20 @@ def decode_images(data: bytes) -> list[RowImage]:
 
 
 class ImageReader:
-    """Decodes images from a stream that comes in pieces."""
+    """Decodes row images from a stream that arrives in pieces."""
 
     def __init__(self) -> None:
-        """Nothing is read yet."""
+        """Start at the beginning of a stream."""
         self._rest = b""
         self._is_begun = False
 
     def feed(self, data: bytes) -> list[RowImage]:
-        """The images that are complete with this piece.  Raises `MalformedUpdate`."""
+        """Add a piece and return the images that it completes. Raises `MalformedUpdate`."""
         data = self._rest + data
         position = 0
         if not self._is_begun and data:
             if data[:1] != FORMAT_BYTE:
-                raise MalformedUpdate(f"format {data[0]} is not {FORMAT}")
+                raise MalformedUpdate(f"format {data[0]} is not supported; expected {FORMAT}")
             self._is_begun = True
             position = 1
         images = []
@@ -119,19 +120,19 @@ class ImageReader:
         return images
 
     def finish(self) -> None:
-        """The stream has ended.  Raises `MalformedUpdate` if that is in the middle of an image, or before the first."""
+        """End the stream. Raises `MalformedUpdate` if the stream was empty or ends within an image."""
         if self._rest or not self._is_begun:
-            raise MalformedUpdate(f"cut off in the middle of an image ({len(self._rest)} bytes are left)")
+            raise MalformedUpdate(f"the data is truncated within a row image ({len(self._rest)} bytes are left over)")
 
 
 def _decode_image(data: bytes, position: int) -> tuple[RowImage, int] | None:
-    """The image at `position` and where it ends, None if it is not complete."""
+    """Return the image at `position` and its end offset, or None if it is incomplete."""
     if position + _HEAD.size > len(data):
         return None
     table, kind, row_id = _HEAD.unpack_from(data, position)
     position += _HEAD.size
     if table >= len(SERVICE_TABLES) or kind > PRESENT:
-        raise MalformedUpdate(f"no table {table} or no kind {kind}")
+        raise MalformedUpdate(f"a row image has an unknown table index {table} or an unknown kind {kind}")
     if kind == GONE:
         return RowImage(table, row_id, None), position
     values: list[Value] = []
@@ -148,7 +149,7 @@ def _decode_image(data: bytes, position: int) -> tuple[RowImage, int] | None:
 
 
 def _decode_value(data: bytes, position: int) -> tuple[Value, int] | None:
-    """The value at `position` and where it ends, None if it is not complete."""
+    """Return the value at `position` and its end offset, or None if it is incomplete."""
     if position >= len(data):
         return None
     tag = data[position]
@@ -158,19 +159,19 @@ def _decode_value(data: bytes, position: int) -> tuple[Value, int] | None:
         end = position + _NUMBER.size
         return (_NUMBER_DECODERS[tag](_NUMBER.unpack_from(data, position)[1]), end) if end <= len(data) else None
     if tag not in _TEXT_DECODERS:
-        raise MalformedUpdate(f"no tag {tag}")
+        raise MalformedUpdate(f"a value has the unknown tag {tag}")
     start = position + _TEXT.size
     if start > len(data):
         return None
     length = _TEXT.unpack_from(data, position)[1]
     if length > VALUE_BYTES_MAX:
-        raise MalformedUpdate(f"a text of {length} bytes, {VALUE_BYTES_MAX} are allowed")
+        raise MalformedUpdate(f"a text value has {length} bytes, but the limit is {VALUE_BYTES_MAX}")
     end = start + length
     return (_TEXT_DECODERS[tag](data[start:end]), end) if end <= len(data) else None
 
 
 def split_parts(images: Iterable[bytes], part_bytes_max: int) -> Iterator[bytes]:
-    """Cuts the stream of encoded images into parts of exactly `part_bytes_max` bytes; the last may be shorter."""
+    """Split a stream of encoded images into parts of exactly `part_bytes_max` bytes. The last may be shorter."""
     pieces = [FORMAT_BYTE]
     size = 1
     for image in images:
@@ -219,7 +220,7 @@ _ENCODERS: Final[dict[type, Callable[..., bytes]]] = {
     int: _encode_integer,
     str: _encode_text,
     Decimal: _encode_decimal,
-    # What a column gives that somebody made a float; `repr` is the shortest text that reads back as the same number.
+    # For a column that was altered to a float type. `repr` is the shortest text that converts back to the same number.
     float: lambda value: _encode_decimal(Decimal(repr(value))),
     datetime: _encode_time,
 }

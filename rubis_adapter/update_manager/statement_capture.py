@@ -1,9 +1,8 @@
-"""Which rows one modifying statement touches, found out before it runs, and what they hold until then.
+"""Determines, before a modifying statement runs, which rows it will touch and what they currently contain.
 
-The database executes the statement; only its effect is taken: rows are read before, and read back before the commit
-(`reading_back`).  (`RETURNING` differs between databases: MariaDB has none for UPDATE.)  Two attributes of
-SQLAlchemy's statements that are private (`_where_criteria`, `_values` and their neighbours) are read here and nowhere
-else.
+The database executes the statement, and only its effect is captured: the rows are read beforehand, and read back before
+the commit (`reading_back`). `RETURNING` is not used, because MariaDB does not support it for UPDATE. This is the only
+module that reads private attributes of SQLAlchemy statements, such as `_where_criteria` and `_values`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,36 +17,38 @@ from rubis_adapter.schema import SERVICE_TABLES
 from rubis_adapter.update_manager.row_images import COLUMN_COUNTS, encode_values
 
 ROWS_MAX: Final = 10_000
-"""Rows that one statement may touch: their images are held in memory twice."""
+"""The limit on rows per statement. Each row is held in memory twice, before and after the change."""
 
 assert not any(column.onupdate or column.server_onupdate for table in SERVICE_TABLES for column in table.columns), (
-    "a column that changes though no statement names it would not be looked at"
+    "a column that changes without being named in a statement would not be captured"
 )
 
 Parameters = Mapping[str, Any]
 Former = Mapping[int, bytes] | None
-"""What a row held: encoded values by the column's place behind `id`, of columns that a statement may change; None: it
-was not there."""
+"""A row's previous values, for the columns that a statement may change; None if the row did not exist.
+
+The keys are column indexes, counted from the first column after `id`.
+"""
 
 
 class StatementCapture(NamedTuple):
-    """The rows of one statement before it."""
+    """The rows that one statement touches, as they were before it ran."""
 
     table: int
-    """Index in `SERVICE_TABLES`."""
+    """The table's index in `SERVICE_TABLES`."""
     before: Mapping[int, Former]
-    """By id, of all rows that the statement may change."""
+    """The previous values of every row that the statement may change, by id."""
     must_exist: bool
-    """Whether they all have to be there afterwards."""
+    """Whether all these rows must exist after the statement."""
 
 
 def begin_capture(
     connection: Connection, statement: Insert | Update | Delete, parameter_sets: Sequence[Parameters]
 ) -> StatementCapture:
-    """Finds the rows that `statement` is going to change, and locks and reads them.
+    """Find, lock and read the rows that `statement` is about to change.
 
     Raises:
-      UnsupportedStatement: its effect cannot be captured; it must not be executed.
+      UnsupportedStatement: the statement's effect cannot be captured, so it must not be executed.
     """
     table = _service_table(statement)
     _refuse_extras(statement)
@@ -83,16 +84,16 @@ def _limit(rows: int) -> None:
 
 
 def _refuse_extras(statement: Insert | Update | Delete) -> None:
-    """Upserts, prefixes such as IGNORE, LIMIT, and further changes inside common table expressions."""
+    """Refuse upserts, prefixes such as IGNORE, LIMIT, and changes inside common table expressions."""
     if statement._prefixes or getattr(statement, "_post_values_clause", None) is not None or statement.dialect_kwargs:
         raise UnsupportedStatement(f"{statement.table}: prefixes, upserts and dialect options cannot be captured")
     parts = (part for part in visitors.iterate(statement) if part is not statement)
     if statement._independent_ctes or any(isinstance(part, Insert | Update | Delete) for part in parts):
-        raise UnsupportedStatement(f"{statement.table}: a change within another one cannot be captured")
+        raise UnsupportedStatement(f"{statement.table}: a change nested in another statement cannot be captured")
 
 
 def _inserted_keys(statement: Insert, parameter_sets: Sequence[Parameters]) -> Iterator[int]:
-    """The ids that an INSERT names; it has to name them all."""
+    """Yield the ids of the rows that an INSERT creates. Every row must have an explicit id."""
     if statement.select is not None:
         raise UnsupportedStatement(f"{statement.table}: INSERT … SELECT cannot be captured")
     for rows in statement._multi_values:
@@ -108,14 +109,14 @@ def _literal_key(statement: Insert, values: Any) -> int:
     if isinstance(key, BindParameter):
         key = key.value
     if not isinstance(key, int):
-        raise UnsupportedStatement(f"{statement.table}: INSERT without explicit id, so its row is not known")
+        raise UnsupportedStatement(f"{statement.table}: an INSERT without explicit id cannot be captured")
     return key
 
 
 def _changed_places(statement: Update, parameter_sets: Sequence[Parameters]) -> Sequence[int]:
-    """Where the columns are that an UPDATE names; no other one changes.
+    """Return the indexes of the columns that an UPDATE names. No other column can change.
 
-    Only these are read before it: what a driver does for each column of a result is most of what a read costs.
+    Only these columns are read beforehand, because the driver's work per result column dominates the cost of a read.
     """
     columns = {*(statement._values or {}), *dict(getattr(statement, "_ordered_values", None) or ())}
     named = {getattr(column, "name", column) for column in columns}.union(*parameter_sets)

@@ -1,4 +1,4 @@
-"""Bidding: login, form, and the bid itself."""
+"""The pages for bidding: login, bid form and storing the bid."""
 
 from rubis_adapter.auction import accounts, catalogue
 from rubis_adapter.auction.identifiers import next_id
@@ -7,13 +7,13 @@ from rubis_adapter.schema import ID_MAX, bids, items
 
 
 def put_bid_auth(request: PageRequest) -> Page:
-    """The login in front of the form."""
+    """Show the login page that precedes the bid form."""
     item = catalogue.find_item(request.connection, request.form.row_id("itemId"))
     return Page("login.html", {"item": item, "next_page": "PutBid", "heading": "Log in to bid"})
 
 
 def put_bid(request: PageRequest) -> Page:
-    """The form for a bid."""
+    """Show the bid form."""
     item = catalogue.find_item(request.connection, request.form.row_id("itemId"))
     bidder = accounts.log_in(request.connection, request.form)
     catalogue.require_running(item, request.context.now)
@@ -23,7 +23,7 @@ def put_bid(request: PageRequest) -> Page:
 
 
 def store_bid(request: PageRequest) -> Page:
-    """Stores a bid; the item is locked, so that count and highest bid cannot change in between."""
+    """Store a bid. The item is locked, so that its bid count and highest bid cannot change meanwhile."""
     form, connection, now = request.form, request.connection, request.context.now
     item_id, user_id = form.row_id("itemId"), form.row_id("userId")
     quantity, quantity_max = form.integer("qty", 1, ID_MAX), form.integer("maxQty", 1, ID_MAX)

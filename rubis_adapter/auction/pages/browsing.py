@@ -1,4 +1,4 @@
-"""Looking for items: by category, and by category within a region."""
+"""The pages for browsing items by category, optionally within a region."""
 
 from typing import Final
 
@@ -12,7 +12,7 @@ _REGION_NAME_CHARACTERS_MAX: Final = 25
 
 
 def browse_categories(request: PageRequest) -> Page:
-    """All categories; they lead to items, to items of one region, or (after a login) to the form for selling."""
+    """List the categories. They link to their items, to one region's items or, after a login, to the selling form."""
     form, connection = request.form, request.connection
     seller = region = None
     if form.has("nickname") or form.has("password"):
@@ -26,7 +26,7 @@ def browse_categories(request: PageRequest) -> Page:
 
 
 def browse_regions(request: PageRequest) -> Page:
-    """All regions."""
+    """List the regions."""
     regions_found = catalogue.all_regions(request.connection)
     if not regions_found:
         raise Sorry("there are no regions yet.")
@@ -34,12 +34,12 @@ def browse_regions(request: PageRequest) -> Page:
 
 
 def search_items_by_category(request: PageRequest) -> Page:
-    """One page of the running auctions of a category."""
+    """Show one page of a category's running auctions."""
     return _search(request, None)
 
 
 def search_items_by_region(request: PageRequest) -> Page:
-    """One page of the running auctions of a category whose sellers live in one region."""
+    """Show one page of a category's running auctions whose sellers live in one region."""
     return _search(request, request.form.row_id("region"))
 
 

@@ -1,4 +1,4 @@
-"""Buying at once: login, form, and the purchase itself."""
+"""The pages for buy-now purchases: login, purchase form and storing the purchase."""
 
 from rubis_adapter.auction import accounts, catalogue
 from rubis_adapter.auction.identifiers import next_id
@@ -7,13 +7,13 @@ from rubis_adapter.schema import ID_MAX, buy_now, items
 
 
 def buy_now_auth(request: PageRequest) -> Page:
-    """The login in front of the form."""
+    """Show the login page that precedes the purchase form."""
     item = catalogue.find_item(request.connection, request.form.row_id("itemId"))
     return Page("login.html", {"item": item, "next_page": "BuyNow", "heading": "Log in to buy"})
 
 
 def buy_now_form(request: PageRequest) -> Page:
-    """The form for a purchase."""
+    """Show the purchase form."""
     item = catalogue.find_item(request.connection, request.form.row_id("itemId"))
     buyer = accounts.log_in(request.connection, request.form)
     catalogue.require_running(item, request.context.now)
@@ -23,7 +23,7 @@ def buy_now_form(request: PageRequest) -> Page:
 
 
 def store_buy_now(request: PageRequest) -> Page:
-    """Stores a purchase and lowers the quantity; with the last piece the auction ends."""
+    """Store a purchase and reduce the item's quantity. The auction ends when the item is sold out."""
     form, connection, now = request.form, request.connection, request.context.now
     item_id, user_id = form.row_id("itemId"), form.row_id("userId")
     quantity, quantity_max = form.integer("qty", 1, ID_MAX), form.integer("maxQty", 1, ID_MAX)

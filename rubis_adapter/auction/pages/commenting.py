@@ -1,4 +1,4 @@
-"""Commenting on a user: login, form, and the comment itself."""
+"""The pages for commenting on a user: login, comment form and storing the comment."""
 
 from typing import Final
 
@@ -11,7 +11,7 @@ RATINGS: Final = {5: "Excellent", 3: "Good", 0: "Neutral", -3: "Disappointing", 
 
 
 def put_comment_auth(request: PageRequest) -> Page:
-    """The login in front of the form."""
+    """Show the login page that precedes the comment form."""
     addressee = accounts.find_user(request.connection, request.form.row_id("to"))
     item = catalogue.find_item(request.connection, request.form.row_id("itemId"))
     values = {"item": item, "next_page": "PutComment", "heading": "Log in to comment", "addressee": addressee}
@@ -19,7 +19,7 @@ def put_comment_auth(request: PageRequest) -> Page:
 
 
 def put_comment(request: PageRequest) -> Page:
-    """The form for a comment."""
+    """Show the comment form."""
     addressee = accounts.find_user(request.connection, request.form.row_id("to"))
     item = catalogue.find_item(request.connection, request.form.row_id("itemId"))
     author = accounts.log_in(request.connection, request.form)
@@ -27,7 +27,7 @@ def put_comment(request: PageRequest) -> Page:
 
 
 def store_comment(request: PageRequest) -> Page:
-    """Stores a comment; the addressee is locked, so that the rating cannot change in between."""
+    """Store a comment. The rated user is locked, so that their rating cannot change meanwhile."""
     form, connection = request.form, request.connection
     item_id, addressee_id, author_id = form.row_id("itemId"), form.row_id("to"), form.row_id("from")
     rating = form.integer("rating", min(RATINGS), max(RATINGS))

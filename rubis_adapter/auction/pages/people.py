@@ -1,4 +1,4 @@
-"""Users: registration, what everybody may see of them, and what they see of themselves."""
+"""The pages about users: registration, the public profile and the user's own overview."""
 
 from decimal import Decimal
 from typing import Final
@@ -14,7 +14,7 @@ _REGION_CHARACTERS_MAX: Final = 25
 
 
 def register_user(request: PageRequest) -> Page:
-    """Stores a new user."""
+    """Register a new user."""
     form, connection = request.form, request.connection
     names = {name: form.text(name, _NAME_CHARACTERS_MAX) for name in ("firstname", "lastname", "nickname", "password")}
     email = form.text("email", _EMAIL_CHARACTERS_MAX)
@@ -29,14 +29,14 @@ def register_user(request: PageRequest) -> Page:
 
 
 def view_user_info(request: PageRequest) -> Page:
-    """A user and what others say about them."""
+    """Show a user's profile and the comments about them."""
     user = accounts.find_user(request.connection, request.form.row_id("userId"))
     values = {"user": user, "region": accounts.region_name(request.connection, user.region)}
     return Page("user.html", values | {"comments": accounts.comments_about(request.connection, user.id)})
 
 
 def about_me(request: PageRequest) -> Page:
-    """Everything that a user takes part in."""
+    """Show the logged-in user's bids, purchases, sales and comments."""
     connection, now = request.connection, request.context.now
     user = accounts.log_in(connection, request.form)
     return Page(

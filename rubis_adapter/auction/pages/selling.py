@@ -1,4 +1,4 @@
-"""Selling an item."""
+"""The pages for selling an item."""
 
 from datetime import timedelta
 from decimal import Decimal
@@ -16,14 +16,14 @@ _NOTHING: Final = Decimal("0.00")
 
 
 def sell_item_form(request: PageRequest) -> Page:
-    """The form for a new item."""
+    """Show the form for a new item."""
     category = catalogue.find_category(request.connection, request.form.row_id("category"))
     seller = accounts.find_user(request.connection, request.form.row_id("user"))
     return Page("sell_form.html", {"category": category, "seller": seller})
 
 
 def register_item(request: PageRequest) -> Page:
-    """Stores a new item; its auction begins now."""
+    """Store a new item. Its auction starts immediately."""
     form, connection, now = request.form, request.connection, request.context.now
     row = {
         "name": form.text("name", NAME_CHARACTERS_MAX),

@@ -1,11 +1,11 @@
-"""Looking at one item."""
+"""The pages that show one item."""
 
 from rubis_adapter.auction import accounts, catalogue
 from rubis_adapter.auction.page import Page, PageRequest
 
 
 def view_item(request: PageRequest) -> Page:
-    """An item, running or ended, with its seller."""
+    """Show a running or ended auction with its seller."""
     item = catalogue.find_item(request.connection, request.form.row_id("itemId"))
     seller = accounts.find_user(request.connection, item.seller)
     return Page(
@@ -22,7 +22,7 @@ def view_item(request: PageRequest) -> Page:
 
 
 def view_bid_history(request: PageRequest) -> Page:
-    """The bids on an item."""
+    """Show the bids on an item."""
     item = catalogue.find_item(request.connection, request.form.row_id("itemId"))
     seller = accounts.find_user(request.connection, item.seller)
     bids = catalogue.bids_on(request.connection, item.id)

@@ -16,7 +16,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from replica_manager.client.failover_core import FailoverCore, _Errand
+from replica_manager.client.failover_core import FailoverCore, _Operation
 from replica_manager.client.failover_values import Decided, FailoverSettings, Send
 from replica_manager.protocol.framed_messages import ClientOpened, Reply, Request
 from replica_manager.protocol.identifiers import ClientId
@@ -156,34 +156,36 @@ TestFailover.settings = settings(max_examples=300)
 class ForgetsLostAttempts(FailoverCore):
     """Takes an attempt whose connection broke for one that never was."""
 
-    def _repeat_spread(self, errands: list[_Errand], now_ms: float) -> None:
-        for errand in errands:
-            errand.may_be_taken = False
-        super()._repeat_spread(errands, now_ms)
+    def _spread_retries(self, operations: list[_Operation], now_ms: float) -> None:
+        for operation in operations:
+            operation.may_be_accepted = False
+        super()._spread_retries(operations, now_ms)
 
 
 class BelievesRefusals(FailoverCore):
     """Takes the latest refusal for the whole truth."""
 
-    def _finish(self, errand: _Errand, outcome: Outcome, reply: bytes = b"") -> None:
-        super()._finish(errand, Outcome.UNKNOWN_CLIENT if outcome is Outcome.UNDECIDED else outcome, reply)
+    def _finish(self, operation: _Operation, outcome: Outcome, reply: bytes = b"") -> None:
+        super()._finish(operation, Outcome.UNKNOWN_CLIENT if outcome is Outcome.UNDECIDED else outcome, reply)
 
 
 class ForgetsWhatIsUnderWay(FailoverCore):
     """Gives up as if the latest attempt had not been sent."""
 
-    def _give_up(self, errand: _Errand) -> None:
-        errand.server = None
-        super()._give_up(errand)
+    def _abort(self, operation: _Operation) -> None:
+        operation.server = None
+        super()._abort(operation)
 
 
 class NumbersAnew(FailoverCore):
     """Repeats under another number."""
 
-    def _attempt(self, errand: _Errand, avoid: int | None, now_ms: float) -> None:
-        if errand.attempts and isinstance(errand.message, Request):
-            errand.message = Request(errand.message.client, errand.message.number + 1, errand.message.payload)
-        super()._attempt(errand, avoid, now_ms)
+    def _attempt(self, operation: _Operation, avoid: int | None, now_ms: float) -> None:
+        if operation.attempts and isinstance(operation.message, Request):
+            operation.message = Request(
+                operation.message.client, operation.message.number + 1, operation.message.payload
+            )
+        super()._attempt(operation, avoid, now_ms)
 
 
 @pytest.mark.parametrize("kind", [ForgetsLostAttempts, BelievesRefusals, ForgetsWhatIsUnderWay, NumbersAnew])
