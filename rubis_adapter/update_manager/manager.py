@@ -98,7 +98,7 @@ class UpdateManager:
         pending = self._pending
         is_another = pending is not None and (pending.connection is not connection or pending.is_committed)
         if self._sequence is None or is_another:
-            raise UnsupportedStatement("the database may be changed only in a single transaction within a request")
+            raise UnsupportedStatement("a change is not allowed outside the one modifying transaction of a request")
         if connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT":
             raise UnsupportedStatement("a change in autocommit mode cannot be captured")
         self._pending = pending or _Pending(connection)

@@ -201,7 +201,7 @@ def test_a_hanging_tier_is_a_failure(restarted: RunningReplica) -> None:
     application = processes.application.pid
     for pid in children_of(application) or [application]:  # waitress works in the process that listens
         os.kill(pid, signal.SIGSTOP)
-    with pytest.raises(ServiceFailed, match="no sign"):
+    with pytest.raises(ServiceFailed, match=r"timed out after .* waiting for"):
         adapter.execute(VIEW, RequestContext(adapter.cursor(), START_US, bytes(32)))
     assert time.monotonic() - begin >= 0.5
     adapter.close()

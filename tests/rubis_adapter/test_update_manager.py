@@ -271,7 +271,7 @@ def test_a_change_outside_of_a_request_is_refused(watched: Watched) -> None:
 def test_a_change_that_commits_by_itself_is_refused(watched: Watched) -> None:
     watched.manager.begin(watched.sequence)
     with watched.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-        with pytest.raises(UnsupportedStatement, match="commits by itself"):
+        with pytest.raises(UnsupportedStatement, match="autocommit mode"):
             connection.execute(delete(categories).where(categories.c.id == 1))
         connection.rollback()
     assert watched.manager.finish() == b""

@@ -58,7 +58,7 @@ def test_a_cell_in_namespaces_that_does_not_run_here_is_said_so(tmp_path: Path) 
     text = SMALLEST.replace("shop", f"none-{os.getpid()}")
     words, code = refusal(tmp_path, text, "--listen", "127.0.0.1:18080")
     assert code == ExitCode.ERROR
-    assert "does not run on this machine" in words
+    assert "is not running on this machine" in words
     assert "spare cell up" in words
 
 

@@ -238,7 +238,7 @@ def test_settings_out_of_range_are_refused(changes: dict[str, Any]) -> None:
 def test_more_clients_than_open_files_are_refused() -> None:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     require_descriptors(1)
-    with pytest.raises(InvalidSettings, match=f"this process may have {hard}"):
+    with pytest.raises(InvalidSettings, match=f"the hard limit is {hard}"):
         require_descriptors(hard)
 
 
@@ -265,7 +265,7 @@ def test_the_command_prints_a_summary_and_writes_the_report(tmp_path: Path) -> N
 def test_the_command_says_what_is_wrong_with_its_arguments() -> None:
     wrong_clients = command("--clients", "0")
     assert wrong_clients.exit_code == 1
-    assert "0 clients: from 1 to 50000" in wrong_clients.output
+    assert "0 clients: must be from 1 to 50000" in wrong_clients.output
     wrong_address = CliRunner().invoke(main, ["localhost"])
     assert wrong_address.exit_code == 2
     assert "'localhost' is not HOST:PORT" in wrong_address.output

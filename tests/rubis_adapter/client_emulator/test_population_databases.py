@@ -78,7 +78,7 @@ def test_the_command_fills_a_database_and_refuses_one_that_is_not_empty(engine: 
     assert_filled(engine, population)
     second = CliRunner().invoke(main, arguments)
     assert second.exit_code == 1
-    assert "the database could not be filled" in second.output
+    assert "the data set could not be loaded" in second.output
     assert "Traceback" not in second.output
     assert_filled(engine, population)
 

@@ -26,7 +26,7 @@ def test_spread_counts_sum_to_the_total_and_respect_the_limit(places: int, most:
 
 
 def test_spread_refuses_more_than_fits() -> None:
-    with pytest.raises(AssertionError, match="more than the places can hold"):
+    with pytest.raises(AssertionError, match="the total must be between 0 and places"):
         spread(Random(1), 21, 1, 20)
 
 

@@ -236,7 +236,7 @@ def test_expected_shares_are_those_of_the_walk() -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("Home = {", "no TOML"),
+        ("Home = {", "not valid TOML"),
         ("Home = { Browse = 1 }", "missing rows"),
         ("Nowhere = { Browse = 1 }", r"unknown rows \['Nowhere'\]"),
     ],

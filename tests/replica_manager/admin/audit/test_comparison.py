@@ -70,8 +70,8 @@ def test_two_servers_that_contradict_each_other_are_named_with_what_they_say(log
     logs[2].run(RETIRED, FILLED)
     (words,) = differences(logs)
     assert words == (
-        "position 9: server 0, server 2 say (role changed: domain s0.g1, reason convicted: differs, role retired);"
-        " server 1 says (role changed: domain s0.g1, reason demoted, role passive)"
+        "position 9: server 0, server 2 recorded (role changed: domain s0.g1, reason convicted: differs, role retired);"
+        " server 1 recorded (role changed: domain s0.g1, reason demoted, role passive)"
     )
 
 
@@ -80,8 +80,8 @@ def test_a_change_that_one_log_lacks_between_others_is_missing(logs: list[Server
     logs[0].run(RETIRED, STARTING, FILLED)
     logs[1].run(RETIRED, FILLED)
     assert len(differences(logs)) == 1
-    assert "server 1 says nothing" in differences(logs)[0]
-    assert differences(logs)[0].startswith("position 12: server 0 says")
+    assert "server 1 recorded nothing" in differences(logs)[0]
+    assert differences(logs)[0].startswith("position 12: server 0 recorded")
 
 
 def test_several_changes_at_one_position_are_compared_as_a_whole(logs: list[ServerLog]) -> None:
@@ -121,8 +121,8 @@ def test_a_log_that_ends_early_is_told_if_its_server_lives(logs: list[ServerLog]
     logs[1].kill(RETIRED)
     (words,) = differences(logs)
     assert words == (
-        "server 1 has nothing behind position 9, server 0 goes on to 15: its log was cut, or its process was killed"
-        " and has not started again"
+        "the log of server 1 ends at position 9, but that of server 0 continues to 15: the log was truncated,"
+        " or server 1 was killed and has not restarted"
     )
 
 

@@ -91,7 +91,7 @@ def test_one_image_is_no_diversity_and_two_without_a_package_in_common_are_all(t
         "software",
         Verdict.INDEPENDENT,
         100,
-        "of 1 packages 0 are in every server in the same version, 0 in another one",
+        "of 1 packages, every server has 0 in the same version and 0 in different versions",
     )
 
 
@@ -133,7 +133,7 @@ def test_a_rack_with_more_members_than_the_cell_can_lose_is_shared(tmp_path: Pat
     labels = ({"host": "alpha", "rack": "a"}, {"host": "beta", "rack": "b"}, {"host": "gamma", "rack": "a"})
     part = _part(_assess(_on_hosts(tmp_path, *labels), BOOKWORM, TRIXIE), "racks")
     assert (part.score, part.verdict) == (0, Verdict.SHARED)
-    assert "2 have the same `rack`" in part.detail
+    assert "2 members share one `rack`" in part.detail
 
 
 def test_a_rack_that_is_not_said_is_unknown_unless_the_others_say_enough(tmp_path: Path) -> None:
@@ -170,7 +170,7 @@ def test_on_one_machine_only_software_and_disks_can_differ(tmp_path: Path) -> No
 
     assert [part.score for part in apart.parts] == [50, 0, 0, 100]
     assert [part.score for part in on_one.parts] == [50, 0, 0, 0]
-    assert _part(on_one, "storage").detail == "2 have the same disk, and the cell can lose 1"
+    assert _part(on_one, "storage").detail == "2 members share one disk, but the cell tolerates the loss of 1"
 
 
 @pytest.mark.parametrize(

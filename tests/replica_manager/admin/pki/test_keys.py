@@ -115,7 +115,7 @@ def test_renew_makes_only_what_is_due_and_keeps_addresses(directory: Path) -> No
 
 def test_renewing_makes_no_authority_where_there_is_none(tmp_path: Path) -> None:
     """Its members would trust nobody, and nobody them."""
-    with pytest.raises(KeysError, match="no authority"):
+    with pytest.raises(KeysError, match="no certificate authority"):
         keys.renew(tmp_path / "keys", "shop", now=NOW)
     assert not (tmp_path / "keys").exists()
 

@@ -26,7 +26,7 @@ def written(directory: Path, text: str) -> Path:
 @pytest.mark.parametrize(
     ("text", "line", "words"),
     [
-        (TOP, 1, "nothing answers HTTP requests"),
+        (TOP, 1, "no section defines a server that answers HTTP requests"),
         (TOP + PHP + '[gunicorn]\napp = "a"\ndirectory = "/a"', 5, "[php] already answers"),
         (TOP + '[http]\nsocket = "127.0.0.1:80"', 3, "no process listens"),
         (TOP + "[php]\n", 3, "`root` is missing"),

@@ -82,7 +82,7 @@ def test_a_record_with_a_hash_made_to_fit_breaks_the_next_one(log: ServerLog) ->
 
     log.edit(edit)
     assert "record 5 was changed" in log.chain.first_break
-    assert "behind record 4" in log.chain.first_break
+    assert "the hash of record 4" in log.chain.first_break
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_a_record_with_a_hash_made_to_fit_breaks_the_next_one(log: ServerLog) ->
         (lambda lines: lines[:2] + lines[5:], "records 3 to 5 are missing before record 6"),
         (lambda lines: lines[2:], "records 1 to 2 are missing before record 3"),
         (lambda lines: [*lines[:3], lines[4], lines[3], *lines[5:]], "record 4 is missing before record 5"),
-        (lambda lines: [*lines[:4], lines[3], *lines[4:]], "record 4 stands where record 5 belongs"),
+        (lambda lines: [*lines[:4], lines[3], *lines[4:]], "record 4 appears where record 5 was expected"),
     ],
     ids=["removed", "several removed", "beginning removed", "swapped", "repeated"],
 )
@@ -105,7 +105,7 @@ def test_records_that_are_missing_or_in_another_place_are_named(log: ServerLog, 
 def test_a_log_of_another_server_is_not_taken_for_this_ones(log: ServerLog) -> None:
     """A copy would verify by itself."""
     found = read_chain(log.path.read_bytes(), server=1)
-    assert found.first_break == "record 1 is of server 0"
+    assert found.first_break == "record 1 belongs to server 0"
 
 
 @pytest.mark.parametrize("kept", range(7))
@@ -115,7 +115,7 @@ def test_the_head_shows_that_an_end_was_cut(log: ServerLog, kept: int) -> None:
     found = log.chain
     assert found.first_break == ""
     missing = "record 7 is" if kept == 6 else f"records {kept + 1} to 7 are"
-    assert check_head(found, log.head) == f"{missing} missing at its end: it was cut"
+    assert check_head(found, log.head) == f"{missing} missing at the end: the log was truncated"
 
 
 def test_the_head_shows_that_the_whole_file_was_replaced(log: ServerLog, tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ def test_the_head_shows_that_the_whole_file_was_replaced(log: ServerLog, tmp_pat
     forged = ServerLog(tmp_path / "forged")
     forged.now_us += 1
     forged.run(RETIRED, STARTING, FILLED, LEFT)
-    assert check_head(forged.chain, log.head) == "record 7 is another one than its head says: the file was replaced"
+    assert check_head(forged.chain, log.head) == "record 7 does not match the head file: the log was replaced"
 
 
 @pytest.mark.parametrize("taken", [slice(4, 6), slice(0, 6)])
@@ -133,14 +133,14 @@ def test_what_was_taken_out_is_not_hidden_by_a_missing_line_end(log: ServerLog, 
     del content[taken]
     log.path.write_bytes(b"".join(content)[:-1])
     assert log.chain.first_break == ""
-    assert check_head(log.chain, log.head) == "record 7 is another one than its head says: the file was replaced"
+    assert check_head(log.chain, log.head) == "record 7 does not match the head file: the log was replaced"
 
 
 @pytest.mark.parametrize("content", [b"", b"7", b"7 zz\n", b"seven " + b"0" * 64, b"7 " + b"0" * 63 + b"\n", b"\xff"])
 def test_a_head_that_cannot_be_read_is_told(log: ServerLog, content: bytes) -> None:
     """Somebody changed it: a server writes it in one piece."""
     log.head_path.write_bytes(content)
-    assert "its head cannot be read" in check_head(log.chain, log.head)
+    assert "the head file cannot be read" in check_head(log.chain, log.head)
 
 
 @pytest.mark.parametrize("cut", [1, 2, 40, 120])
@@ -151,7 +151,7 @@ def test_a_torn_last_line_is_a_note_until_the_server_starts(log: ServerLog, cut:
     found = log.chain
     assert found.first_break == ""
     assert len(found.records) == (7 if cut == 1 else 6)
-    assert found.notes == ([] if cut == 1 else ["its last line is torn: record 7 cannot be read"])
+    assert found.notes == ([] if cut == 1 else ["the last line is incomplete: record 7 cannot be read"])
 
 
 @pytest.mark.parametrize("garbage", [b"\0" * 5000, b"{", b"x" * 300_000, b"\n", "é".encode()[:1]])

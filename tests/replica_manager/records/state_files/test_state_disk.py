@@ -89,9 +89,9 @@ def test_a_file_that_came_meanwhile_is_not_replaced(tmp_path: Path) -> None:
 
 def test_what_is_no_plain_file_is_never_replaced(tmp_path: Path) -> None:
     """A directory, a device."""
-    with pytest.raises(StateFileExists, match="exists and is no file"):
+    with pytest.raises(StateFileExists, match="exists and is not a regular file"):
         StateFileWriter(tmp_path, may_overwrite=True)
-    with pytest.raises(StateFileExists, match="exists and is no file"):
+    with pytest.raises(StateFileExists, match="exists and is not a regular file"):
         StateFileWriter(Path("/dev/null"), may_overwrite=True)
 
 
@@ -104,5 +104,8 @@ def test_a_part_is_read_as_it_stands_in_the_file_now(tmp_path: Path) -> None:
         path.write_bytes(file_of([b"two", b"", b"three"]))
         assert state.part(0) == b"two"
         path.write_bytes(file_of(PARTS)[:-1])
-        with OpenStateFile(path) as torn, pytest.raises(StateFileDamaged, match=rf"^{path}: its end record is cut"):
+        with (
+            OpenStateFile(path) as torn,
+            pytest.raises(StateFileDamaged, match=rf"^{path}: the end record is truncated"),
+        ):
             torn.verify()

@@ -54,15 +54,15 @@ def test_any_cut_is_refused_and_the_part_named(parts: list[bytes], data: st.Data
         read(whole[:length])
     place = place_of(parts, length)
     if length == 0:
-        assert "f is no state file" in str(raised.value)
+        assert "f is not a state file" in str(raised.value)
     elif place == 0:
-        assert "its head is cut off" in str(raised.value)
+        assert "the header is truncated" in str(raised.value)
     elif length == sum(map(len, pieces_of(parts)[:place])):
-        assert str(raised.value) == f"f: it ends behind part {place - 1}: the end record is missing"
+        assert str(raised.value) == f"f: the file ends after part {place - 1}: the end record is missing"
     elif place > len(parts):
-        assert str(raised.value) == "f: its end record is cut off"
+        assert str(raised.value) == "f: the end record is truncated"
     else:
-        assert str(raised.value) == f"f: part {place} is cut off"
+        assert str(raised.value) == f"f: part {place} is truncated"
         assert isinstance(raised.value, StateFileDamaged)
         assert raised.value.part == place
 
@@ -79,7 +79,7 @@ def test_any_changed_byte_is_refused_and_the_part_named(parts: list[bytes], data
     if place == 0:
         assert "head" in words or isinstance(raised.value, NotAStateFile)
     elif place > len(parts):
-        assert words == "f: its end record is damaged"
+        assert words == "f: the end record is damaged"
     else:
         assert words == f"f: part {place} of {len(parts)} does not match its digest"
         assert isinstance(raised.value, StateFileDamaged)
@@ -89,7 +89,7 @@ def test_any_changed_byte_is_refused_and_the_part_named(parts: list[bytes], data
 def test_the_examples_of_the_manual() -> None:
     """Parts are counted from 1."""
     pieces = pieces_of(FORTY)
-    with pytest.raises(StateFileDamaged, match=r"^f: part 17 is cut off$"):
+    with pytest.raises(StateFileDamaged, match=r"^f: part 17 is truncated$"):
         read(b"".join(pieces[:17]) + pieces[17][:-1])
     pieces[17] = pieces[17][:-1] + b"!"
     with pytest.raises(StateFileDamaged, match=r"^f: part 17 of 40 does not match its digest$"):
@@ -102,7 +102,7 @@ def test_the_examples_of_the_manual() -> None:
         ((0, 2, 1, 3), "part 1 of 2 does not match"),
         ((0, 2, 3), "part 1 of 2 does not match"),
         ((0, 1, 2, 2, 3), "part 3 of 2 does not match"),
-        ((0, 1, 3), "its end record counts 2 parts, 1 stand before it"),
+        ((0, 1, 3), "the end record counts 2 parts, but the file has 1"),
     ],
 )
 def test_parts_that_are_moved_removed_or_doubled_are_named(order: tuple[int, ...], words: str) -> None:
@@ -115,9 +115,9 @@ def test_parts_that_are_moved_removed_or_doubled_are_named(order: tuple[int, ...
 def test_an_end_record_that_lies_is_refused() -> None:
     """Made anew, with the right digest of itself."""
     pieces = pieces_of(FORTY)
-    with pytest.raises(StateFileDamaged, match="counts 39 parts, 40 stand before it"):
+    with pytest.raises(StateFileDamaged, match="counts 39 parts, but the file has 40"):
         read(b"".join(pieces[:-1]) + encode_end(39, content_digest(FORTY)))
-    with pytest.raises(StateFileDamaged, match="another digest than its parts"):
+    with pytest.raises(StateFileDamaged, match="the digest in the end record does not match the parts"):
         read(b"".join(pieces[:-1]) + encode_end(40, content_digest(FORTY[:-1])))
 
 
@@ -129,9 +129,9 @@ def test_a_state_has_at_least_one_part() -> None:
 
 def test_what_follows_the_end_is_refused() -> None:
     """Two files in one, or a longer one that was written over."""
-    with pytest.raises(StateFileDamaged, match="3 bytes follow its end record"):
+    with pytest.raises(StateFileDamaged, match="3 bytes follow the end record"):
         read(file_of(FORTY) + b"abc")
-    with pytest.raises(StateFileDamaged, match=f"{len(file_of(FORTY))} bytes follow its end record"):
+    with pytest.raises(StateFileDamaged, match=f"{len(file_of(FORTY))} bytes follow the end record"):
         read(2 * file_of(FORTY))
 
 
@@ -147,9 +147,9 @@ def test_another_version_and_another_kind_of_file_are_told_apart_from_damage() -
     """The hint is not to copy it again."""
     other = bytearray(file_of(FORTY))
     other[9] = 2
-    with pytest.raises(NotAStateFile, match="version 2, known is 1"):
+    with pytest.raises(NotAStateFile, match="version 2, but this release reads only version 1"):
         read(bytes(other))
-    with pytest.raises(NotAStateFile, match="f is no state file"):
+    with pytest.raises(NotAStateFile, match="f is not a state file"):
         read(b"\x7fELF" + bytes(200))
 
 
@@ -160,19 +160,19 @@ def test_a_head_with_what_this_version_does_not_know_is_refused() -> None:
         cell: str = "shop"
         compression: str = "zstd"
 
-    with pytest.raises(StateFileDamaged, match="its head cannot be read"):
+    with pytest.raises(StateFileDamaged, match="the header cannot be decoded"):
         read(b"".join([*pieces_of(FORTY, Later())]))  # type: ignore[arg-type]
 
 
 def test_a_part_that_is_longer_than_the_head_allows_is_refused() -> None:
     """No service of that cell can have cut its state so."""
-    with pytest.raises(StateFileDamaged, match=r"part 2 of 2 has 4097 bytes, the head allows 4096"):
+    with pytest.raises(StateFileDamaged, match=r"part 2 of 2 has 4097 bytes, but the header allows 4096"):
         read(file_of([b"", bytes(4097)]))
 
 
 def test_more_parts_than_a_state_can_have_are_refused() -> None:
     """Their digests would not fit into a message."""
     record = b"".join(encode_part_head(index, b"") for index in range(PARTS_MAX + 1))
-    with pytest.raises(StateFileDamaged, match="beyond the number of parts") as raised:
+    with pytest.raises(StateFileDamaged, match="exceeds the maximum number of parts") as raised:
         read(pieces_of([])[0] + record + encode_end(PARTS_MAX + 1, bytes(32)))
     assert raised.value.part == PARTS_MAX + 1

@@ -195,7 +195,7 @@ def test_a_rehearsal_starts_from_a_state_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("option", "message"),
-    [("--har", "is not a HAR file"), ("--recording", "cannot be replayed"), ("--state", "is no state file")],
+    [("--har", "is not a HAR file"), ("--recording", "cannot be replayed"), ("--state", "is not a state file")],
 )
 def test_a_file_of_another_kind_is_refused_before_anything_starts(option: str, message: str) -> None:
     done = run_command("dokuwiki", option, __file__)
