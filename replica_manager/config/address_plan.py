@@ -1,7 +1,7 @@
-"""From a configuration to addresses and names.  Pure.
+"""Derives network addresses and namespace names from a configuration. Does no I/O.
 
-On one machine the addresses are chosen here: the public network is 10.77.0.0/24, the private one 10.78.0.0/24, in every
-cell the same, since each cell has network namespaces of its own.  On real hosts they are the configured ones.
+A cell of hosts uses the configured addresses. A one-machine cell uses 10.77.0.0/24 as its public network and
+10.78.0.0/24 as its private one. All cells can use the same addresses, because each has its own network namespaces.
 
     10.77.0.10 + i   server i            10.78.0.10 + i    server i
     10.77.0.200      clients             10.78.0.110 + j   witness j
@@ -19,22 +19,22 @@ PREFIX_LENGTH = 24
 PUBLIC_NETWORK = "10.77.0"
 PRIVATE_NETWORK = "10.78.0"
 CLIENT_PORT = 7700
-"""Where clients connect, on the public address of a server."""
+"""Client port on a server's public address."""
 FRAMED_PORT = 7701
-"""Where `spare proxy` and framed clients connect, on the same address, if the other port speaks HTTP."""
+"""Port for `spare proxy` and framed clients on the public address, if `CLIENT_PORT` serves HTTP."""
 PEER_PORT = 7800
-"""Where members connect, on their private address."""
+"""Peer port on a member's private address."""
 SERVER_FIRST_HOST = 10
 WITNESS_FIRST_HOST = 110
 CLIENTS_HOST = 200
 MEMBERS_MAX = 90
-"""Servers, and as many witnesses, of a one-machine cell: the plan has no more host numbers."""
+"""Maximum number of servers, and of witnesses, in a one-machine cell. The address ranges have space for no more."""
 
 CELL_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 
 
 class Endpoint(NamedTuple):
-    """Where something listens."""
+    """A listening address."""
 
     host: str
     port: int
@@ -48,18 +48,18 @@ class AddressPlan:
     """All addresses of a cell."""
 
     public: dict[int, Endpoint]
-    """Where clients connect, by server."""
+    """Client endpoint of each server."""
     framed: dict[int, Endpoint]
-    """Where framed clients connect, by server, if that is elsewhere; empty if it is nowhere or the same."""
+    """Separate endpoint for framed clients of each server. Empty if the servers have none."""
     private: dict[MemberId, Endpoint]
-    """Where members connect, by server and witness."""
+    """Peer endpoint of each server and witness."""
 
 
 def plan_addresses(config: Config) -> AddressPlan:
     """Return the addresses of the cell.
 
     Raises:
-        ValueError: an address of a real host is missing or wrong, or a number is beyond `MEMBERS_MAX`.
+        ValueError: a host's address is missing or invalid, or a member id is not below `MEMBERS_MAX`.
     """
     if config.cell.kind == "one-machine":
         return _one_machine_plan(config)
@@ -73,7 +73,7 @@ def plan_addresses(config: Config) -> AddressPlan:
 
 
 def namespace_name(cell: str, place: str) -> str:
-    """Return the network namespace of a place: `switch`, `clients`, `s<server>`, `w<witness>`."""
+    """Return the name of the network namespace for `switch`, `clients`, `s<server>` or `w<witness>`."""
     return f"spare-{cell}-{place}"
 
 
@@ -83,7 +83,7 @@ def member_namespace(cell: str, member: MemberId) -> str:
 
 
 def namespace_pattern(cell: str) -> re.Pattern[str]:
-    """Return what matches the names of this cell's namespaces, and of no other cell whose name begins alike."""
+    """Return a pattern that matches this cell's namespaces, but not those of a cell whose name has the same prefix."""
     return re.compile(rf"spare-{re.escape(cell)}-(switch|clients|[sw][0-9]+)")
 
 
@@ -94,7 +94,7 @@ def _configured(text: str) -> Endpoint:
 def _one_machine_plan(config: Config) -> AddressPlan:
     numbers = [server.id for server in config.server] + [witness.id for witness in config.witness]
     if any(not 0 <= number < MEMBERS_MAX for number in numbers):
-        raise ValueError(f"a one-machine cell numbers its members 0 to {MEMBERS_MAX - 1}, not {max(numbers)}")
+        raise ValueError(f"member ids of a one-machine cell must be 0 to {MEMBERS_MAX - 1}, not {max(numbers)}")
     servers = [MemberId.server(server.id) for server in config.server]
     witnesses = [MemberId.witness(witness.id) for witness in config.witness]
     hosts = {member.number: f"{PUBLIC_NETWORK}.{SERVER_FIRST_HOST + member.number}" for member in servers}

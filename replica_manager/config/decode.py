@@ -1,7 +1,7 @@
-"""Turns the plain values of a file into a `Config`, field by field, so that every wrong field is reported.
+"""Converts parsed TOML values to a `Config` field by field, so that every invalid field is reported.
 
-`msgspec.convert` checks each value; it would stop at the first mistake, so it sees one value at a time.
-A wrong or missing value is replaced by a stand-in and tainted in the report, so that later rules say nothing about it.
+`msgspec.convert` stops at the first error, so it is called with one value at a time. An invalid or missing value is
+replaced by a placeholder and tainted in the report, which suppresses follow-up errors from later rules.
 """
 
 import types
@@ -18,34 +18,34 @@ from images.typed_text import hidden_character
 from replica_manager.config.findings import Report, closest, did_you_mean
 from replica_manager.config.hints import value_hint
 from replica_manager.config.positions import KeyPath
-from replica_manager.config.schema import Config
+from replica_manager.config.schema import Config, key_spellings
 
 Section = TypeVar("Section", bound=msgspec.Struct)
 
 _STAND_INS: Mapping[type, Any] = {str: "unnamed", int: -1}
 _VALUE_CHARACTERS_MAX = 60
 READABLE_BOUND = 1 << 53
-"""An upper bound above this only keeps arithmetic exact; it tells an operator nothing."""
+"""Messages omit upper bounds above this. Such bounds only prevent overflow and mean nothing to an operator."""
 
 
 def decode(values: Mapping[str, Any], report: Report) -> Config:
-    """Return `values` as a configuration, with stand-ins for what is wrong; mistakes go to `report`."""
+    """Return `values` as a configuration, with placeholders for invalid values. Errors go to `report`."""
     return decode_as(Config, values, report)
 
 
 def decode_as(document: type[Section], values: Mapping[str, Any], report: Report) -> Section:
-    """Return `values` as a `document`, a file of another kind; see `decode`."""
+    """Like `decode`, for a file whose schema class is `document`."""
     report.document = document
     return _decode_section(document, values, (), report)
 
 
 def section_fields(section: type[msgspec.Struct]) -> Sequence[FieldInfo]:
-    """Return the fields of `section` that a file may have: all but its own `Path`, which the loader sets."""
+    """Return the fields of `section` that a file may set. That excludes the `Path` field, which the loader sets."""
     return [field for field in msgspec.structs.fields(section) if field.type is not Path]
 
 
 def section_type(field: FieldInfo) -> tuple[type[msgspec.Struct] | None, bool]:
-    """Return the section that `field` holds, if it holds one, and whether it is a list of them."""
+    """Return the section class of `field` (`None` for a plain value), and whether the field is a list of sections."""
     if isinstance(field.type, type) and issubclass(field.type, msgspec.Struct):
         return field.type, False
     origin, arguments = typing.get_origin(field.type), typing.get_args(field.type)
@@ -59,17 +59,17 @@ def section_type(field: FieldInfo) -> tuple[type[msgspec.Struct] | None, bool]:
 
 
 def describe_type(wanted: Any) -> str:
-    """Return in words which values a field takes."""
+    """Describe the values that a field accepts, for messages and the configuration reference."""
     base, meta = _strip_meta(wanted)
     if typing.get_origin(base) is typing.Literal:
         return "one of " + ", ".join(f"`{choice}`" for choice in typing.get_args(base))
     if typing.get_origin(base) is list:
-        return "a list of texts"
+        return "a list of strings"
     if typing.get_origin(base) is dict:
         return "a table"
     if typing.get_origin(base) in (types.UnionType, typing.Union):
         return describe_type(typing.get_args(base)[0])
-    words = {int: "a whole number", float: "a number", str: "a text", bool: "true or false"}[base]
+    words = {int: "an integer", float: "a number", str: "a string", bool: "true or false"}[base]
     if meta is None:
         return words
     if meta.description is not None:
@@ -96,17 +96,22 @@ def _decode_section(section: type[Section], values: Any, path: KeyPath, report: 
         report.taint(path)
         values = {}
     fields = section_fields(section)
-    _report_unknown(values, [field.name for field in fields], path, report)
-    decoded = {field.name: _decode_field(field, values, (*path, field.name), report) for field in fields}
+    _report_unknown(values, [key for field in fields for key in key_spellings(field.name)], path, report)
+    decoded = {field.name: _decode_field(field, values, path, report) for field in fields}
     return section(**{name: value for name, value in decoded.items() if value is not msgspec.UNSET})
 
 
-def _decode_field(field: FieldInfo, values: Mapping[str, Any], path: KeyPath, report: Report) -> Any:
-    """Return the value of one field; `UNSET` leaves it at its default."""
+def _decode_field(field: FieldInfo, values: Mapping[str, Any], parent: KeyPath, report: Report) -> Any:
+    """Return the value of one field, or `UNSET` to use its default."""
     section, is_list = section_type(field)
-    if field.name not in values:
-        return _missing(field, section, path, report)
-    value = values[field.name]
+    keys = [key for key in key_spellings(field.name) if key in values]
+    if not keys:
+        return _missing(field, section, (*parent, field.name), report)
+    if len(keys) > 1:
+        message = f"`{keys[0]}` and `{keys[1]}` are two names for the same setting"
+        report.error((*parent, keys[1]), message, f"remove `{keys[1]}`")
+        return _stand_in(field)
+    path, value = (*parent, keys[0]), values[keys[0]]
     if section is not None:
         return _decode_list(section, value, path, report) if is_list else _decode_section(section, value, path, report)
     try:
@@ -118,7 +123,7 @@ def _decode_field(field: FieldInfo, values: Mapping[str, Any], path: KeyPath, re
 
 
 def _report_wrong(wanted: Any, value: Any, path: KeyPath, report: Report) -> None:
-    """Report a wrong value; of a table, or of a list of texts with a required form, each wrong element."""
+    """Report an invalid value. For a table or a list with constrained elements, report each invalid element."""
     origin, arguments = typing.get_origin(wanted), typing.get_args(wanted)
     if origin is dict and isinstance(value, dict):
         elements = [(key, *pair) for key, item in value.items() for pair in zip(arguments, (key, item), strict=True)]
@@ -152,7 +157,7 @@ def _missing(field: FieldInfo, section: type[msgspec.Struct] | None, path: KeyPa
         report.error(path, f"{what} is missing", words)
     report.taint(path)
     if section is not None:
-        # Its own missing fields are no news: the report is tainted at `path`.
+        # `path` is tainted, so the section's required fields are not reported as missing too.
         return _decode_section(section, {}, path, report)
     return _stand_in(field)
 
@@ -179,7 +184,7 @@ def _report_unknown(values: Mapping[str, Any], known: Sequence[str], path: KeyPa
             hint = f"the name contains the character {hidden}"
         report.error((*path, name), f"unknown {'section' if is_section else 'key'} `{name}`", hint)
         if meant in absent and closest(name, [meant], cutoff=0.8):
-            report.taint((*path, meant))  # its default is not what was meant
+            report.taint((*path, meant))  # the operator meant to override this default
 
 
 def _is_list_of_tables(value: Any) -> bool:
@@ -187,14 +192,14 @@ def _is_list_of_tables(value: Any) -> bool:
 
 
 def _homes_of(name: str, document: type[msgspec.Struct]) -> list[str]:
-    """Return where a key of exactly this name belongs."""
+    """Return the sections that have a key called `name`, as phrases for a hint."""
     homes = []
     for field in section_fields(document):
         section, is_list = section_type(field)
         if section is None:
             if field.name == name:
                 homes.append(_section_name(()))
-        elif name in section.__struct_fields__:
+        elif any(name in key_spellings(field_name) for field_name in section.__struct_fields__):
             homes.append(_section_name((field.name, 0) if is_list else (field.name,)))
     return homes
 
@@ -202,7 +207,7 @@ def _homes_of(name: str, document: type[msgspec.Struct]) -> list[str]:
 def _section_name(path: KeyPath) -> str:
     if not path:
         return "at the top of the file, above the first section"
-    return f"into [[{_dotted(path)}]]" if len(path) > 1 else f"into [{path[0]}]"
+    return f"in [[{_dotted(path)}]]" if len(path) > 1 else f"in [{path[0]}]"
 
 
 def _dotted(path: KeyPath) -> str:

@@ -1,4 +1,4 @@
-"""Fills in what a configuration file leaves out, and makes its paths absolute."""
+"""Fills in the defaults that depend on other values, and makes paths absolute."""
 
 import os
 from pathlib import Path
@@ -11,7 +11,7 @@ from replica_manager.config.schema import CellSection, Config, ServerSection, Wi
 from replica_manager.protocol.modes import mode_of
 
 LOOPBACK_PUBLIC_PORT = 7100
-"""Server `i` of a `network = "loopback"` cell listens for clients on this port + i; the others likewise."""
+"""With `network = "loopback"`, server `i` accepts clients on this port + i. The ports below work the same way."""
 LOOPBACK_PRIVATE_PORT = 7200
 LOOPBACK_WITNESS_PORT = 7250
 LOOPBACK_ADMIN_PORT = 7300
@@ -19,10 +19,10 @@ LOOPBACK_FRAMED_PORT = 7400
 
 
 def complete(config: Config, path: Path) -> Config:
-    """Return `config` with every default that depends on other values, for the file at `path`.
+    """Return `config`, which was read from `path`, with all computed defaults filled in.
 
-    Relative paths are relative to the file.  A one-machine cell without `[[server]]` gets its servers,
-    one without `[[witness]]` its witnesses.
+    Relative paths are resolved against the file's directory. A one-machine cell without `[[server]]` or `[[witness]]`
+    sections gets default ones.
     """
     directory = path.resolve().parent
     cell = _complete_cell(config.cell, directory)
@@ -61,7 +61,7 @@ def _complete_cell(cell: CellSection, directory: Path) -> CellSection:
 
 
 def _complete_command(command: list[str], directory: Path) -> list[str]:
-    """Make a program that is given with a directory absolute; a bare name is looked up in `PATH`."""
+    """Make the executable's path absolute if it contains a slash. A bare name is left for lookup in `PATH`."""
     if command and "/" in command[0]:
         return [_absolute(command[0], directory), *command[1:]]
     return command
@@ -90,7 +90,7 @@ def _complete_server(server: ServerSection, config: Config, cell: CellSection, d
 
 
 def _with_addresses(config: Config) -> Config:
-    """Return the one-machine cell `config` with the addresses that its members choose themselves."""
+    """Return the one-machine cell `config` with automatically assigned addresses."""
     if config.cell.network == "loopback":
         is_framed_apart = config.service.listen == "http"
         servers = [_on_loopback(server, is_framed_apart=is_framed_apart) for server in config.server]
@@ -99,7 +99,7 @@ def _with_addresses(config: Config) -> Config:
     try:
         plan = plan_addresses(config)
     except ValueError:
-        return config  # ids out of range, which is reported as such
+        return config  # an id is out of range; `member_rules` reports that
     return msgspec.structs.replace(
         config,
         server=[
@@ -141,7 +141,11 @@ def _loopback(first_port: int, member: int) -> str:
 
 
 def _default_runtime_dir(name: str) -> str:
-    """Return root's directory, or the user's own one unless root's has this cell or belongs to the user."""
+    """Return the default `runtime_dir`.
+
+    Root uses the shared directory. Another user does so only if it already holds this cell or is writable, and the
+    user's private directory for the cell does not exist.
+    """
     user = os.geteuid()
     shared, own = f"{_volatile_root()}/spare", f"/dev/shm/spare-{user}/{name}"  # noqa: S108
     is_shared = os.path.exists(f"{shared}/{name}") or os.access(shared, os.W_OK)
@@ -152,11 +156,11 @@ def _with_home(path: str) -> str:
     try:
         return os.path.expanduser(Path(path))
     except ValueError:
-        return path  # no name of a user, which is reported as such
+        return path  # not a valid user name; `effects` reports that
 
 
 def _volatile_root() -> str:
-    """Return a directory in memory: libvirt writes and syncs a file there at every suspend and resume of a domain."""
+    """Return a directory on tmpfs if possible: libvirt syncs a file there whenever it suspends or resumes a domain."""
     mounts = (line.split() for line in Path("/proc/mounts").read_text().splitlines())
     in_memory = {fields[1] for fields in mounts if fields[2] == "tmpfs"}
     return "/dev/shm" if "/run" not in in_memory and "/dev/shm" in in_memory else "/run"  # noqa: S108

@@ -1,4 +1,4 @@
-"""Settings that are accepted, but have no effect or another one than they seem to have."""
+"""Finds settings that are valid but have no effect, or a surprising one."""
 
 import itertools
 import os
@@ -16,7 +16,7 @@ _VARIABLE = re.compile(r"\$\{?[A-Za-z_]\w*\}?|%[A-Za-z_]{2,}%")
 
 
 def check_unused(config: Config, report: Report) -> None:
-    """Warn of keys that another setting makes meaningless."""
+    """Warn about keys that have no effect because of another setting."""
     has_witnesses, is_subprocess = bool(config.cell.witnesses), config.hypervisor.driver == "subprocess"
     cases: tuple[tuple[bool, KeyPath, str, tuple[KeyPath, ...]], ...] = (
         (has_witnesses, ("cell", "witnesses"), "unless witnesses = 0",
@@ -34,16 +34,19 @@ def check_unused(config: Config, report: Report) -> None:
 
 
 def check_paths(config: Config, report: Report) -> None:
-    """Report paths and names that are taken more literally than they were meant; `config` is as the file has it."""
+    """Report paths and names that would be taken more literally than intended.
+
+    `config` must have the values as written in the file, before paths are made absolute.
+    """
     for path, text in _paths(config):
         if problem := _unusable(text):
             report.error(path, problem)
             report.taint(path)
         elif variable := _VARIABLE.search(text):
-            message = f"variables are not expanded: the path contains the name `{variable[0]}` itself"
+            message = f"variables are not expanded: `{variable[0]}` is taken literally"
             report.warning(path, message, "write the path in full; `~/` is the home directory")
         elif os.path.expanduser(text).startswith("~"):
-            report.warning(path, f"there is no user `{text[1:].partition('/')[0]}`: `~` is part of the name")
+            report.warning(path, f"there is no user `{text[1:].partition('/')[0]}`, so `~` is taken literally")
         else:
             _check_characters(path, text, report)
     for section, key in itertools.product(("server", "witness"), ("host", "rack")):

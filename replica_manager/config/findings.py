@@ -1,4 +1,4 @@
-"""What is wrong with a configuration file: one value per mistake, with its place and a way out."""
+"""Errors and warnings about a configuration file, each with its location and a suggested fix."""
 
 import difflib
 from collections.abc import Iterable, Mapping, Sequence
@@ -6,26 +6,27 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from replica_manager.config.positions import KeyPath, line_of
+from replica_manager.config.schema import key_spellings
 
 Severity = Literal["error", "warning"]
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One mistake, or one thing that an operator should know."""
+    """One error or warning."""
 
     severity: Severity
     line: int
-    """1-based; 0: the file as a whole."""
+    """Line number, from 1. 0 means the whole file."""
     path: str
-    """The key as an operator writes it: `server[1].publish`; empty for a syntax error."""
+    """The affected key, such as `server[1].publish`. Empty for a syntax error."""
     message: str
     """One sentence with the offending value and the limit."""
     suggestion: str = ""
-    """What to do about it; empty if that is obvious."""
+    """How to fix it. Empty if that is obvious."""
 
     def render(self, file_name: str) -> str:
-        """Return the finding as one line in the form that editors can jump to."""
+        """Return the finding as one `file:line: severity: message` line, which editors can jump to."""
         place = f"{file_name}:{self.line}" if self.line else file_name
         subject = f"{self.path}: " if self.path else ""
         suggestion = f" ({self.suggestion})" if self.suggestion else ""
@@ -33,9 +34,9 @@ class Finding:
 
 
 class ConfigError(Exception):
-    """Raised when a configuration file cannot be used: the operator's mistake.
+    """Raised when a configuration file cannot be used. The operator must fix the file.
 
-    `findings` has all mistakes; the message is the first one and their number.
+    `findings` holds all errors and warnings. The message shows the first error and the number of further ones.
     """
 
     def __init__(self, file_name: str, findings: Iterable[Finding]) -> None:
@@ -48,34 +49,39 @@ class ConfigError(Exception):
 
 @dataclass(slots=True)
 class Report:
-    """Collects findings; keeps one mistake from being reported again as its own consequences."""
+    """Collects findings, and suppresses those that only follow from an earlier error."""
 
     positions: Mapping[KeyPath, int] = field(default_factory=dict)
     findings: list[Finding] = field(default_factory=list)
     broken_keys: frozenset[str] = frozenset()
     """Keys on lines with syntax errors."""
     is_partial: bool = False
-    """The file has syntax errors: what is missing may stand in a wrong line."""
+    """True if the file has syntax errors. A key that seems to be missing may then be on an unparsable line."""
     document: type | None = None
-    """What kind of file this is; set by `config_decode`."""
+    """The schema class of the file. Set by `decode.decode_as`."""
     _tainted: set[KeyPath] = field(default_factory=set)
-    """Keys whose value in the decoded configuration is not what the operator meant."""
+    """Keys whose decoded value is a placeholder or default instead of what the operator intended."""
 
     def error(self, path: KeyPath, message: str, suggestion: str = "", *, uses: Sequence[KeyPath] = ()) -> None:
-        """Record a mistake at `path` that follows from the values at `path` and `uses`."""
+        """Record an error at `path`, unless `path` or one of the keys in `uses` is already known to be wrong."""
         self._add("error", path, message, suggestion, uses)
 
     def warning(self, path: KeyPath, message: str, suggestion: str = "", *, uses: Sequence[KeyPath] = ()) -> None:
-        """Record something that works but weakens the cell."""
+        """Like `error`, for a setting that is accepted but is risky or has no effect."""
         self._add("warning", path, message, suggestion, uses)
 
     def taint(self, path: KeyPath) -> None:
-        """Mark `path` as wrong already, so that rules that use its stand-in value stay silent."""
+        """Mark `path` as wrong, so that rules that depend on its placeholder value report nothing."""
         self._tainted.add(path)
 
     def is_given(self, path: KeyPath) -> bool:
-        """Say whether the file itself has `path`."""
+        """Return whether the file sets `path` explicitly."""
         return path in self.positions
+
+    def spelling(self, section: str, field_name: str) -> str:
+        """Return the key with which the file sets a field, or the preferred key if it does not set the field."""
+        keys = key_spellings(field_name)
+        return next((key for key in keys if self.is_given((section, key))), keys[0])
 
     def in_file_order(self) -> list[Finding]:
         """Return the findings by line, errors before warnings on the same line."""
@@ -88,7 +94,9 @@ class Report:
         self.findings.append(Finding(severity, line, render_path(path), message, suggestion))
 
     def _anchor(self, path: KeyPath, uses: Sequence[KeyPath]) -> KeyPath:
-        """Return the key to show: where a default contradicts what the file says, the one that the file has."""
+        """Return the key whose line to report. If a default conflicts with an explicit key, that is the
+        explicit key.
+        """
         is_of_member = len(path) > 1 and isinstance(path[1], int)
         if is_of_member:
             return path
@@ -101,7 +109,7 @@ class Report:
 
 
 def render_path(path: KeyPath) -> str:
-    """Return `path` as an operator writes it."""
+    """Return `path` in the form `server[1].publish`."""
     text = ""
     for key in path:
         text += f"[{key}]" if isinstance(key, int) else f".{key}" if text else key

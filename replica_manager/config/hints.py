@@ -1,6 +1,6 @@
-"""What to write instead of a value or a line that is wrong.  Pure.
+"""Suggests corrections for invalid values and lines in a TOML file. Does no I/O.
 
-A hint that spells out a value is given only if that value is accepted.
+A hint proposes a specific value only if the schema accepts that value.
 """
 
 import json
@@ -15,6 +15,7 @@ import msgspec
 
 from images.typed_text import character_hint, hidden_character
 from replica_manager.config.findings import did_you_mean
+from replica_manager.config.schema import key_spellings
 
 _ASSIGNMENT = re.compile(r"\s*([\w-]+)\s*=\s*(.*?)(?:\s+#.*)?\s*")
 _TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
@@ -23,7 +24,7 @@ _SHELL_SYNTAX = re.compile(r"[|&;<>$`*]|^\w+=")
 
 
 def value_hint(key: str, wanted: Any, value: Any) -> str:
-    """Return a hint for a `value` of `key` that is not of the type `wanted`; empty if there is none."""
+    """Return a hint for a `value` of `key` that does not have the type `wanted`, or an empty string."""
     base = _base(wanted)
     if isinstance(value, dict):
         return "write a key that contains a dot in quotes" if _is_union(wanted) else ""
@@ -38,7 +39,7 @@ def value_hint(key: str, wanted: Any, value: Any) -> str:
 
 
 def line_hint(message: str, line: str, document: type | None) -> str:
-    """Return a hint for a `line` of a `document` on which `tomllib` has failed with `message`."""
+    """Return a hint for a `line` that `tomllib` rejected with `message`. `document` is the file's schema class."""
     start = line.lstrip()
     if "\r" in line:
         return "save the file with LF or CRLF line endings"
@@ -52,7 +53,7 @@ def line_hint(message: str, line: str, document: type | None) -> str:
         is_closed = start.partition("#")[0].rstrip().endswith("]")
         return "separate the elements with commas" if is_closed else _UNCLOSED
     if message.startswith(("Cannot declare", "Cannot overwrite")):
-        return _REPEATED_SECTION if start.startswith("[") else "the key stands twice"
+        return _REPEATED_SECTION if start.startswith("[") else "the key appears twice"
     if message.startswith(("Unescaped", "Invalid hex value")):
         return "write each backslash twice, or put the text in single quotes"
     if message.startswith(("Illegal character '\\n'", "Unterminated", 'Expected "\'"')):
@@ -64,23 +65,23 @@ def line_hint(message: str, line: str, document: type | None) -> str:
     return hints.pop() if len(hints) == 1 else ""
 
 
-_UNCLOSED = "the list that begins here is never closed by `]`, or a comma is missing in it"
-_REPEATED_SECTION = "a section may stand only once, unless every occurrence has double brackets"
+_UNCLOSED = "the list that begins here lacks its closing `]` or a comma"
+_REPEATED_SECTION = "a section may appear only once, unless every occurrence has double brackets"
 
 
 def command_hint(command: str) -> str:
-    """Return how a command line is written as a list."""
+    """Return a hint that shows how to write a command line as a TOML list."""
     try:
         words = shlex.split(command)
     except ValueError:
         words = []
     if not words or _SHELL_SYNTAX.search(command):
-        return "write a list with one text for each word; no shell interprets it"
+        return "write a list with one string for each argument; no shell interprets it"
     return f"write {_literal(words)}"
 
 
 def _text_hint(key: str, wanted: Any, text: str) -> str:
-    """Return how `text` is written as a value of the type `wanted`."""
+    """Return a hint that shows how to write `text` as a value of the type `wanted`."""
     base = _base(wanted)
     if base is bool:
         return f"write {_literal(_TRUTH[text.lower()])}" if text.lower() in _TRUTH else "write true or false"
@@ -92,15 +93,15 @@ def _text_hint(key: str, wanted: Any, text: str) -> str:
         if key == "command":
             return command_hint(text)
         is_one = not re.search(r"[\s,]", text) and _is_accepted([text], wanted)
-        return f"write {_literal([text])}" if is_one else 'write a list with one text for each element: ["a", "b"]'
-    return f"text needs quotes: {_literal(text)}" if _is_accepted(text, wanted) else ""
+        return f"write {_literal([text])}" if is_one else 'write a list with one string for each element: ["a", "b"]'
+    return f"a string needs quotes: {_literal(text)}" if _is_accepted(text, wanted) else ""
 
 
 def _types_of(key: str, section: type | None) -> Iterator[Any]:
     """Yield the type of every field named `key` in `section` and the sections within it."""
     if isinstance(section, type) and issubclass(section, msgspec.Struct):
         for field in msgspec.structs.fields(section):
-            if field.name == key:
+            if key in key_spellings(field.name):
                 yield field.type
             for inner in (field.type, *typing.get_args(field.type)):
                 yield from _types_of(key, inner)
@@ -111,7 +112,7 @@ def _is_union(wanted: Any) -> bool:
 
 
 def _base(wanted: Any) -> Any:
-    """Return a type without its bounds; of a union the first."""
+    """Return a type without its constraints. For a union, return the first alternative."""
     while _is_union(wanted) or typing.get_origin(wanted) is typing.Annotated:
         wanted = typing.get_args(wanted)[0]
     return wanted

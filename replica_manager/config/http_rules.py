@@ -1,4 +1,4 @@
-"""What the values of `[http]` must fulfil."""
+"""Validation rules for the `[http]` section."""
 
 from ipaddress import ip_network
 
@@ -12,7 +12,7 @@ TRUSTED: KeyPath = ("http", "trusted_proxies")
 
 
 def network_problem(text: str) -> str:
-    """Return why `text` is no address or network, or an empty text."""
+    """Return why `text` is not an IP address or network, or an empty string if it is one."""
     try:
         ip_network(text)
     except ValueError as error:
@@ -21,7 +21,7 @@ def network_problem(text: str) -> str:
 
 
 def check_http(config: Config, report: Report) -> None:
-    """Report values that contradict each other, or have no effect."""
+    """Report values that contradict each other or have no effect."""
     http = config.http
     for problem in filter(None, map(network_problem, http.trusted_proxies)):
         report.error(TRUSTED, problem)
@@ -29,10 +29,10 @@ def check_http(config: Config, report: Report) -> None:
         given, missing = (CERTIFICATE, KEY) if http.tls_certificate else (KEY, CERTIFICATE)
         report.error(given, f"needs {missing[-1]}", "both may name the same file", uses=(missing,))
     if http.proxy_protocol and not http.trusted_proxies:
-        message = "needs trusted_proxies: only a trusted proxy may name a client"
-        report.error(("http", "proxy_protocol"), message, "list the load balancer there", uses=(TRUSTED,))
+        message = "needs trusted_proxies: only a trusted proxy may supply a client's address"
+        report.error(("http", "proxy_protocol"), message, "add the load balancer to trusted_proxies", uses=(TRUSTED,))
     if http.trusted_proxies and not http.forwarded_headers:
-        message = "the service does not learn what these proxies say of their clients"
+        message = "the client addresses that these proxies supply are not passed to the service"
         report.warning(TRUSTED, message, "set forwarded_headers = true", uses=(("http", "forwarded_headers"),))
     for key, bound_path, bound in (
         ("target_bytes_max", ("http", "head_bytes_max"), http.head_bytes_max),
@@ -42,5 +42,5 @@ def check_http(config: Config, report: Report) -> None:
             message = f"has no effect above {bound_path[-1]} = {bound}"
             report.warning(("http", key), message, "raise that limit too", uses=(bound_path,))
     if config.service.listen != "http" and report.is_given(("http",)):
-        message = 'applies to `spare proxy` alone, since the servers have listen = "framed"'
+        message = 'applies only to `spare proxy`, because the servers have listen = "framed"'
         report.warning(("http",), message, uses=(("service", "listen"),))

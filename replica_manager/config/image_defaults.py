@@ -1,4 +1,4 @@
-"""Defaults that depend on the image: an unmodified service needs other ones than a hand-written adapter."""
+"""Defaults that depend on the image: a wrapped service needs different ones than a hand-written adapter."""
 
 from pathlib import Path
 
@@ -10,9 +10,9 @@ from replica_manager.config.schema import Config
 
 
 def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
-    """Return the decoded `config` of the file `path` with the defaults of the generic adapter, if its image has it.
+    """Return `config`, which was read from `path`, with the generic adapter's defaults if its images use that adapter.
 
-    The image is looked up in this machine's catalog.  If it is not there, the ordinary defaults stay.
+    Images are looked up in this machine's catalog. If none is found, the ordinary defaults apply.
     """
     if not _has_generic_adapter(complete(config, path)):
         return config
@@ -33,7 +33,7 @@ def _has_generic_adapter(config: Config) -> bool:
     names = {server.image for server in config.server if server.image}
     if not names or (config.hypervisor.driver == "subprocess" and config.service.command):
         return False
-    from images.catalog import Catalog  # only here: many cells have no images
+    from images.catalog import Catalog  # imported late: many cells use no images
     from images.errors import ImageError
 
     catalog = Catalog(Path(config.hypervisor.image_dir))
@@ -42,5 +42,5 @@ def _has_generic_adapter(config: Config) -> bool:
         try:
             found.append(catalog.resolve(name, is_fault_injection_allowed=True))
         except (ImageError, OSError, ValueError):
-            continue  # another host's image, or reported when a domain is to boot it
+            continue  # the image is on another host, or the error is reported at boot
     return bool(found) and all(image.manifest.has_generic_adapter for image in found)

@@ -1,7 +1,7 @@
-"""Names of members in certificates and of their files: all that a running member needs to know about keys.
+"""Certificate identities and key file paths of members.
 
-Apart from `keys` and `certificates`, because those load a cryptographic library of 12 MiB that a member, which leaves
-TLS to `ssl`, has no other use for.
+This is all that a running member needs to know about keys. It is separate from `admin.pki`, which loads a 12 MiB
+cryptography library. Members use `ssl` for TLS and do not need that library.
 """
 
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from agreement.identifiers import MemberId
 
 @dataclass(frozen=True, slots=True)
 class MemberFiles:
-    """What one member needs to prove who it is and to check the others."""
+    """The files that a member needs to authenticate itself and verify its peers."""
 
     authority: Path
     certificate: Path
@@ -20,16 +20,16 @@ class MemberFiles:
 
 
 def member_name(member: MemberId) -> str:
-    """Return `server-<number>` or `witness-<number>`: file names, certificate subjects, identities."""
+    """Return `server-<number>` or `witness-<number>`, as used in file names, certificate subjects and identities."""
     return f"{'server' if member.is_server else 'witness'}-{member.number}"
 
 
 def identity_uri(cell: str, member: MemberId) -> str:
-    """Return the identity of `member`, as it stands in its certificate."""
+    """Return the URI that identifies `member` in its certificate."""
     return f"spare://{cell}/{member_name(member)}"
 
 
 def member_files(directory: Path, member: MemberId) -> MemberFiles:
-    """Return the paths of `member` in a key directory; says nothing about whether they exist."""
+    """Return the paths of the files of `member` in a key directory. The files may not exist."""
     name = member_name(member)
     return MemberFiles(directory / "authority.crt", directory / f"{name}.crt", directory / f"{name}.key")

@@ -1,8 +1,8 @@
-"""Reads a configuration file and finds every mistake in it at once.
+"""Loads a configuration file and reports all its errors at once.
 
-In order: syntax (`config_syntax`), every field by itself (`config_decode`), defaults (`config_defaults`), values and
-members against each other (`config_value_rules`, `config_member_rules`), and for `check` also this machine:
-images and disks (`config_environment`).  A mistake is reported once, not again as its consequences.
+The steps are: TOML syntax (`syntax`), individual fields (`decode`), defaults (`image_defaults`, `defaults`, `sizes`),
+and rules that involve several values (`value_rules`, `effects`, `http_rules`, `member_rules`). Each error is reported
+once, without follow-up errors. `admin.checks.preflight` adds the checks that depend on this machine.
 """
 
 from pathlib import Path
@@ -22,14 +22,14 @@ from replica_manager.config.syntax import parse
 from replica_manager.config.value_rules import check_values
 
 FILE_BYTES_MAX = 1024 * 1024
-"""A configuration is a few kilobytes; a longer file was meant for something else."""
+"""A configuration has a few kilobytes. A much larger file is probably the wrong file."""
 
 
 def load(path: Path) -> Config:
-    """Return the complete configuration in the file `path`: defaults filled in, paths absolute.
+    """Return the configuration in `path`, with defaults filled in and paths made absolute.
 
     Raises:
-        ConfigError: the file cannot be read or has mistakes; all of them are in `findings`.
+        ConfigError: the file cannot be read or has errors. `findings` lists all of them.
     """
     config, report = examine(path)
     _raise_errors(path, report)
@@ -37,6 +37,7 @@ def load(path: Path) -> Config:
 
 
 def examine(path: Path) -> tuple[Config, Report]:
+    """Return the configuration in `path` and all findings. Invalid values are replaced by placeholders."""
     text = read_text(path)
     if isinstance(text, Finding):
         return complete(decode({}, Report(is_partial=True)), path), Report(findings=[text])
@@ -57,17 +58,17 @@ def examine(path: Path) -> tuple[Config, Report]:
 
 
 def read_text(path: Path) -> str | Finding:
-    """Return the text of a file that an operator wrote, or why it cannot be one."""
+    """Return the text of a hand-written file, or a finding that explains why it cannot be read as text."""
     try:
         with path.open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
         size = max(len(content), path.stat().st_size)
     except FileNotFoundError:
-        return Finding("error", 0, "", "there is no such file", "name one with -c FILE or SPARE_CONFIG")
+        return Finding("error", 0, "", "there is no such file", "specify the file with -c FILE or SPARE_CONFIG")
     except OSError as error:
         return Finding("error", 0, "", f"cannot be read: {error.strerror}")
     if len(content) > FILE_BYTES_MAX:
-        return Finding("error", 0, "", f"has {size} bytes; a configuration has at most {FILE_BYTES_MAX}")
+        return Finding("error", 0, "", f"has {size} bytes; a configuration file may have at most {FILE_BYTES_MAX}")
     try:
         return decode_text(content)
     except NotText as error:

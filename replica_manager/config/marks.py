@@ -1,4 +1,4 @@
-"""TODO."""
+"""Marker files that record which cell owns a directory, and whether the cell has ever served."""
 
 from pathlib import Path
 
@@ -6,16 +6,16 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.system.durable_files import make_mark
 
 OWNER_MARK = ".spare-cell"
-"""File in the directories that `spare cell up` made; only in such a directory is anything ever deleted."""
+"""Marks a directory that `spare cell up` created. Cell state is deleted only from marked directories."""
 SERVED_MARK = ".spare-served"
-"""In a state directory whose cell has come to serve: its logs may hold what clients were told."""
+"""Marks the state directory of a cell that has served. Its logs may contain acknowledged requests."""
 
 
 def is_marked(directory: Path) -> bool:
-    """Say whether a cell made `directory`: asked before anything in it is deleted.
+    """Return whether a cell created `directory`. Check this before deleting anything in it.
 
     Raises:
-        ProcessError: its mark cannot be read; it may say that the directory is another cell's.
+        ProcessError: the marker cannot be read, so the directory might belong to another cell.
     """
     mark = directory / OWNER_MARK
     try:
@@ -23,14 +23,14 @@ def is_marked(directory: Path) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     except OSError as error:
-        hint = "has its disk failed? `spare cell down` without --purge ends what runs"
+        hint = "check whether its disk has failed; `spare cell down` without --purge still stops the cell"
         raise ProcessError(f"{mark} cannot be read: {error.strerror}", hint) from error
     return True
 
 
 def mark_served(state_dir: Path) -> None:
-    """Note durably that the cell has come to serve.
+    """Record durably that the cell has served.
 
-    Without the mark the next start would take the cell for new and discard its logs, also after a power cut.
+    The marker must survive a power cut: without it, the next start would treat the cell as new and discard its logs.
     """
     make_mark(state_dir / SERVED_MARK)

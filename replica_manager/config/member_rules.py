@@ -1,4 +1,4 @@
-"""What servers and witnesses of a cell must fulfil together: numbers, addresses, directories, fault domains."""
+"""Validation rules for servers and witnesses: counts, ids, addresses, directories and failure domains."""
 
 import itertools
 import re
@@ -23,11 +23,11 @@ LISTEN: KeyPath = ("service", "listen")
 
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104  (compared, not bound)
 OWN_ADDRESSES = frozenset(("127.0.0.1", "::1", "localhost", ANY_ADDRESS, "::"))
-"""Addresses that every host and every namespace has for itself."""
+"""Loopback and wildcard addresses, which are local to each host and each network namespace."""
 
 
 def check_members(config: Config, report: Report) -> None:
-    """Report what is wrong between the members of the complete configuration `config`."""
+    """Report missing or conflicting member settings in the complete configuration `config`."""
     for rule in _RULES:
         rule(config, report)
 
@@ -36,7 +36,7 @@ def _check_server_count(config: Config, report: Report) -> None:
     mode = mode_of(config.cell.mode, config.cell.f)
     wanted = mode.server_count
     if len(config.server) != wanted and not report.is_partial:
-        hint = "a one-machine cell may leave out all [[server]] sections" if config.cell.kind == "one-machine" else ""
+        hint = "a one-machine cell may omit all [[server]] sections" if config.cell.kind == "one-machine" else ""
         report.error(
             ("server",),
             f"f = {config.cell.f} needs exactly {wanted} [[server]] sections"
@@ -50,15 +50,18 @@ def _check_server_count(config: Config, report: Report) -> None:
 def _check_witness_count(config: Config, report: Report) -> None:
     wanted, most = config.cell.witnesses, mode_of(config.cell.mode, config.cell.f).server_count - 1
     if wanted not in (0, most):
-        name = "f" if most == config.cell.f else "one fewer than servers"
+        name = "f" if most == config.cell.f else "the number of servers - 1"
         report.error(
-            WITNESSES, f"witnesses = {wanted}: it is {name} = {most}, or 0", "leave it out for that", uses=(F, MODE)
+            WITNESSES,
+            f"witnesses = {wanted}: it must be {name} = {most}, or 0",
+            "remove this key to use the default",
+            uses=(F, MODE),
         )
     elif len(config.witness) != wanted and not report.is_partial:
         report.error(
             ("witness",),
             f"the cell needs {wanted} [[witness]] sections, found {len(config.witness)}",
-            "or say `witnesses = 0` in [cell], and how a silent server is fenced",
+            "add them, or set `witnesses = 0` and `fencing` in [cell]",
             uses=(F, WITNESSES),
         )
 
@@ -76,12 +79,15 @@ def _check_ids(config: Config, report: Report) -> None:
                 report.error(path, f"id {member.id} is used twice", uses=((section, seen[member.id], "id"),))
             elif member.id >= len(members):
                 highest = len(members) - 1
-                report.error(path, f"id {member.id}: {section} ids are 0 to {highest} without gaps")
+                report.error(path, f"id {member.id}: {section} ids must be 0 to {highest} without gaps")
             seen.setdefault(member.id, index)
 
 
 def _addresses(config: Config) -> Iterator[tuple[KeyPath, str, str]]:
-    """Yield every address with its path and the member's own place: equal private addresses clash only there."""
+    """Yield the key path, the text and the host or namespace of every address.
+
+    Two equal `OWN_ADDRESSES` conflict only within the same host or namespace.
+    """
     has_own_networks = config.cell.kind == "one-machine" and config.cell.network == "namespaces"
     for index, server in enumerate(config.server):
         place = f"s{index}" if has_own_networks else server.host
@@ -100,39 +106,42 @@ def _check_addresses(config: Config, report: Report) -> None:
         try:
             address = parse_address(text)
         except ValueError as error:
-            report.error(path, str(error), "an address is `host:port`")
+            report.error(path, str(error), "write the address as `host:port`")
             continue
         other = seen.setdefault((place if address.host in OWN_ADDRESSES else "", address), path)
-        # Addresses that were both chosen here clash only if the ids do, which is reported as such.
+        # Two assigned addresses conflict only if the ids do, and `_check_ids` reports that.
         if other != path and (report.is_given(path) or report.is_given(other)):
-            report.error(path, f"{text} is also {other[0]}[{other[1]}].{other[2]}", uses=(other,))
+            report.error(path, f"{text} is also used by {other[0]}[{other[1]}].{other[2]}", uses=(other,))
 
 
 def _check_wildcards(config: Config, report: Report) -> None:
-    """`0.0.0.0:P` takes port P of every IPv4 address, within one member or a whole cell on loopback."""
+    """Report conflicts with `0.0.0.0:P`, which binds port P on every IPv4 address of a member or a loopback cell."""
     is_one_network = (config.cell.kind, config.cell.network) == ("one-machine", "loopback")
     bound: list[tuple[KeyPath, Address]] = []
     for path, text, _ in _addresses(config):
         is_unused = path[-1] == "framed_address" and config.service.listen == "framed"
         if not is_unused and (is_one_network or path[-1] != "publish"):
-            with suppress(ValueError):  # which is reported as such
+            with suppress(ValueError):  # `_check_addresses` reports it
                 bound.append((path, parse_address(text)))
     for (wide_path, wide), (path, address) in itertools.permutations(bound, 2):
         is_covered = wide.host == ANY_ADDRESS != address.host and re.fullmatch("[0-9.]+|localhost", address.host)
         if is_covered and wide.port == address.port and (is_one_network or path[:2] == wide_path[:2]):
-            message = f"port {wide.port} of every address includes {address.host}, which is {render_path(path)}"
-            report.error(wide_path, message, "give one of them another port", uses=(path, KIND, NETWORK, LISTEN))
+            message = (
+                f"{ANY_ADDRESS} binds port {wide.port} on every address, including {address.host}, which "
+                f"{render_path(path)} uses"
+            )
+            report.error(wide_path, message, "change one of the two ports", uses=(path, KIND, NETWORK, LISTEN))
 
 
 def _check_chosen_addresses(config: Config, report: Report) -> None:
-    """A cell of namespaces has its own networks; an address of the machine would be out of reach inside them."""
+    """Reject explicit addresses in a cell with namespaces, from which the machine's addresses are unreachable."""
     if config.cell.kind != "one-machine" or config.cell.network != "namespaces":
         return
     try:
         plan = plan_addresses(config)
     except ValueError:
-        return  # ids out of range, which is reported as such
-    hint = "leave it out; `publish` opens a port of this machine to clients"
+        return  # an id is out of range; `_check_ids` reports that
+    hint = "remove this key; use `publish` to open a port of this machine to clients"
     for path, text, _ in _addresses(config):
         member = (
             MemberId.server(_id_at(config, path)) if path[0] == "server" else MemberId.witness(_id_at(config, path))
@@ -144,7 +153,7 @@ def _check_chosen_addresses(config: Config, report: Report) -> None:
         }
         if chosen.get(str(path[-1])) is not None and text != str(chosen[str(path[-1])]):
             report.error(
-                path, "the namespaces of a one-machine cell choose their addresses", hint, uses=(KIND, NETWORK)
+                path, "a one-machine cell with namespaces assigns its addresses itself", hint, uses=(KIND, NETWORK)
             )
 
 
@@ -154,21 +163,24 @@ def _id_at(config: Config, path: KeyPath) -> int:
 
 
 def _check_framed_addresses(config: Config, report: Report) -> None:
-    """A port for `spare proxy` stands beside an HTTP port only; on some servers only, it is missed when they remain."""
-    given = [index for index, server in enumerate(config.server) if server.framed_address]
+    """Check that `framed_address` is used only with HTTP, and on all servers or none.
+
+    Otherwise the missing port would be noticed only when `spare proxy` has to fail over to that server.
+    """
+    with_address = [index for index, server in enumerate(config.server) if server.framed_address]
     if config.service.listen == "framed":
-        for index in given:
-            message = 'unused: with listen = "framed" the public address speaks the framed protocol'
+        for index in with_address:
+            message = 'unused: with listen = "framed", public_address already serves the framed protocol'
             report.warning(("server", index, "framed_address"), message, uses=(LISTEN,))
-    elif given and len(given) < len(config.server) and not report.is_partial:
+    elif with_address and len(with_address) < len(config.server) and not report.is_partial:
         without = next(index for index, server in enumerate(config.server) if not server.framed_address)
-        message = f"server[{given[0]}] has a `framed_address`, this server has none"
+        message = f"server[{with_address[0]}] has a `framed_address`, but this server has none"
         hint = "`spare proxy` can fail over only to a server that has one"
         report.error(("server", without, "framed_address"), message, hint)
 
 
 def _check_hosts(config: Config, report: Report) -> None:
-    """A cell of several hosts must say where everything is."""
+    """Require a host name and addresses for every member of a cell of hosts."""
     if config.cell.kind != "hosts":
         return
     for index, server in enumerate(config.server):
@@ -180,9 +192,10 @@ def _check_hosts(config: Config, report: Report) -> None:
 
 
 def _check_reach(config: Config, report: Report) -> None:
-    """What members and proxies on other hosts connect to must be the address of one host.
+    """Report loopback and wildcard addresses that other hosts would have to connect to.
 
-    Clients may know that of a public or framed port from elsewhere; `spare proxy` has it from the configuration.
+    For a client port this is only a warning: clients may get the address elsewhere, although `spare proxy` reads it
+    from the configuration.
     """
     hosts = {server.host for server in config.server} | {witness.host for witness in config.witness}
     if config.cell.kind != "hosts" or len(hosts) < 2:
@@ -191,10 +204,10 @@ def _check_reach(config: Config, report: Report) -> None:
         is_dialled = path[-1] == ("public_address" if config.service.listen == "framed" else "framed_address")
         if path[-1] != "private_address" and not is_dialled:
             continue
-        with suppress(ValueError):  # which is reported as such
+        with suppress(ValueError):  # `_check_addresses` reports it
             if parse_address(text).host in OWN_ADDRESSES:
-                tell = report.error if path[-1] == "private_address" else report.warning
-                tell(path, f"{text} cannot be reached from other hosts", "name an address of this host")
+                record = report.error if path[-1] == "private_address" else report.warning
+                record(path, f"{text} cannot be reached from other hosts", "use a routable address of this host")
 
 
 def _require(report: Report, path: KeyPath, member: ServerSection | WitnessSection, keys: Sequence[str]) -> None:
@@ -204,7 +217,7 @@ def _require(report: Report, path: KeyPath, member: ServerSection | WitnessSecti
 
 
 def _check_fault_domains(config: Config, report: Report) -> None:
-    """Two members that fail together are one fault that counts as two."""
+    """Warn about members that share a host or rack: one failure there counts as two faults."""
     if config.cell.kind != "hosts":
         return
     members: list[tuple[KeyPath, ServerSection | WitnessSection]] = [
@@ -218,7 +231,7 @@ def _check_fault_domains(config: Config, report: Report) -> None:
             if value and (other := seen.setdefault(value, path)) != path:
                 report.warning(
                     (*path, key),
-                    f"the same {what} `{value}` as {other[0]}[{other[1]}]: if it fails, two members fail at once",
+                    f"on the same {what} `{value}` as {other[0]}[{other[1]}]: if it fails, two members fail at once",
                 )
 
 
@@ -226,9 +239,13 @@ def _check_storage(config: Config, report: Report) -> None:
     for index, server in enumerate(config.server):
         path: KeyPath = ("server", index, "storage")
         if len(server.storage) != 2:
-            report.error(path, f"`storage` has two directories, found {len(server.storage)}")
+            report.error(path, f"`storage` needs two directories, found {len(server.storage)}")
         elif server.storage[0] == server.storage[1]:
-            report.error(path, f"both storage directories are {server.storage[0]}", "one disk would be one fault")
+            report.error(
+                path,
+                f"both storage directories are {server.storage[0]}",
+                "use two disks, so that one disk failure does not destroy both domains",
+            )
     if config.cell.kind != "one-machine":
         return
     seen: dict[str, KeyPath] = {}
@@ -236,7 +253,7 @@ def _check_storage(config: Config, report: Report) -> None:
         for directory in server.storage:
             path = ("server", index, "storage")
             if (other := seen.setdefault(directory, path)) != path:
-                report.error(path, f"{directory} belongs to server[{other[1]}] already", uses=(other, KIND))
+                report.error(path, f"{directory} is already used by server[{other[1]}]", uses=(other, KIND))
 
 
 def _check_socket_length(config: Config, report: Report) -> None:
@@ -259,7 +276,7 @@ def _check_directories_apart(config: Config, report: Report) -> None:
     if config.cell.state_dir == config.cell.runtime_dir:
         report.error(
             ("cell", "runtime_dir"),
-            "is the same directory as state_dir; `spare cell down` empties it",
+            "must differ from state_dir, because `spare cell down` empties it",
             uses=(("cell", "state_dir"),),
         )
 

@@ -1,6 +1,6 @@
-"""Where the files and sockets of a cell are: the one place that names them.
+"""The locations of a cell's files and sockets.
 
-Everything durable is below `state_dir`; everything that may go with the processes is below `runtime_dir`.
+Persistent files are below `state_dir`. Files that are needed only while the processes run are below `runtime_dir`.
 """
 
 from dataclasses import dataclass
@@ -10,10 +10,10 @@ from typing import Literal
 from replica_manager.config.schema import Config
 
 SOCKET_PATH_BYTES_MAX = 107
-"""Source: unix(7), `sun_path` has 108 bytes with the closing zero."""
+"""Source: unix(7). `sun_path` holds 108 bytes, including the terminating NUL."""
 
 HYPERVISOR_DIRECTORY = "hv"
-"""Of a server, below the directory of its sockets."""
+"""Name of a server's libvirt directory, below its runtime directory."""
 
 MemberKind = Literal["server", "witness"]
 
@@ -35,58 +35,58 @@ class CellPaths:
         return self.runtime_dir / f"{kind[0]}{member}"
 
     def state(self, kind: MemberKind, member: int) -> Path:
-        """Return the directory of a member's durable files."""
+        """Return the directory of a member's persistent files."""
         return self.state_dir / f"{kind[0]}{member}"
 
     def state_disk(self, kind: MemberKind, member: int) -> Path:
-        """Return the file with the member's own disk, if it has one, which is mounted on its directory."""
+        """Return the disk image that is mounted on the member's state directory if `state_disk_mib` is set."""
         return self.state_dir / f"{kind[0]}{member}.ext4"
 
     def control_socket(self, server: int) -> Path:
-        """Return the socket on which the server's process answers the operator."""
+        """Return the socket on which the server accepts operator commands."""
         return self.runtime("server", server) / "control.sock"
 
     def hypervisor_root(self, server: int) -> Path:
-        """Return the directory of the server's own `qemu:///embed`, or libvirtd for containers."""
+        """Return the root of the server's private libvirt: `qemu:///embed`, or a libvirtd for containers."""
         return self.runtime("server", server) / HYPERVISOR_DIRECTORY
 
     def log(self, kind: MemberKind, member: int) -> Path:
-        """Return the file with everything that the member's process writes to its standard outputs."""
+        """Return the file that receives the member's standard output and standard error."""
         return self.state_dir / "log" / f"{kind}-{member}.log"
 
     def console(self, domain: str) -> Path:
-        """Return the file with everything that the domain prints."""
+        """Return the file that receives the domain's console output."""
         return self.state_dir / "log" / f"{domain}.console"
 
     def event_file(self, server: int) -> Path:
-        """Return the file with the server's named events, one JSON document per line."""
+        """Return the server's event file, which has one JSON document per line."""
         return self.state_dir / "log" / f"events-{server}.jsonl"
 
     def audit_log(self, server: int) -> Path:
-        """Return the file with the server's changes of roles and members, a chain of hashes."""
+        """Return the server's audit log: a hash chain of role and membership changes."""
         return self.state_dir / "log" / f"audit-{server}.log"
 
     def audit_head(self, server: int) -> Path:
-        """Return the file that says up to which record the server's audit log surely is on the disk."""
+        """Return the file that names the last audit record known to be on disk."""
         return self.state_dir / "log" / f"audit-{server}.head"
 
     def witness_event_file(self, witness: int) -> Path:
-        """Return the file with the witness's named events."""
+        """Return the witness's event file."""
         return self.state_dir / "log" / f"witness-events-{witness}.jsonl"
 
     @property
     def supervisor_log(self) -> Path:
-        """The file with everything that the keeper's process writes to its standard outputs."""
+        """The file that receives the supervisor's standard output and standard error."""
         return self.state_dir / "log" / "keeper.log"
 
     @property
     def supervisor_event_file(self) -> Path:
-        """The file with the keeper's named events."""
+        """The supervisor's event file."""
         return self.state_dir / "log" / "keeper-events.jsonl"
 
     @property
     def supervisor_record(self) -> Path:
-        """Which process is the keeper."""
+        """The file that identifies the supervisor process."""
         return self.runtime_dir / "keeper.json"
 
     @property
@@ -96,17 +96,17 @@ class CellPaths:
 
     @property
     def processes(self) -> Path:
-        """The directory of the records of started processes."""
+        """The directory with one record per started member process."""
         return self.runtime_dir / "processes"
 
     def longest_socket(self, server: int, driver: str) -> str:
-        """Return the longest socket path that the server will use, with room for many generations of domains."""
+        """Return the longest socket path that the server will use, allowing for five-digit domain generations."""
         runtime = self.runtime("server", server)
         if driver == "libvirt":
             # libvirt's own monitor socket, below the root of the embedded driver.
             return f"{runtime}/hv/lib/qemu/domain-99999-s{server}.g99999/monitor.sock"
         if driver == "lxc":
-            # Of the server's own daemon; the read-only socket's name is the longest.
+            # The server's private libvirtd. Its read-only socket has the longest name.
             return f"{runtime}/hv/sock/libvirt-sock-ro"
         return f"{runtime}/s{server}.g99999.sock"
 

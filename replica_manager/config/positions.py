@@ -1,6 +1,6 @@
-"""Where a key stands in a TOML text: `tomllib` gives values without line numbers.
+"""Finds the line of every key in a TOML text, because `tomllib` returns values without line numbers.
 
-The scanner walks a text that `tomllib` has accepted and only notes where things begin; it decodes nothing but keys.
+The scanner requires a text that `tomllib` has accepted. It decodes only keys.
 Source: TOML 1.0.0.
 """
 
@@ -34,14 +34,14 @@ def find_positions(text: str) -> Mapping[KeyPath, int]:
 
 
 def line_of(positions: Mapping[KeyPath, int], path: KeyPath) -> int:
-    """Return the line of `path`, or of the nearest thing around it that stands in the file; 1 if nothing does."""
+    """Return the line of `path`. If the file lacks it, return that of the nearest enclosing table, or else 1."""
     while path and path not in positions:
         path = path[:-1]
     return positions.get(path, 1)
 
 
 class _Scanner:
-    """One pass over one text."""
+    """Scans one TOML text once."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -66,7 +66,7 @@ class _Scanner:
 
     def _skip(self, pattern: re.Pattern[str]) -> str:
         match = pattern.match(self._text, self._at)
-        assert match is not None, "every skipped pattern matches the empty string or what stands here"
+        assert match is not None, "in valid TOML, the pattern always matches here"
         self._at = match.end()
         return match.group()
 
@@ -93,7 +93,7 @@ class _Scanner:
         return path
 
     def _keys(self) -> list[str]:
-        """Read a dotted key with the blanks around it."""
+        """Read a dotted key and the whitespace around it."""
         keys = []
         while True:
             self._skip(_BLANK)
@@ -115,7 +115,7 @@ class _Scanner:
             if match is not None:
                 self._at = match.end()
                 return match.group()
-        raise AssertionError("a string that tomllib accepted has an end")
+        raise AssertionError("a string that tomllib accepted is always terminated")
 
     def _key_value(self, table: KeyPath) -> None:
         start = self._at

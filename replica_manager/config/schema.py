@@ -1,7 +1,7 @@
-"""The configuration of a cell, as values.  `config_check` finds every mistake in a file at once.
+"""The schema of the configuration file. One TOML file describes a whole cell, and every member reads the same file.
 
-One TOML file describes a whole cell; every server reads the same file.
-Bounds of single values stand here, beside their fields; rules that join several values are in `config_rules`.
+The bounds of single values are defined here; `loader` applies the rules that involve several values. The configuration
+reference is generated from the docstrings of the sections and fields.
 """
 
 from pathlib import Path
@@ -14,276 +14,405 @@ from replica_manager.protocol.modes import ModeName
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
 
 CELL_NAME_PATTERN = r"^[a-z]([a-z0-9-]{0,22}[a-z0-9])?$"
-CellName = Annotated[str, Meta(pattern=CELL_NAME_PATTERN, description="at most 24 of a-z, 0-9, inner -")]
-"""Part of paths, certificate names and names of network namespaces."""
+CellName = Annotated[
+    str,
+    Meta(
+        pattern=CELL_NAME_PATTERN,
+        description="at most 24 characters (a-z, 0-9, inner hyphens) that starts with a letter",
+    ),
+]
+"""Restricted because it is used in paths, certificates and names of network namespaces."""
 ExtraActive = Annotated[int, Meta(ge=0, le=16)]
 Faults = Annotated[int, Meta(ge=1, le=16)]
-"""A cell tolerates at least one fault; every server keeps a connection to every other one."""
+"""Limited because every server keeps a connection to every other one."""
 MemberId = Annotated[int, Meta(ge=0, le=255)]
 Milliseconds = Annotated[int, Meta(ge=1, le=86_400_000)]
-"""At most a day: more is a mistaken unit."""
+"""At most one day. A larger value is probably in the wrong unit."""
 CrashMilliseconds = Annotated[int, Meta(ge=2000, le=86_400_000)]
-"""A shorter silence is a scheduling pause or a garbage collection, not a crash (design, "Declaring a crash")."""
+"""At least 2 s. A shorter silence may be a scheduling or garbage collection pause rather than a crash."""
 ApprovalPublicKey = Annotated[str, Meta(pattern="^([0-9a-f]{64})?$", description="64 hexadecimal digits")]
 Bytes = Annotated[int, Meta(ge=1024, le=1 << 40)]
 FrameBytes = Annotated[int, Meta(ge=1024, le=(1 << 32) - 1)]
-"""A frame's length travels as an unsigned 32-bit number."""
+"""A frame's length is encoded as an unsigned 32-bit integer."""
 HeadBytes = Annotated[int, Meta(ge=1024, le=64 * 1024)]
-"""The generic adapter reads no longer head."""
+"""The generic adapter accepts request heads of at most 64 KiB."""
 Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 Span = Annotated[int, Meta(ge=0, le=1_000_000_000)]
-"""0 turns it off."""
+"""A count or duration for which 0 disables the feature."""
 Share = Annotated[float, Meta(ge=0.01, le=1.0)]
-"""Bounded below: a domain with less does not get ready."""
+"""At least 0.01. A domain with a smaller share never becomes ready."""
 ClockStart = Annotated[int, Meta(ge=0, lt=1 << 62)]
 DiskMib = Annotated[int, Meta(ge=0, le=1 << 20)]
 ProtocolVersion = Annotated[int, Meta(ge=OLDEST_VERSION, le=NEWEST_VERSION)]
 MemoryMib = Annotated[int, Meta(ge=0, le=1 << 20)]
 
+RENAMED_KEYS = {"speak_at_most": "max_protocol_version"}
+"""The preferred key in the file, by field name. A file may use either spelling, but not both.
+
+The field keeps its old name because release 0.1.0 reads it from `cell.json` and has it in its Python API.
+"""
+
+
+def key_spellings(field_name: str) -> tuple[str, ...]:
+    """Return the keys that set a field in a file, the preferred one first."""
+    return (RENAMED_KEYS[field_name], field_name) if field_name in RENAMED_KEYS else (field_name,)
+
 
 class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[cell]`: the cell as a whole."""
+    """`[cell]`: settings of the cell as a whole."""
 
     name: CellName
+    """Name of the cell, used in paths, certificates and network namespaces. Cells on one machine need different
+    names."""
     f: Faults = 1
-    """Faults tolerated; the cell has f+1 servers, 2f+1 with `mode = "appbft"`."""
+    """Number of simultaneous faults to tolerate. The cell has `f + 1` servers, or `2f + 1` with `mode = "appbft"`."""
     mode: ModeName = "spare"
-    """`crash` and `appbft` are baselines that SPARE is measured against; see `cell.modes`."""
+    """Replication mode; `crash` and `appbft` are baselines for measurements, not for production. Neither `mode` nor `f`
+    can change once the cell has served."""
     witnesses: int | None = None
-    """One fewer than servers (default), which is f, or 0.  Never `None` in a loaded configuration."""
+    """Number of witnesses: by default one fewer than servers (`f`, or `2f` with `mode = "appbft"`), which keeps
+    agreement safe under any network fault. The only other value is 0, which treats a silent server as crashed and
+    relies on `fencing`."""
     kind: Literal["one-machine", "hosts"] = "one-machine"
+    """`one-machine`: `spare cell up` starts the whole cell on this machine. `hosts`: each server has its own host and
+    is started there with `spare server run --id N`."""
     network: Literal["namespaces", "loopback"] = "namespaces"
-    """One-machine cells: a network namespace per member, or plain processes on 127.0.0.1 (needs no root)."""
+    """For one-machine cells: a network namespace per member (needs root), or plain processes on 127.0.0.1."""
     state_dir: str = "var/cell"
-    """Durable files: agreement logs, overlays, keys.  Relative to the configuration file."""
+    """Directory for agreement logs, domain disks, keys, events and process logs; `spare cell down --purge` deletes it.
+    Each cell needs its own, so two configuration files in one directory must set it."""
     runtime_dir: str = ""
-    """Sockets; short, and in memory.  Default `/run/spare/<name>`, or below `/dev/shm`; see `config_defaults`."""
+    """Directory for sockets and process records: one per cell, initially empty or absent, and short, because socket
+    paths are limited to 107 bytes. Default: `/run/spare/NAME` (below `/dev/shm` if `/run` is not in memory), or
+    `/dev/shm/spare-UID/NAME` for users other than root."""
     durability: Literal["sync", "async", "none"] = "sync"
+    """When the agreement log is synced. `sync`: before every acknowledgement, so that it survives a power cut of the
+    whole cell; `async`: every 10 ms; `none`: never, for measurements."""
     fencing: str = "local"
-    """`local` (one machine), `none`, or a command; used with `witnesses = 0`."""
+    """With `witnesses = 0`, how a silent server is stopped before the cell continues without it. `local` kills its
+    processes on this machine, `none` does nothing, and any other value is a command that powers it off."""
     restart: Literal["always", "never"] = "always"
-    """One-machine cells: whether a member whose process ended is started again."""
+    """For one-machine cells: whether a supervisor restarts members that exit, with a delay that grows from 1 s to 30 s.
+    On hosts, use `Restart=` in the systemd unit."""
     max_clock_skew_ms: Milliseconds = 1000
+    """A request timestamp that is more than this ahead of the leader's clock is lowered."""
     speak_at_most: ProtocolVersion = NEWEST_VERSION
-    """The newest version that members speak with each other: the cell goes over to no newer one."""
+    """Highest protocol version to use: the cell upgrades once all members support a version and then cannot return to
+    an older release, so a lower value keeps a downgrade possible. Write it as `max_protocol_version`, or as
+    `speak_at_most` if release 0.1.0 must read the file."""
     passive_mode: Literal["suspended", "running"] = "suspended"
+    """`suspended`: passive replicas get no CPU between refreshes. `running`: they keep running, which uses CPU but
+    handles faults faster."""
     extra_active: ExtraActive = 0
-    """Active domains beyond the threshold, for services whose replicas are slow at times."""
+    """Active domains beyond the threshold, so that the cell need not wait for a replica that is sometimes slow. Each
+    adds one domain, and its memory, to a server."""
     repair: Literal["immediate", "next-recovery"] = "immediate"
-    """When a server that has lost its clean passive domain gets a fresh one."""
+    """When a server that has lost its clean passive replica gets a new one with agreed state."""
     state_disk_mib: DiskMib = 0
-    """Size of a file system that each member's directory below `state_dir` is; for tests of full and failing disks,
-    with `fault_injection`.  0: none, it is a directory among others."""
+    """For disk failure tests, with `fault_injection` and root: mounts an ext4 image of this size (at least 16; 0
+    disables it) on each member's `state_dir/sN` or `wN`, which by default also holds the domain disks.
+    `spare cell down` unmounts `sN.ext4`; `--fresh` and `--purge` delete it."""
     held_requests: Literal["resolve", "wait"] = "resolve"
-    """Whether the cell itself skips or retries a request that ends its domains, or waits for `spare resolve`."""
+    """What happens to a request that crashes more domains than the cell tolerates. `resolve`: the cell skips it if no
+    client can have received a reply, and otherwise retries with backoff; `wait`: it stays held until
+    `spare resolve`."""
 
 
 class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[service]`: what runs in the domains."""
 
     image: str = ""
-    """Image name (newest) or `name-digest`: of machines and containers; for child processes a program image."""
+    """Image that a new cell boots and `spare image roll` deploys: `NAME` (its newest image) or `NAME-DIGEST`. Required
+    except with `driver = "subprocess"`, which runs it in private namespaces (needs root) or, with `command`, takes a
+    program from `spare image add`."""
     command: list[str] = []
-    """Wrapper command, for `hypervisor = "subprocess"`."""
+    """Wrapper command for `driver = "subprocess"`, required unless `image` is set; `python3 -m exec_wrapper` works with
+    any `python3` in `PATH`. Placeholders: `{channel}` (socket to listen on), `{disk}` (the domain's directory),
+    `{domain}` and `{image}` (their names), `{program}` (directory of the program image)."""
     listen: Literal["http", "framed"] = "framed"
+    """Client protocol: `framed` (the client library), or `http`, which also serves framed clients on `framed_address`.
+    An image built from a service description requires `http` and makes it the default."""
     memory_mib: MemoryMib = 0
-    """0: what the image asks for."""
+    """Memory of each virtual machine or container, in MiB. 0 uses the image's value."""
     clock_start_us: ClockStart = 0
-    """What the service's clock shows at the first request, in microseconds since 1970-01-01 UTC; 0: the present.
-    For data sets that age, such as auctions that end."""
+    """The service's clock at the first request, in microseconds since 1970-01-01 UTC, for data sets that age (such as
+    auctions). 0 uses the current time."""
     record: str = ""
-    """Directory of recordings, a file per server: every agreed request with its stable reply and update; empty: none.
-    Relative to the configuration file.  What clients send and receive stands in it in full, passwords too."""
+    """Directory in which each server records every agreed request with its stable reply and update; by default nothing
+    is recorded. Recordings contain all client traffic, including passwords."""
     determinism: Literal["strict", "best-effort"] = "strict"
-    """`strict`: a replica that differs is faulty.  `best-effort`: correct replicas may differ; needs an adapter that
-    can rewind."""
+    """`strict`: a replica whose result differs is faulty; `best-effort`: correct replicas may differ, and the adapter
+    must be able to rewind. It cannot change later, and defaults to `best-effort` for an image built from a service
+    description."""
 
 
 class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[http]`: how servers and `spare proxy` receive HTTP clients."""
+    """`[http]`: how `spare proxy` and servers with `listen = "http"` accept HTTP clients. See docs/front-door.md."""
 
     forwarded_headers: bool = False
-    """Tell the service the client's address and scheme in `X-Forwarded-For` and `X-Forwarded-Proto`."""
+    """Pass the client's address and scheme to the service in `X-Forwarded-For` and `X-Forwarded-Proto`, and remove such
+    headers sent by clients. On by default for an image built from a service description."""
     trusted_proxies: list[str] = []
-    """Addresses and networks of proxies that are believed what they say of their clients."""
+    """Addresses or networks, such as `"10.0.0.0/24"`, of proxies that may supply the client's address."""
     proxy_protocol: bool = False
-    """Connections of trusted proxies begin with a PROXY protocol header."""
+    """Expect a PROXY protocol header (version 1 or 2) from trusted proxies. Needs `trusted_proxies`."""
     tls_certificate: str = ""
-    """PEM file with the certificate chain for HTTPS; empty: plain HTTP.  Relative to the configuration file."""
+    """PEM certificate chain, reloaded when it changes. If set, `public_address`, `publish` and the proxy serve HTTPS
+    instead of HTTP."""
     tls_key: str = ""
+    """PEM file with the unencrypted key. It may be the same file as `tls_certificate`."""
     head_bytes_max: HeadBytes = 32 * 1024
+    """Largest request head, including forwarded headers. A larger one gets status 431."""
     header_lines_max: Count = 1000
+    """Maximum number of header lines in a request. A request with more gets status 431."""
     target_bytes_max: HeadBytes = 16 * 1024
+    """Longest percent-encoded path and query. A longer one gets status 414."""
     client_timeout_ms: Milliseconds = 60_000
-    """For a whole head, and for a pause in a body."""
+    """Time limit for a request head, and for a pause in a request body. A slower client gets status 408."""
     idle_timeout_ms: Milliseconds = 300_000
+    """A connection is closed when the client has neither sent nor read for this long."""
     body_bytes_per_s_min: Span = 0
+    """A request body that falls `client_timeout_ms` behind this rate gets status 408. 0 allows any rate."""
 
 
 class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[hypervisor]`: how domains are run."""
 
     driver: Literal["libvirt", "lxc", "subprocess"] = "libvirt"
-    """Virtual machines, containers, or child processes: each is faster than the one before, and less isolated."""
+    """`libvirt` runs virtual machines; `lxc` runs the same images as containers, at native speed but sharing the host's
+    kernel. `subprocess` runs child processes without isolation, for development and measurements."""
     uri: str = ""
-    """libvirt URI; empty: `qemu:///embed` with a root per server."""
+    """libvirt URI, ignored with `driver = "lxc"`. The default is `qemu:///embed`, a private hypervisor per server
+    without a daemon; `qemu:///system` uses the host's libvirtd and needs root."""
     acceleration: Literal["auto", "kvm", "tcg"] = "auto"
+    """`auto` uses KVM if a probe (up to 20 s) succeeds, and otherwise emulation, with a health warning. A failed probe
+    is repeated before later boots (at once, then after at least 1, 10 and every 60 minutes); running domains are
+    unaffected."""
     isolation: Literal["vm", "none"] = "vm"
-    """`none` must be said explicitly for `driver = "subprocess"`."""
+    """Must be `none` with `driver = "subprocess"`, so that a cell never lacks isolation by accident. Omit it for
+    `lxc`."""
     channel: Literal["virtio"] = "virtio"
+    """How a server reaches a domain: a virtio-serial port, with no network card. Containers inherit a socket
+    instead."""
     cpu_weight_background: Share = 0.1
-    """Share of a busy CPU for domains that nobody waits for: they boot, are filled, or give their state."""
+    """CPU share, relative to a serving domain, of domains that boot in a running cell or transfer a snapshot while no
+    request waits for them; needs root or `CAP_SYS_NICE`. A domain gets a full share once its boot has used half of
+    `boot_ms`, or after 10 s with less than 5 % of a CPU."""
     image_dir: str = "var/images"
+    """Directory of the image catalog. See `spare image`."""
     qemu_user: str = "auto"
-    """Who QEMU runs as with the embedded driver; `auto`: an unprivileged user id of its own for every machine."""
+    """User that QEMU runs as with the embedded driver; `root` disables the confinement. `auto` gives each machine its
+    own unprivileged user id, or uses the server's user, with a warning, if the host does not allow that."""
 
 
 class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[approval]`: which images may be booted."""
+    """`[approval]`: which images may be booted. See docs/images.md."""
 
     public_key: ApprovalPublicKey = ""
-    """Only images boot that were approved with its private half; empty: every intact image does."""
+    """If set, only images approved with the matching private key boot (see `spare image keygen`), and a name means its
+    newest approved image. Otherwise every intact image boots."""
 
 
 class UpdatesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[updates]`: passive replicas."""
+    """`[updates]`: how passive replicas are kept nearly up to date."""
 
     refresh_updates_max: Count = 100
-    """`U_max`: non-empty updates per refresh."""
+    """A passive replica is refreshed when this many non-empty updates are buffered (`U_max` in the thesis)."""
     refresh_bytes_max: Bytes = 4 * 1024 * 1024
+    """A passive replica is also refreshed when this many bytes are buffered."""
     buffer_entries_max: Count = 100_000
+    """Capacity of the update buffer, in updates. When it is full, the server answers `unavailable`."""
     buffer_bytes_max: Bytes = 256 * 1024 * 1024
+    """Capacity of the update buffer, in bytes. The default grows to at least 4 times `frame_bytes_max`."""
     applied_timeout_ms: Milliseconds = 30_000
+    """A passive replica that does not confirm a batch of updates within this time is suspected."""
 
 
 class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[recovery]`: when domains are replaced by fresh ones though nothing is known to be wrong."""
+    """`[recovery]`: proactive recovery, which replaces domains even though no fault is known."""
 
     interval_s: Span = 0
-    """From the end of one recovery to the begin of the next; 0: time begins none."""
+    """Seconds from the end of one recovery to the start of the next. 0 disables this trigger."""
     updates: Span = 0
-    """`U_recovery`: stable updates after which a recovery begins; 0: their number begins none."""
+    """Start a recovery this many stable updates after the last one (`U_recovery`). 0 disables this trigger."""
     resilient_every: Count = 10
-    """Every so many recoveries, active domains give their states too: what was executed is compared."""
+    """Every Nth recovery also compares the state of active replicas."""
     proving_votes: Count = 100
-    """Votes that have to become stable before a new image is taken for good on a server."""
+    """Stable votes that a domain on a new image must produce before the roll-out accepts the image on its server."""
     dissent_interval_s: Count = 600
-    """With best-effort determinism: the least time between two replacements of a domain whose results differ."""
+    """With `determinism = "best-effort"`: minimum seconds between two replacements of a domain whose results differ
+    from the agreed ones."""
 
 
 class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[limits]`: bounds on everything that others can send."""
+    """`[limits]`: size and queue limits.
+
+    At some of them clients get `unavailable` (503) and no event is logged; see the DELIVERED, STABLE and BUFFERED
+    columns of `spare status`.
+    """
 
     request_bytes_max: Bytes = 1024 * 1024
+    """Largest client request including its head, at most 268435456. Above 1022976 it needs protocol version 3."""
     frame_bytes_max: FrameBytes = 16 * 1024 * 1024
+    """Largest combined size of one request's reply and update, with a header. The default grows to at least twice
+    `request_bytes_max` plus 1 MiB."""
     state_part_bytes_max: Bytes = 256 * 1024
+    """Largest part of a snapshot."""
     log_entries_max: Count = 20_000
-    """Entries between two durable checkpoints of the cell state, at which the agreement log is cut: about twice as
-    many are kept at most.  One checkpoint costs about as much as one microsecond per entry."""
+    """Entries between two durable checkpoints of the cell state. The agreement log is truncated at a checkpoint once
+    every domain's disk covers it, so it holds at most about twice as many."""
     log_bytes_max: Bytes = 256 * 1024 * 1024
-    """The same in bytes of the log.  A server that starts again reads it into memory."""
+    """The same limit in bytes. A restarting server briefly needs twice the size of its log in memory."""
     lag_requests_max: Count = 20_000
-    """Requests kept for a live server that is behind, beyond which it is given up."""
+    """Answered requests kept for a lagging server; at twice this number, clients get `unavailable`. A server that
+    exceeds it and is `lag_ms` behind is evicted, and rejoins with agreed state."""
     lag_bytes_max: Bytes = 512 * 1024 * 1024
-    """Bytes of these."""
+    """The same limit in bytes of requests and results. The default grows to at least 8 times `frame_bytes_max`."""
     client_table_entries_max: Count = 50_000
+    """Clients that the cell remembers, so that a retried request is answered without being executed again. The client
+    that has been idle longest is dropped first."""
     open_requests_max: Count = 4096
-    """Delivered but not stable requests beyond which intake answers `unavailable`."""
+    """Maximum number of requests that are ordered but not yet stable. Further requests get `unavailable`."""
     connections_max: Count = 8192
+    """Client connections per server, and as many again on `framed_address`. The connection of a vanished client is
+    closed after two minutes, or about 15 if a reply was in flight (`net.ipv4.tcp_retries2`)."""
     record_bytes_max: Bytes = 1 << 30
-    """Size of a recording at which it ends; `recording_full` says so and the server goes on."""
+    """Size at which a recording stops. The server logs `recording_full` and keeps serving."""
     own_entries_max: Count = 8192
-    """Entries of one server waiting for their order."""
+    """Maximum number of entries of one server that wait to be ordered."""
     spool_bytes_max: Bytes = 1024 * 1024 * 1024
-    """Large requests and replies that wait for their turn or their client, in temporary files."""
+    """Space in temporary files for requests and replies above 1 MiB, counted separately for those being received,
+    queued and sent. The default grows to at least 8 times `frame_bytes_max`."""
     set_aside_bytes_max: Bytes = 16 * 1024 * 1024 * 1024
-    """Space for disks and logs that a server keeps in case they are needed; beyond it an alarm is raised."""
+    """Space for disks and logs that a server keeps in case their state is needed. Exceeding it raises the alarm
+    `set_aside_full`; nothing is deleted."""
 
 
 class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[timeouts]`, in ms."""
+    """`[timeouts]`: timeouts and intervals, in milliseconds."""
 
     heartbeat_ms: Milliseconds = 100
+    """Interval of the leader's heartbeats. It must be at most half of `election_ms`, and should be at most a third."""
     election_ms: Milliseconds = 1000
+    """A server starts an election after a random silence of one to two times this; it must be below `crash_ms`. After
+    half of it, witnesses vote in place of a silent server."""
     crash_ms: CrashMilliseconds = 4000
+    """A server that is silent for this long is declared crashed, and the cell continues without it."""
     lag_ms: CrashMilliseconds = 10_000
-    """Behind by so long, and beyond `lag_requests_max` or `lag_bytes_max`: given up."""
+    """A live server that is this far behind is evicted if it also exceeds `lag_requests_max` or `lag_bytes_max`."""
     fence_ms: Milliseconds = 30_000
-    """For the fencing command; one that takes longer is killed and has failed."""
+    """Time limit of the fencing command. A slower command is killed, counts as failed and is retried."""
     fence_delay_ms: Milliseconds = 5_000
-    """Between the servers' attempts to fence: the lowest id begins at once."""
+    """With `witnesses = 0`, the server with the lowest id fences a silent peer at once. Each other server waits this
+    long per live server with a lower id."""
     stall_start_ms: Milliseconds = 250
+    """Initial estimate of how long to wait for a domain's vote once another domain has voted. The estimate adapts."""
     stall_max_ms: Milliseconds = 30_000
+    """Upper bound of the estimate that starts at `stall_start_ms`."""
     execution_limit_ms: Milliseconds = 120_000
-    """For one request; a domain that needs longer is stopped."""
+    """Time limit for executing one request. A domain that takes longer is stopped."""
     state_ms: Milliseconds = 120_000
-    """How long nothing may move while a state is given or set."""
+    """A snapshot transfer that makes no progress for this long is retried another way. A donor that sent nothing is
+    suspected."""
     progress_ms: Milliseconds = 1000
+    """Longest interval between a server's progress reports to the others."""
     boot_ms: Milliseconds = 300_000
+    """Time limit for a domain to boot and respond. It is extended on an overloaded host."""
     unanswered_ms: Milliseconds = 5_000
-    """A server at which requests wait for so long without any answer reports `not_serving`."""
+    """A server reports `not_serving` when requests wait this long and none is answered, until the next reply. Set it
+    above the service's slowest normal request."""
 
 
 class AlarmSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[alarm]`: whom to call when something needs a person."""
+    """`[alarm]`: a command that notifies an operator. docs/runbook.md lists the alarms."""
 
     command: list[str] = []
-    """Called with kind, server and detail; empty: nobody."""
+    """Command to run for each alarm, with kind, server and message as extra arguments and the event as JSON on standard
+    input. By default, alarms are only logged as events."""
     interval_ms: Milliseconds = 60_000
-    """The same alarm of the same server is told again after this time at the earliest."""
+    """Minimum time between notifications for the same alarm and server. When it has passed, the newest suppressed alarm
+    is sent, with the number suppressed."""
     limit_ms: Milliseconds = 30_000
-    """A command that takes longer is killed."""
+    """Time limit of the command. A slower command is killed, and the failure is logged as an event."""
 
 
 class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[[server]]`: one server."""
+    """`[[server]]`: one section per server, `f + 1` in total. A one-machine cell may omit all of them."""
 
     id: MemberId
+    """Server id. Ids are unique and count from 0 without gaps."""
     host: str = ""
+    """Host name, required with `kind = "hosts"`. Two members on one host cause a warning, because they fail
+    together."""
     public_address: str = ""
-    """`address:port` where clients connect; one-machine cells choose it themselves."""
+    """`address:port` for clients, required on hosts. One-machine cells use 10.77.0.(10 + id):7700 with namespaces, and
+    by default 127.0.0.1:(7100 + id) on loopback."""
     framed_address: str = ""
-    """`address:port` where `spare proxy` and framed clients connect, beside HTTP on `public_address`; with
-    `listen = "http"` only.  One-machine cells choose it themselves; empty on hosts: no such port."""
+    """With `listen = "http"`: `address:port` for `spare proxy` and framed clients; on hosts, set it on all servers or
+    none. One-machine cells use port 7701 with namespaces, and by default 7400 + id on loopback."""
     private_address: str = ""
-    """`address:port` of the peer port."""
+    """`address:port` for the other members, required on hosts. One-machine cells use 10.78.0.(10 + id):7800 with
+    namespaces, and by default port 7200 + id on loopback."""
     publish: str = ""
-    """One-machine cells: additional `address:port` of the outer machine where clients may connect."""
+    """For one-machine cells: an extra `address:port` on the machine itself, for clients outside the cell's networks."""
     admin_address: str = ""
-    """`address:port` for `/metrics` and `/healthz`; empty: only by the control socket."""
+    """`address:port` for `/metrics` and `/healthz`, inside the server's namespace if it has one. By default there is
+    none, except port 7300 + id on loopback."""
     storage: list[str] = []
-    """Two directories for the domains of either role; default below `state_dir`."""
+    """Two directories for domain disks, one per role and ideally on different disks; the default is `sN/a` and `sN/b`
+    below `state_dir`. Do not share them between cells: servers delete disks that they do not recognize."""
     image: str = ""
-    """Overrides `[service] image`."""
+    """Overrides `[service] image` for this server, for example with another operating system or database."""
     uri: str = ""
+    """Overrides `[hypervisor] uri` for this server."""
     rack: str = ""
+    """Rack name. Two members in one rack cause a warning, and `spare cell check` scores hosts and racks for
+    diversity."""
 
 
 class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[[witness]]`: one agreement-only member."""
+    """`[[witness]]`: one section per witness. A one-machine cell may omit all of them."""
 
     id: MemberId
+    """Witness id. Ids are unique and count from 0 without gaps."""
     host: str = ""
+    """Host name, required with `kind = "hosts"`. Prefer a host that runs no server."""
     private_address: str = ""
+    """`address:port` for the servers, required on hosts. One-machine cells use 10.78.0.(110 + id):7800 with namespaces,
+    and by default port 7250 + id on loopback."""
     rack: str = ""
+    """Rack name. Two members in one rack cause a warning."""
 
 
 class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """A whole configuration file, decoded and complete."""
+    """A complete configuration file. Relative paths are relative to the file, and `~/` is the home directory."""
 
     cell: CellSection
+    """Settings of the cell as a whole."""
     service: ServiceSection
+    """What runs in the domains."""
     hypervisor: HypervisorSection = HypervisorSection()
+    """How domains are run."""
     approval: ApprovalSection = ApprovalSection()
+    """Which images may be booted."""
     updates: UpdatesSection = UpdatesSection()
+    """How passive replicas are refreshed."""
     recovery: RecoverySection = RecoverySection()
+    """When proactive recovery runs."""
     limits: LimitsSection = LimitsSection()
+    """Size and queue limits."""
     timeouts: TimeoutsSection = TimeoutsSection()
+    """Timeouts and intervals."""
     alarm: AlarmSection = AlarmSection()
+    """How an operator is notified."""
     server: list[ServerSection] = []
+    """The servers."""
     witness: list[WitnessSection] = []
+    """The witnesses."""
     fault_injection: bool = False
-    """Allows images with planted faults, and disks that tests let fail; one-machine cells only."""
+    """Allows fault-injecting images and failing disks, for tests in one-machine cells. Put it above the first
+    section."""
     path: Path = Path()
-    """Where it was read from; set by `config_check.load`, never written in the file."""
+    """The file that this configuration was read from. The loader sets it; it is not a key."""
     http: HttpSection = HttpSection()
+    """How HTTP clients are accepted."""

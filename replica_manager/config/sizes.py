@@ -1,4 +1,4 @@
-"""The limits that follow from the size of the largest request, where a file does not set them."""
+"""Derives default size limits from `request_bytes_max`, and validates that setting."""
 
 import msgspec
 
@@ -9,11 +9,14 @@ from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 MIB = 1024 * 1024
 REQUEST_BYTES_LIMIT = 256 * MIB
-"""A checkpoint of the cell state may hold one incomplete request per server, and a domain holds it in memory."""
+"""Upper bound of `request_bytes_max`.
+
+A checkpoint of the cell state may contain one incomplete request per server, and a domain holds a request in memory.
+"""
 
 
 def derive_sizes(config: Config, report: Report) -> Config:
-    """Return `config` with those limits raised that the file leaves out and that its largest request needs."""
+    """Return `config` with every size limit that the file omits raised enough for the largest request."""
 
     def at_least(section: str, key: str, needed: int) -> int:
         value: int = getattr(getattr(config, section), key)
@@ -34,14 +37,17 @@ def derive_sizes(config: Config, report: Report) -> Config:
 
 
 def check_request_size(config: Config, report: Report) -> None:
-    """Report a largest request that the cell would refuse for another reason."""
+    """Report a `request_bytes_max` that another limit makes unusable."""
     limits, path = config.limits, ("limits", "request_bytes_max")
     size, unfragmented = limits.request_bytes_max, UNFRAGMENTED_BYTES_MAX
     if size > REQUEST_BYTES_LIMIT:
-        report.error(path, f"{size} bytes are more than a cell can order", f"at most {REQUEST_BYTES_LIMIT}")
+        report.error(path, f"{size} bytes are more than a cell can order", f"set it to at most {REQUEST_BYTES_LIMIT}")
     elif size > limits.spool_bytes_max:
         message = f"{size} bytes do not fit into spool_bytes_max = {limits.spool_bytes_max}"
-        report.error(path, message, "raise that limit, or leave it out", uses=(("limits", "spool_bytes_max"),))
+        report.error(
+            path, message, "raise that limit, or remove it to use the default", uses=(("limits", "spool_bytes_max"),)
+        )
     elif size > unfragmented and config.cell.speak_at_most < FRAGMENTS_SINCE and report.is_given(path):
-        message = f"requests above {unfragmented} bytes are refused while speak_at_most = {config.cell.speak_at_most}"
+        key = report.spelling("cell", "speak_at_most")
+        message = f"requests above {unfragmented} bytes are refused while {key} = {config.cell.speak_at_most}"
         report.warning(path, message, f"they need protocol version {FRAGMENTS_SINCE}")

@@ -1,7 +1,7 @@
-"""Reads a TOML text with as many syntax errors as it has, and what is left without them.
+"""Parses TOML, reporting every syntax error and keeping the parts that are valid.
 
-`tomllib` stops at the first error.  Here its line is reported, blanked, and the text read again,
-so that one missing quote does not hide the other mistakes.
+`tomllib` stops at the first error. This module reports the offending line, blanks it and parses again, so that one
+missing quote does not hide other errors.
 """
 
 import re
@@ -13,7 +13,7 @@ from replica_manager.config.findings import Finding
 from replica_manager.config.hints import line_hint
 
 SYNTAX_ERRORS_MAX = 20
-"""More than this is not a configuration file."""
+"""Parsing stops after this many errors: the file is probably not a configuration."""
 
 _PLACE = re.compile(r" \(at (?:line (?P<line>\d+), column (?P<column>\d+)|end of document)\)$")
 _OPEN_VALUE = re.compile(r"=.*(?:\[[^\]]*|\{[^}]*|\"\"\"|''')$")
@@ -24,20 +24,20 @@ _STATEMENT = re.compile(r"\s*(?:\[|[\w.\"' -]+=)")
 
 @dataclass(frozen=True, slots=True)
 class ParsedText:
-    """What could be read."""
+    """The valid parts of a TOML text, and its syntax errors."""
 
     values: dict[str, Any]
     text: str
-    """The text without its wrong lines; line numbers are those of the file."""
+    """The text with invalid lines blanked. Line numbers still match the file."""
     findings: tuple[Finding, ...]
     broken_keys: frozenset[str]
-    """Keys on wrong lines: the operator gave them, with values that nobody knows."""
+    """Keys on invalid lines. The file sets them, but their values are unknown."""
 
 
 def parse(text: str, document: type | None = None) -> ParsedText:
-    """Return everything in `text` that is TOML, and a finding for everything that is not.
+    """Return the valid parts of `text` and a finding for each syntax error.
 
-    `document` is the kind of file, from which hints know the types of its keys.
+    `document` is the file's schema class. Hints use it to look up the types of keys.
     """
     lines = text.replace("\r\n", "\n").split("\n")
     findings: list[Finding] = []
@@ -49,7 +49,7 @@ def parse(text: str, document: type | None = None) -> ParsedText:
             return ParsedText(tomllib.loads(current), current, tuple(findings), frozenset(broken_keys))
         except tomllib.TOMLDecodeError as error:
             line, message = _place_of(str(error), lines)
-            # Below a blanked `key = [` stands the rest of its list: the same mistake, reported once.
+            # The lines after a blanked `key = [` are the rest of that list. Do not report them as further errors.
             if line != continues_at or _STATEMENT.match(lines[line]):
                 hint = line_hint(message, lines[line], document)
                 findings.append(Finding("error", line + 1, "", f"not TOML: {message}", hint))
@@ -62,7 +62,7 @@ def parse(text: str, document: type | None = None) -> ParsedText:
 
 
 def _place_of(error: str, lines: list[str]) -> tuple[int, str]:
-    """Return the 0-based line to blame and the message without its place."""
+    """Return the 0-based line that caused a `tomllib` error, and the message without its location."""
     match = _PLACE.search(error)
     assert match is not None, "tomllib 3.11 puts the place at the end of every message"
     message = error[: match.start()]
@@ -71,7 +71,7 @@ def _place_of(error: str, lines: list[str]) -> tuple[int, str]:
     if match["line"] is None:
         return _last_statement(lines, len(lines) - 1), message
     line = min(int(match["line"]) - 1, len(lines) - 1)
-    # A list that is never closed is noticed only where the next statement begins; a header may be read as its element.
+    # `tomllib` notices an unclosed list only at the next statement, and may read a section header as an element.
     if line > 0 and message == "Invalid value" and _HEADER.fullmatch(lines[line]):
         message = "Unclosed array"
     is_late = message.startswith("Unclosed") and _STATEMENT.match(lines[line]) and line > 0
@@ -79,7 +79,7 @@ def _place_of(error: str, lines: list[str]) -> tuple[int, str]:
 
 
 def _last_statement(lines: list[str], line: int) -> int:
-    """Return the nearest line at or above `line` on which a statement begins, or else one that is not blank."""
+    """Return the nearest line at or above `line` that begins a statement, or else the nearest non-blank line."""
     for candidate in range(line, -1, -1):
         if _STATEMENT.match(lines[candidate]):
             return candidate
@@ -90,9 +90,9 @@ def _last_statement(lines: list[str], line: int) -> int:
 
 
 def _blank_statement(lines: list[str], line: int) -> int:
-    """Blank the wrong line, a wrong table with all its keys; return the last line that was blanked."""
+    """Blank an invalid line, or a whole table if the line is its header. Return the last blanked line."""
     if not lines[line].strip():
-        # Never without progress: what cannot be blamed on a line ends the reading.
+        # The error has no line to blank. Blank everything, so that the caller's loop ends.
         lines[line:] = [""] * (len(lines) - line)
         lines[:line] = [""] * line
         return len(lines)
@@ -106,7 +106,7 @@ def _blank_statement(lines: list[str], line: int) -> int:
 
 
 def _goes_on(line: str, message: str, *, is_rest: bool) -> bool:
-    """Say whether the next line belongs to the wrong statement too."""
+    """Return whether the invalid statement continues on the next line."""
     if message.startswith("Unclosed"):
         return False
     return bool(_OPEN_VALUE.search(line)) or (is_rest and not _STATEMENT.match(line))

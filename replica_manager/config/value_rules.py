@@ -1,4 +1,4 @@
-"""What the values of one cell must fulfil together: service and hypervisor, fencing, sizes, times."""
+"""Validation rules that involve several values: mode, service, hypervisor, fencing, sizes and timeouts."""
 
 import shlex
 from collections.abc import Callable, Sequence
@@ -10,12 +10,12 @@ from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.version import FIRST_VERSION_OF_SETTLEMENT
 
 FRAME_HEADER_BYTES = 4096
-"""Room for the fixed fields around a payload in one frame; generous, so that no layout change breaks a file."""
+"""Allowance for the fixed fields of a frame. It is generous, so that a format change cannot invalidate a file."""
 ELECTION_HEARTBEATS = 3
-"""Heartbeats that should fit into an election timeout, so that one lost heartbeat changes no leader."""
+"""Heartbeats that should fit into an election timeout, so that one lost heartbeat does not cause an election."""
 
 STATE_DISK_MIB_MIN = 16
-"""A smaller file system has hardly room for its own journal."""
+"""A smaller file system has little space beyond its journal."""
 
 DRIVER: KeyPath = ("hypervisor", "driver")
 FENCING: KeyPath = ("cell", "fencing")
@@ -32,7 +32,7 @@ PASSIVE_REPLICA_KEYS: Sequence[KeyPath] = (
     ("recovery", "updates"),
     ("recovery", "resilient_every"),
 )
-"""What has a meaning only where a passive domain is kept up to date, and steps in."""
+"""Keys that apply only to cells with passive replicas."""
 
 
 def check_values(config: Config, report: Report) -> None:
@@ -42,21 +42,21 @@ def check_values(config: Config, report: Report) -> None:
 
 
 def _check_mode(config: Config, report: Report) -> None:
-    """A baseline is said to be one, and refuses what it does not have: else a figure would be taken for another."""
+    """Warn about a baseline mode, and reject settings that it ignores, so that measurements are not misread."""
     mode = mode_of(config.cell.mode, config.cell.f)
     if not mode.is_baseline:
         return
     promise = (
-        f"one domain per server, of which all {mode.server_count} execute"
+        f"each server has one domain, and all {mode.server_count} execute requests"
         if mode.is_voting
-        else "each server believes its own domain, also one that lies"
+        else "each server trusts its own domain, even a faulty one"
     )
-    message = f'"{mode.name}" is a baseline, to be measured against: {promise}; nothing is repaired or renewed in place'
-    report.warning(MODE, message, "leave it out for a cell that is to be relied on")
+    message = f'"{mode.name}" is a baseline for measurements: {promise}; domains are not repaired or recovered in place'
+    report.warning(MODE, message, "remove this key for a production cell")
     for path in PASSIVE_REPLICA_KEYS:
         if report.is_given(path):
-            message = f'is for passive domains, which a cell with mode = "{mode.name}" does not have'
-            report.error(path, message, "leave it out", uses=(MODE,))
+            message = f'applies to passive replicas, which a cell with mode = "{mode.name}" does not have'
+            report.error(path, message, "remove this key", uses=(MODE,))
 
 
 def _check_determinism(config: Config, report: Report) -> None:
@@ -64,12 +64,14 @@ def _check_determinism(config: Config, report: Report) -> None:
     interval: KeyPath = ("recovery", "dissent_interval_s")
     if config.service.determinism != "best-effort":
         if report.is_given(interval):
-            report.warning(interval, 'has no effect without determinism = "best-effort"', "leave it out", uses=(path,))
+            report.warning(
+                interval, 'has no effect without determinism = "best-effort"', "remove this key", uses=(path,)
+            )
     elif config.cell.mode != "spare":
         report.error(path, '"best-effort" needs mode = "spare"', 'set determinism = "strict"', uses=(MODE,))
     elif config.cell.speak_at_most < FIRST_VERSION_OF_SETTLEMENT:
         message = f'determinism = "best-effort" needs protocol version {FIRST_VERSION_OF_SETTLEMENT}'
-        report.error(("cell", "speak_at_most"), message, "leave it out", uses=(path,))
+        report.error(("cell", report.spelling("cell", "speak_at_most")), message, "remove this key", uses=(path,))
 
 
 def _check_driver(config: Config, report: Report) -> None:
@@ -82,32 +84,39 @@ def _check_driver(config: Config, report: Report) -> None:
     for index, server in enumerate(config.server):
         if not server.image and not report.is_partial:
             path = ("server", index, "image") if report.is_given(("server", index, "image")) else image
-            report.error(path, "no image for the domains", 'name one in [service]: image = "key-value"', uses=(DRIVER,))
+            report.error(
+                path,
+                "no image for the domains",
+                'set one in [service], for example image = "key-value"',
+                uses=(DRIVER,),
+            )
             break
     if config.hypervisor.isolation == "none":
         report.error(
             ("hypervisor", "isolation"),
-            'isolation = "none" goes with driver = "subprocess" only',
-            "leave it out for virtual machines and containers",
+            'isolation = "none" is valid only with driver = "subprocess"',
+            "remove this key for virtual machines and containers",
             uses=(DRIVER,),
         )
     if config.service.command:
-        report.warning(("service", "command"), "unused: domains start what their image says", uses=(DRIVER,))
+        report.warning(("service", "command"), "unused: domains run the command of their image", uses=(DRIVER,))
 
 
 def _check_containers(config: Config, report: Report) -> None:
     report.warning(
         DRIVER,
-        "containers share the kernel of their host: a domain that finds a flaw in it owns the server",
-        'for measurements at native speed; say driver = "libvirt" where domains may be taken over',
+        "containers share the kernel of their host: a domain that exploits a kernel flaw controls the server",
+        'use containers for measurements at native speed; set driver = "libvirt" if domains may be compromised',
     )
     isolation: KeyPath = ("hypervisor", "isolation")
     if report.is_given(isolation) and config.hypervisor.isolation == "vm":
-        report.error(isolation, "containers are not isolated as virtual machines are", "leave it out", uses=(DRIVER,))
+        report.error(
+            isolation, "containers do not provide the isolation of virtual machines", "remove this key", uses=(DRIVER,)
+        )
     if config.hypervisor.uri or any(server.uri for server in config.server):
-        report.warning(("hypervisor", "uri"), "unused: every server has a libvirtd of its own", uses=(DRIVER,))
+        report.warning(("hypervisor", "uri"), "unused: every server starts its own libvirtd", uses=(DRIVER,))
     if report.is_given(("hypervisor", "acceleration")):
-        report.warning(("hypervisor", "acceleration"), "unused: containers run at the host's speed", uses=(DRIVER,))
+        report.warning(("hypervisor", "acceleration"), "unused: containers always run at native speed", uses=(DRIVER,))
 
 
 def _check_subprocess(config: Config, report: Report) -> None:
@@ -116,14 +125,14 @@ def _check_subprocess(config: Config, report: Report) -> None:
         report.error(
             isolation,
             "subprocess domains are not isolated from the replica manager or from each other",
-            'say isolation = "none" if that is meant; for development and benchmarks only',
+            'set isolation = "none" to accept that; for development and benchmarks only',
             uses=(DRIVER,),
         )
     if not config.service.command and not all(server.image for server in config.server) and not report.is_partial:
         report.error(
             ("service", "command"),
             'driver = "subprocess" needs the command of the wrapper, or an image',
-            'like command = ["python3", "-m", "exec_wrapper", "--link", "unix:{channel}", "my_service"]',
+            'for example command = ["python3", "-m", "exec_wrapper", "--link", "unix:{channel}", "my_service"]',
             uses=(DRIVER,),
         )
     elif (
@@ -133,27 +142,29 @@ def _check_subprocess(config: Config, report: Report) -> None:
     ):
         report.error(
             ("service", "image"),
-            "no word of the command has {program}, the directory of the program image",
-            'like command = ["python3", "{program}/main.py", "{channel}"], or leave the image out',
+            "the command does not contain {program}, the directory of the program image",
+            'write for example command = ["python3", "{program}/main.py", "{channel}"], or remove `image`',
             uses=(("service", "command"),),
         )
     elif config.service.command and not any("{channel}" in word for word in config.service.command):
         report.error(
             ("service", "command"),
-            "no word of the command has {channel}, the socket on which the wrapper is to listen",
+            "the command does not contain {channel}, the socket on which the wrapper must listen",
             'add "--link", "unix:{channel}"',
             uses=(DRIVER,),
         )
     if any(server.uri for server in config.server):
-        report.warning(("hypervisor", "uri"), "unused: subprocess domains need no libvirt", uses=(DRIVER,))
+        report.warning(("hypervisor", "uri"), "unused: subprocess domains do not use libvirt", uses=(DRIVER,))
 
 
 def _check_network(config: Config, report: Report) -> None:
     if config.cell.kind == "hosts" and report.is_given(("cell", "network")):
         report.warning(("cell", "network"), "unused: hosts have their own networks", uses=(("cell", "kind"),))
     if config.cell.kind == "hosts" and report.is_given(("cell", "restart")):
-        hint = "Restart= in the unit file does it"
-        report.warning(("cell", "restart"), "unused: hosts have no keeper", hint, uses=(("cell", "kind"),))
+        hint = "use Restart= in the systemd unit"
+        report.warning(
+            ("cell", "restart"), "unused: only one-machine cells have a supervisor", hint, uses=(("cell", "kind"),)
+        )
 
 
 def _check_fencing(config: Config, report: Report) -> None:
@@ -162,7 +173,7 @@ def _check_fencing(config: Config, report: Report) -> None:
     if config.cell.fencing == "none":
         report.warning(
             FENCING,
-            "with witnesses = 0 and no fencing a split network splits the cell: both halves answer",
+            "with witnesses = 0 and no fencing, a network partition splits the cell and both halves answer clients",
             "use witnesses = f, or a fencing command",
             uses=(("cell", "witnesses"),),
         )
@@ -170,8 +181,8 @@ def _check_fencing(config: Config, report: Report) -> None:
         if config.cell.kind == "hosts":
             report.error(
                 FENCING,
-                '"local" ends processes of this machine; it cannot fence another host',
-                "give the command that switches a server off, or use witnesses = f",
+                '"local" kills processes on this machine; it cannot fence another host',
+                "set a command that powers a server off, or use witnesses = f",
                 uses=(("cell", "witnesses"), ("cell", "kind")),
             )
     else:
@@ -182,21 +193,23 @@ def _check_fencing_command(command: str, report: Report) -> None:
     try:
         words = shlex.split(command)
     except ValueError as error:
-        report.error(FENCING, f"{command!r} is no command: {error}")
+        report.error(FENCING, f"{command!r} is not a valid command: {error}")
         return
     if not words:
-        report.error(FENCING, "no command", "or `local`, `none`")
+        report.error(FENCING, "the fencing command is empty", "set a command, `local` or `none`")
 
 
 def _check_fault_injection(config: Config, report: Report) -> None:
     if config.fault_injection and config.cell.kind != "one-machine":
-        report.error(("fault_injection",), "planted faults are for one-machine cells only", uses=(("cell", "kind"),))
+        report.error(
+            ("fault_injection",), "fault injection is allowed only in one-machine cells", uses=(("cell", "kind"),)
+        )
 
 
 def _check_approval(config: Config, report: Report) -> None:
     if config.approval.public_key and config.hypervisor.driver == "subprocess":
         path: KeyPath = ("approval", "public_key")
-        report.error(path, "child processes are booted from no image: nothing could be approved", uses=(DRIVER,))
+        report.error(path, 'image approval is not supported with driver = "subprocess"', uses=(DRIVER,))
 
 
 def _check_state_disk(config: Config, report: Report) -> None:
@@ -205,12 +218,12 @@ def _check_state_disk(config: Config, report: Report) -> None:
     if size_mib and not config.fault_injection:
         report.error(
             path,
-            "a disk of their own is for tests in which it fails",
-            "put `fault_injection = true` at the top of the file if that is meant",
+            "separate state disks are for disk failure tests and need fault injection",
+            "put `fault_injection = true` at the top of the file, or remove this key",
             uses=(("fault_injection",),),
         )
     if 0 < size_mib < STATE_DISK_MIB_MIN:
-        report.error(path, f"{size_mib} MiB are too small for a file system", f"at least {STATE_DISK_MIB_MIN}, or 0")
+        report.error(path, f"{size_mib} MiB is too small for a file system", f"set at least {STATE_DISK_MIB_MIN}, or 0")
 
 
 def _check_sizes(config: Config, report: Report) -> None:
@@ -224,8 +237,10 @@ def _check_sizes(config: Config, report: Report) -> None:
         if value + FRAME_HEADER_BYTES > limits.frame_bytes_max:
             report.error(
                 path,
-                f"{value} bytes and {FRAME_HEADER_BYTES} of header do not fit into frame_bytes_max ="
-                f" {limits.frame_bytes_max}",
+                (
+                    f"{value} bytes plus a header of {FRAME_HEADER_BYTES} bytes do not fit into frame_bytes_max = "
+                    f"{limits.frame_bytes_max}"
+                ),
                 uses=(frame,),
             )
     _at_most(report, ("updates", "refresh_bytes_max"), updates.refresh_bytes_max,
@@ -249,7 +264,10 @@ def _check_times(config: Config, report: Report) -> None:
     if 2 * heartbeat > election:
         report.error(
             path,
-            f"{heartbeat} ms is more than half of election_ms = {election}: a late one would change the leader",
+            (
+                f"{heartbeat} ms is more than half of election_ms = {election}: one late heartbeat would change the "
+                "leader"
+            ),
             uses=(("timeouts", "election_ms"),),
         )
     elif heartbeat * ELECTION_HEARTBEATS > election:
@@ -262,7 +280,10 @@ def _check_times(config: Config, report: Report) -> None:
     if election >= times.crash_ms:
         report.error(
             ("timeouts", "election_ms"),
-            f"{election} ms is not below crash_ms = {times.crash_ms}: no leader could declare a crash",
+            (
+                f"{election} ms is not below crash_ms = {times.crash_ms}: a leader must be elected before it can "
+                "declare a crash"
+            ),
             uses=(("timeouts", "crash_ms"),),
         )
     _at_most(report, ("timeouts", "stall_start_ms"), times.stall_start_ms,

@@ -45,7 +45,7 @@ def test_all_addresses_of_a_large_cell_differ() -> None:
 
 
 def test_a_cell_beyond_the_plan_is_refused() -> None:
-    with pytest.raises(ValueError, match="numbers its members 0 to 89, not 90"):
+    with pytest.raises(ValueError, match="must be 0 to 89, not 90"):
         plan_addresses(one_machine(90))
 
 

@@ -41,7 +41,7 @@ def test_limits_that_are_left_out_follow_the_largest_request(tmp_path: Path) -> 
         (f"[limits]\nrequest_bytes_max = {257 * MIB}", "error", "more than a cell can order"),
         (f"speak_at_most = 2\n[limits]\nrequest_bytes_max = {9 * MIB}", "warning", "are refused"),
         ('[http]\nforwarded_headers = true\ntrusted_proxies = ["10.0.0.1/8"]', "error", "host bits"),
-        ('[http]\ntrusted_proxies = ["10.0.0.1"]', "warning", "does not learn"),
+        ('[http]\ntrusted_proxies = ["10.0.0.1"]', "warning", "are not passed to the service"),
         ("[http]\nproxy_protocol = true", "error", "needs trusted_proxies"),
         ('[http]\ntls_certificate = "site.crt"', "error", "needs tls_key"),
         ('[http]\ntls_certificate = "site.crt"\ntls_key = "site.crt"', "error", "no usable key"),

@@ -92,7 +92,7 @@ def test_the_servers_of_a_baseline_are_counted_by_its_mode(tmp_path: Path) -> No
     assert 'f = 1 needs exactly 3 [[server]] sections with mode = "appbft", found 2' in found.message
     wrong = BASELINE.format(mode="appbft", f=1).replace("f = 1", "f = 1\nwitnesses = 1")
     (found,) = [one for one in findings_of(tmp_path, wrong) if one.severity == "error"]
-    assert "witnesses = 1: it is one fewer than servers = 2, or 0" in found.message
+    assert "witnesses = 1: it must be the number of servers - 1 = 2, or 0" in found.message
 
 
 @pytest.mark.parametrize("mode", ["crash", "appbft"])
@@ -117,7 +117,7 @@ def test_what_is_for_passive_domains_is_refused_in_a_baseline(
     added = text.replace("f = 1", f"f = 1\n{line}") if section == "cell" else f"{text}[{section}]\n{line}\n"
     (found,) = [one for one in findings_of(tmp_path, added) if one.severity == "error"]
     assert found.path == key
-    assert "is for passive domains" in found.message
+    assert "applies to passive replicas" in found.message
     assert errors_of(tmp_path, added.replace(f'mode = "{mode}"', 'mode = "spare"')) == []
 
 
@@ -202,21 +202,21 @@ storage = ["/a", "/a"]
     ("text", "suggestion"),
     [
         ("[cell]\nnaem = 'x'\n", "did you mean `name`?"),
-        ("[cell]\nlisten = 'http'\n", "it belongs into [service]"),
-        ("[cell]\npublish = 'http'\n", "it belongs into [[server]]"),
+        ("[cell]\nlisten = 'http'\n", "it belongs in [service]"),
+        ("[cell]\npublish = 'http'\n", "it belongs in [[server]]"),
         ("[cell]\nfault_injection = true\n", "it belongs at the top of the file, above the first section"),
         ("[cell]\ndurability = 'synch'\n", "did you mean `sync`?"),
         ("[cell]\nf = '2'\n", "write 2 without quotes"),
         ("fault_injection = 'true'\n", "write true without quotes"),
         ("fault_injection = True\n", "write true"),
-        ("[cell]\nname = shop\n", 'text needs quotes: "shop"'),
+        ("[cell]\nname = shop\n", 'a string needs quotes: "shop"'),
         ("[service]\ncommand = 'x'\n", 'write ["x"]'),
         ("[server]\nid = 0\n", "write [[server]] with double brackets"),
-        ("[server]\n[server]\n", "a section may stand only once, unless every occurrence has double brackets"),
-        ("[cell]\nf = 1\nf = 2\n", "the key stands twice"),
+        ("[server]\n[server]\n", "a section may appear only once, unless every occurrence has double brackets"),
+        ("[cell]\nf = 1\nf = 2\n", "the key appears twice"),
         (
             "[service]\ncommand = ['a',\n[cell]\n",
-            "the list that begins here is never closed by `]`, or a comma is missing in it",
+            "the list that begins here lacks its closing `]` or a comma",
         ),
         ("[cell]\nname = 'x\nf = 1\n", "the closing quote is missing"),
         ("cell = 3\n", "write [cell] on a line of its own"),
@@ -235,23 +235,23 @@ def with_cell(extra: str) -> str:
 @pytest.mark.parametrize(
     ("text", "place", "words"),
     [
-        (with_cell("f = 0"), (3, "cell.f"), "a whole number from 1 to 16"),
-        (with_cell("f = 2\nwitnesses = 1"), (4, "cell.witnesses"), "it is f = 2, or 0"),
+        (with_cell("f = 0"), (3, "cell.f"), "an integer from 1 to 16"),
+        (with_cell("f = 2\nwitnesses = 1"), (4, "cell.witnesses"), "it must be f = 2, or 0"),
         (SMALLEST + "[[server]]\nid = 0\n", (5, "server"), "exactly 2 [[server]] sections, found 1"),
-        (SMALLEST + "[[server]]\nid = 0\n[[server]]\nid = 2\n", (8, "server[1].id"), "ids are 0 to 1 without gaps"),
-        (SMALLEST + "[[witness]]\nid = 1\n", (6, "witness[0].id"), "ids are 0 to 0 without gaps"),
+        (SMALLEST + "[[server]]\nid = 0\n[[server]]\nid = 2\n", (8, "server[1].id"), "ids must be 0 to 1 without gaps"),
+        (SMALLEST + "[[witness]]\nid = 1\n", (6, "witness[0].id"), "ids must be 0 to 0 without gaps"),
         (SMALLEST + "[[server]]\n[[server]]\nid = 1\n", (5, "server[0].id"), "`id` is missing"),
         ('[cell]\nname = "x"\n', (1, "service"), "section [service] is missing"),
         (SMALLEST.replace('image = "key-value"', ""), (3, "service.image"), "no image"),
         (SMALLEST.replace("key-value", "other"), (4, "service.image"), "no image `other`"),
         (with_cell('runtime_dir = "/tmp/' + "x" * 60 + '"'), (3, "cell.runtime_dir"), "may have at most 107 bytes"),
-        (with_cell('runtime_dir = "var/cell"'), (3, "cell.runtime_dir"), "same directory as state_dir"),
+        (with_cell('runtime_dir = "var/cell"'), (3, "cell.runtime_dir"), "must differ from state_dir"),
         (
             with_cell('witnesses = 0\nfencing = "/no/such/fence now"'),
             (4, "cell.fencing"),
             "is not an executable program",
         ),
-        (with_cell('witnesses = 0\nfencing = "fence \'x"'), (4, "cell.fencing"), "is no command"),
+        (with_cell('witnesses = 0\nfencing = "fence \'x"'), (4, "cell.fencing"), "is not a valid command"),
         (SMALLEST + '[hypervisor]\nisolation = "none"\n', (6, "hypervisor.isolation"), "subprocess"),
         (SMALLEST + '[hypervisor]\ndriver = "subprocess"\n', (6, "hypervisor.isolation"), "not isolated"),
         (
@@ -259,7 +259,11 @@ def with_cell(extra: str) -> str:
             (6, "service.command"),
             "needs the command",
         ),
-        (SMALLEST + '[hypervisor]\ndriver = "lxc"\nisolation = "vm"\n', (7, "hypervisor.isolation"), "not isolated"),
+        (
+            SMALLEST + '[hypervisor]\ndriver = "lxc"\nisolation = "vm"\n',
+            (7, "hypervisor.isolation"),
+            "do not provide the isolation",
+        ),
         (
             SMALLEST.replace('image = "key-value"', "") + '[hypervisor]\ndriver = "lxc"\n',
             (6, "service.image"),
@@ -280,13 +284,13 @@ def with_cell(extra: str) -> str:
         (
             SMALLEST + '[[server]]\nid = 0\npublic_address = "192.0.2.1:80"\n[[server]]\nid = 1\n',
             (7, "server[0].public_address"),
-            "choose their addresses",
+            "assigns its addresses itself",
         ),
         (HOSTS.replace('host = "h1"\n', ""), (11, "server[1].host"), "`host` is missing"),
         (
             HOSTS.replace("198.51.100.2:7000", "198.51.100.1:7000"),
             (15, "server[1].private_address"),
-            "is also server[0]",
+            "is also used by server[0]",
         ),
         (
             HOSTS.replace("198.51.100.3:7000", "198.51.100:7000"),
@@ -296,7 +300,7 @@ def with_cell(extra: str) -> str:
         (HOSTS.replace("198.51.100.2:", "0.0.0.0:"), (15, "server[1].private_address"), "from other hosts"),
         (HOSTS.replace("198.51.100.3:", "127.0.0.1:"), (19, "witness[0].private_address"), "from other hosts"),
         ("fault_injection = true\n" + HOSTS, (1, "fault_injection"), "one-machine"),
-        (with_cell("state_disk_mib = 64"), (3, "cell.state_disk_mib"), "tests in which it fails"),
+        (with_cell("state_disk_mib = 64"), (3, "cell.state_disk_mib"), "for disk failure tests"),
         (
             "fault_injection = true\n" + with_cell("state_disk_mib = 8"),
             (4, "cell.state_disk_mib"),
@@ -370,7 +374,7 @@ def test_missing_unreadable_and_binary_files_are_findings(tmp_path: Path) -> Non
         "there is no such file",
         "cannot be read: Is a directory",
         "is not UTF-8 text",
-        "has 1100000 bytes; a configuration has at most 1048576",
+        "has 1100000 bytes; a configuration file may have at most 1048576",
     ]
 
 
