@@ -1,17 +1,19 @@
-"""The command `spare`.
+"""The `spare` command line.
 
-Every module here is a group of commands; they are imported when they are used, so that `spare --help` is there at once.
-Data goes to standard output, everything said to a person to standard error.
+In:    arguments, `SPARE_*` environment variables and the configuration file.
+Out:   results on standard output; progress, prompts and errors on standard error; an exit code.
+Owns:  command and option names, help texts, and the format of tables and JSON output.
+Never: imports a command before it is used, so that `spare --help` stays fast.
 """
 
 from typing import NoReturn
 
 
 def main() -> NoReturn:
-    """Run the command line of this process and end it with its exit code."""
+    """Run this process's command line and exit."""
     from replica_manager.cli.root import spare
     from replica_manager.cli.streams import prepare_streams
 
     prepare_streams()
     spare.main(prog_name="spare")
-    raise AssertionError("the command group ends the process")
+    raise AssertionError("the command group always exits")

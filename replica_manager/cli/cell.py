@@ -1,4 +1,4 @@
-"""`spare cell up|down|check`."""
+"""`spare cell up|down|check|supervise`."""
 
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
@@ -29,9 +29,10 @@ def cell() -> None:
 @output_option
 @click.pass_obj
 def check(settings: Settings, output: str) -> int:
-    """Find every mistake in the configuration, with line numbers; warnings do not fail.
+    """Check the configuration file.
 
-    A configuration without mistakes is also scored by how much its replicas have in common.
+    Reports all errors and warnings with line numbers. Warnings do not affect the exit code. A valid configuration also
+    gets a diversity score, which is higher the less its replicas have in common.
     """
     findings = _findings(settings.path)
     errors = sum(finding.severity == "error" for finding in findings)
@@ -52,23 +53,26 @@ def check(settings: Settings, output: str) -> int:
 
 @cell.command()
 @config_option
-@click.option("--fresh", is_flag=True, help="Discard the state of an earlier run of the cell first.")
+@click.option("--fresh", is_flag=True, help="Delete the cell's existing state first.")
 @click.option(
     "--without",
     type=int,
     multiple=True,
     metavar="SERVER",
-    help="Restart without this server, which is lost and surely does not run; also if no majority is left.",
+    help=(
+        "Restart without this lost server, even if no majority remains. The server must not be running anywhere. "
+        "May be repeated."
+    ),
 )
-@click.option("--accept-loss", is_flag=True, help="Restart from logs that may lack acknowledged writes.")
+@click.option("--accept-loss", is_flag=True, help="Restart even if the logs may lack acknowledged writes.")
 @click.option(
     "--import",
     "import_file",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Fill a new cell with a state that `spare state export` wrote.",
+    help="Start a new cell from a file written by `spare state export`.",
 )
-@click.option("--digest", metavar="HEX", default="", help="With --import: the digest that the state must have.")
+@click.option("--digest", metavar="HEX", default="", help="With --import: the expected digest of the state.")
 @plan_options
 @click.pass_obj
 def up(
@@ -81,13 +85,13 @@ def up(
     yes: bool,
     dry_run: bool,
 ) -> int:
-    """Start all members of a one-machine cell and wait until it serves.
+    """Start a one-machine cell and wait until it serves.
 
-    A cell that has served before restarts from its disks: every acknowledged request is there.  The exit code is 3 if
-    it serves and its redundancy is still being restored.
+    A cell that has served before restarts from its disks and keeps every acknowledged request. The exit code is 3 if
+    the cell serves but is still restoring its redundancy.
 
-    With --import every domain of a new cell begins with the state in FILE, and is compared with it before the cell
-    counts as started.
+    With --import, every domain of a new cell loads the state in FILE and is verified against it before the start
+    completes.
     """
     config = checked_config(settings.path)
     _require_one_machine(config)
@@ -96,8 +100,8 @@ def up(
     from replica_manager.lab.restart_plan import Restart
 
     restart = Restart(without, accept_loss)
-    require_own(config)  # or it would wait for whoever works on another cell, which may be a question to a person
-    with _alone(config, dry_run=dry_run):
+    require_own(config)  # before locking: another cell's lock may be held by a command that waits at a prompt
+    with _cell_lock(config, dry_run=dry_run):
         return _up(config, restart, import_file, digest, fresh=fresh, yes=yes, dry_run=dry_run)
 
 
@@ -111,10 +115,10 @@ def _up(
     yes: bool,
     dry_run: bool,
 ) -> int:
-    """Start the cell unless it runs; nobody else starts or ends members meanwhile, but its keeper."""
+    """Start the cell unless it is running. The caller holds the lock, so only the supervisor can interfere."""
     from replica_manager.lab.directories import require_own, require_unmoved
 
-    require_own(config)  # also now, or another cell's processes would be taken for this one's
+    require_own(config)  # again under the lock, so that another cell's processes are not mistaken for ours
     require_unmoved(config)
     imported = _checked_import(config, import_file, digest, fresh=fresh)
     from replica_manager.config.paths import CellPaths
@@ -124,150 +128,168 @@ def _up(
     from replica_manager.lab.up import bring_up, clear_leftovers, has_running_member, is_running
 
     network = network_of(config)
-    is_kept = config.cell.restart == "always" and not dry_run
+    is_supervised = config.cell.restart == "always" and not dry_run
     if not fresh and has_running_member(config):
         _require_no_recovery(config, restart)
-    if is_kept and not fresh and restart_what_ended(config, progress()):
+    if is_supervised and not fresh and restart_what_ended(config, progress()):
         return ExitCode.DEGRADED
     if is_running(config):
         if fresh:
-            raise _runs(config)
-        click.echo(f"cell {config.cell.name} already runs, with the configuration of its start", err=True)
-        if is_kept:
+            raise _running_error(config)
+        click.echo(
+            f"cell {config.cell.name} is already running, with the configuration that it was started with", err=True
+        )
+        if is_supervised:
             ensure_supervisor(CellPaths.of(config), progress())
         return ExitCode.OK
     old_state = plan_fresh(config) if fresh else ()
     if dry_run:
         deletions = [f"delete {path} with everything in it" for path in old_state]
-        filling = [] if imported is None else [f"fill every domain with the state in {imported.path}"]
-        for line in (*deletions, *_vouching_lines(restart), *_up_lines(config), *filling):
+        loading = [] if imported is None else [f"load the state in {imported.path} into every domain"]
+        for line in (*deletions, *_risk_lines(restart), *_up_lines(config), *loading):
             click.echo(f"would {line}")
         return ExitCode.OK
     if restart.without:
-        confirm_plan(_vouching_lines(restart), yes=yes, dry_run=False)
+        confirm_plan(_risk_lines(restart), yes=yes, dry_run=False)
     if old_state:
         confirm_plan([f"delete {path} with everything in it" for path in old_state], yes=yes, dry_run=False)
-        if is_running(config):  # the keeper did not wait for the answer
-            raise _runs(config)
-        # Before anything is deleted: what a killed cell has left runs, and is mounted, in there.
+        if is_running(config):  # the supervisor may have restarted members during the prompt
+            raise _running_error(config)
+        # Clean up first: a killed cell may still have processes and mounts in these directories.
         clear_leftovers(config, network, progress())
         discard(old_state)
-    tell = progress()
-    state = bring_up(config, network, tell, restart=restart, imported=imported)
-    how = "serves" if state == "serving" else "serves, but degraded: spare status shows what is missing"
-    tell(f"cell {config.cell.name} {how}; clients connect to {', '.join(_client_addresses(config))}")
+    report = progress()
+    state = bring_up(config, network, report, restart=restart, imported=imported)
+    how = "serves" if state == "serving" else "serves, but is degraded (see spare status)"
+    report(f"cell {config.cell.name} {how}; clients connect to {', '.join(_client_addresses(config))}")
     return ExitCode.OK if state == "serving" else ExitCode.DEGRADED
 
 
 @cell.command()
 @config_option
-@click.option("--purge", is_flag=True, help="Delete the durable state too: logs, disks of domains, keys.")
+@click.option("--purge", is_flag=True, help="Also delete the persistent state: logs, domain disks and keys.")
 @click.option(
     "--runtime-dir",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Stop the cell that was started with this runtime_dir, without its configuration file.",
+    help="Stop the cell that was started with this runtime_dir; no configuration file is needed.",
 )
 @plan_options
 @click.pass_obj
 def down(settings: Settings, purge: bool, runtime_dir: Path | None, yes: bool, dry_run: bool) -> int:
-    """Stop a one-machine cell and remove all that it made, also after `kill -9` of everything."""
+    """Stop a one-machine cell.
+
+    Removes its domains, networks and runtime files, even after its processes were killed. The persistent state is kept
+    unless you pass --purge.
+    """
     config = _started_config(settings, runtime_dir, purge=purge)
     from replica_manager.lab.down import plan_down, take_down
     from replica_manager.lab.network.cell_network import network_of
 
-    with _alone(config, dry_run=dry_run, is_vital=purge):
+    with _cell_lock(config, dry_run=dry_run, is_required=purge):
         plan = plan_down(config, purge=purge)
         is_question = bool(plan.members or plan.removed or dry_run)
         if is_question and not confirm_plan(plan.lines, yes=yes, dry_run=dry_run, needs_answer=purge):
             return ExitCode.OK
-        tell = progress()
-        take_down(config, network_of(config), plan, tell)
-        tell(f"cell {config.cell.name} is down")
+        report = progress()
+        take_down(config, network_of(config), plan, report)
+        report(f"cell {config.cell.name} is down")
     return ExitCode.OK
 
 
 @cell.command()
-@click.option("--runtime-dir", type=click.Path(path_type=Path, file_okay=False), required=True, help="Of the cell.")
-def keep(runtime_dir: Path) -> int:
-    """Keep the members of a running one-machine cell running; what `spare cell up` leaves behind.
+@click.option(
+    "--runtime-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    required=True,
+    help="The runtime_dir of the cell.",
+)
+def supervise(runtime_dir: Path) -> int:
+    """Restart members of a one-machine cell that exit.
 
-    A member whose process ended is started again after 1 s at first, and up to 30 s if it keeps ending.  Ends at
-    SIGTERM; the members stay.
+    `spare cell up` starts this command in the background. The restart delay grows from 1 s to 30 s if a member keeps
+    exiting. The supervisor also renews certificates. SIGTERM stops it and leaves the members running.
     """
-    from replica_manager.lab.supervisor.main import keep as keep_members
+    from replica_manager.lab.supervisor.main import keep as run_supervisor
     from replica_manager.lab.up import stored_config
     from replica_manager.system import event_loop
 
     config = stored_config(runtime_dir.absolute())
     if config is None:
         raise click.BadParameter(f"no cell was started with {runtime_dir}", param_hint="--runtime-dir")
-    return event_loop.run(keep_members(config))
+    return event_loop.run(run_supervisor(config))
 
 
-def _alone(config: "Config", *, dry_run: bool, is_vital: bool = True) -> AbstractContextManager[object]:
-    """Wait until no other command starts or ends members, and keep others waiting; who only looks does neither.
+keep = click.Command("keep", callback=supervise.callback, params=supervise.params, help=supervise.help, hidden=True)
+"""The name of `supervise` in release 0.1.0."""
+cell.add_command(keep)
 
-    Others wait for the operator's answer, too: what the question says stays true.
+
+def _cell_lock(config: "Config", *, dry_run: bool, is_required: bool = True) -> AbstractContextManager[object]:
+    """Acquire the lock that keeps other commands from starting or stopping members.
+
+    The lock is also held during confirmation prompts, so that the plan shown stays valid.
 
     Args:
         config: complete configuration.
-        dry_run: nothing is changed.
-        is_vital: False: go on also where nobody can be kept waiting.  A cell whose disk has failed is to be ended.
+        dry_run: take no lock, because nothing will change.
+        is_required: if false, continue when locking fails, so that a cell with a failed disk can still be stopped.
 
     Raises:
-        ProcessError: nobody can be kept waiting, and that is vital.
+        ProcessError: locking failed and `is_required` is true.
     """
     from replica_manager.lab.lock import at_work
     from replica_manager.protocol.control_errors import ProcessError
 
-    turn = ExitStack()
+    lock = ExitStack()
     if not dry_run:
         try:
-            turn.enter_context(at_work(config, progress()))
+            lock.enter_context(at_work(config, progress()))
         except ProcessError as error:
-            if is_vital:
+            if is_required:
                 raise
-            progress()(f"{error}; going on without")
-    return turn
+            progress()(f"{error}; continuing without the lock")
+    return lock
 
 
 def _require_no_recovery(config: "Config", restart: "Restart") -> None:
-    """Do not tell an operator whose cell needs a recovery that it runs already."""
+    """Fail if a running cell needs a manual recovery, instead of just reporting that it is already running."""
     from replica_manager.admin.cell_view import look
     from replica_manager.lab.readiness import SERVES
     from replica_manager.lab.restart_plan import require_no_outage
 
     view = look(config)
     if (restart.without or restart.accepts_loss) and view.state not in SERVES:
-        raise click.UsageError(f"the cell {config.cell.name} runs: `spare cell down` first, then this command")
+        raise click.UsageError(
+            f"the cell {config.cell.name} is running: run `spare cell down` first, then repeat this command"
+        )
     require_no_outage(view.answers.values())
 
 
-def _runs(config: "Config") -> click.UsageError:
-    return click.UsageError(f"the cell {config.cell.name} runs: `spare cell down` first, then --fresh")
+def _running_error(config: "Config") -> click.UsageError:
+    return click.UsageError(f"the cell {config.cell.name} is running: run `spare cell down` before using --fresh")
 
 
 def _require_restart_options(config: "Config", without: tuple[int, ...], *, fresh: bool, accept_loss: bool) -> None:
-    """Refuse what makes no sense together."""
+    """Reject invalid or conflicting restart options."""
     if fresh and (without or accept_loss):
-        raise click.UsageError("--fresh discards the state that --without and --accept-loss go on with")
+        raise click.UsageError("--fresh deletes the state, so it cannot be combined with --without or --accept-loss")
     known = [server.id for server in config.server]
     for server in without:
         if server not in known:
             raise click.BadParameter(f"the cell has no server {server}", param_hint="--without")
     if len(set(without)) == len(known):
-        raise click.BadParameter("nobody would be left", param_hint="--without")
+        raise click.BadParameter("at least one server must remain", param_hint="--without")
 
 
 def _checked_import(config: "Config", file: Path | None, digest: str, *, fresh: bool) -> "ImportedState | None":
-    """Return what a new cell is to begin with, read from end to end; before anything is started or deleted.
+    """Verify the file to import, if any. Call this before starting or deleting anything.
 
     Raises:
-        StateFileError: it is damaged, or does not fit this cell.
+        StateFileError: the file is damaged or does not fit this cell.
     """
     if file is None:
         if digest:
-            raise click.UsageError("--digest is that of the state to --import")
+            raise click.UsageError("--digest needs --import")
         return None
     from replica_manager.config.paths import CellPaths
     from replica_manager.lab.import_state import read_import
@@ -275,19 +297,21 @@ def _checked_import(config: "Config", file: Path | None, digest: str, *, fresh: 
 
     if is_running(config) or (has_served(CellPaths.of(config)) and not fresh):
         raise click.UsageError(
-            f"the cell {config.cell.name} has a state; only a new cell imports one, and --fresh discards what is there"
+            f"the cell {config.cell.name} already has a state; to replace it, run `spare cell down` and add --fresh"
         )
     return read_import(config, file.absolute(), digest, progress())
 
 
-def _vouching_lines(restart: "Restart") -> list[str]:
+def _risk_lines(restart: "Restart") -> list[str]:
     lines = [
-        f"go on without server {server}: if it still runs anywhere, clients get two answers; writes that only it has"
-        " are lost, and its log and disks are set aside"
+        (
+            f"continue without server {server}: if it is still running anywhere, clients get conflicting replies; "
+            "writes that only it has are lost, and its log and disks are set aside"
+        )
         for server in restart.without
     ]
     if lines and restart.accepts_loss:
-        lines.append("go on from logs that may be old: every write that was acknowledged after their end is lost")
+        lines.append("continue from logs that may be outdated: acknowledged writes that they lack are lost")
     return lines
 
 
@@ -299,10 +323,10 @@ def _findings(path: Path) -> "list[Finding]":
 
 
 def checked_config(path: Path) -> "Config":
-    """Return the configuration; say its warnings.
+    """Return the configuration and print its warnings.
 
     Raises:
-        ConfigError: it has mistakes, or this machine lacks something that it needs.
+        ConfigError: it has errors, or this machine lacks something that it needs.
     """
     from replica_manager.config.findings import ConfigError
     from replica_manager.config.loader import load
@@ -316,10 +340,11 @@ def checked_config(path: Path) -> "Config":
 
 
 def _started_config(settings: Settings, runtime_dir: Path | None, *, purge: bool) -> "Config":
-    """Return the configuration with which the cell was started, or else the one in the file.
+    """Return the configuration that the cell was started with, or else the one in the file.
 
     Raises:
-        ForeignDirectory: what was started there is another cell, or would have other state purged than the file names.
+        ForeignDirectory: another cell was started there, or `--purge` would delete a different `state_dir` than the
+            file names.
     """
     from replica_manager.lab.directories import require_own, require_unmoved
     from replica_manager.lab.up import stored_config
@@ -336,7 +361,8 @@ def _started_config(settings: Settings, runtime_dir: Path | None, *, purge: bool
     require_unmoved(config)
     stored = stored_config(Path(config.cell.runtime_dir)) or config
     if purge and stored.cell.state_dir != config.cell.state_dir:
-        # Two copies of a project have one name, and one runtime_dir by default; what was killed there is the other one.
+        # Two copies of a project share the cell name and thus the default runtime_dir. These remains are from the other
+        # copy.
         raise ForeignDirectory(
             f"the cell {stored.cell.name} that was started with runtime_dir {stored.cell.runtime_dir} has its state in "
             f"{stored.cell.state_dir}, not in {config.cell.state_dir}",
@@ -348,13 +374,13 @@ def _started_config(settings: Settings, runtime_dir: Path | None, *, purge: bool
 def _require_one_machine(config: "Config") -> None:
     if config.cell.kind != "one-machine":
         raise click.UsageError(
-            "the servers of this cell are hosts of their own: start each with `spare server run --id N` there"
+            "this cell runs on several hosts: start each server on its host with `spare server run --id N`"
         )
 
 
 def _up_lines(config: "Config") -> list[str]:
     members = [f"server {server.id}" for server in config.server] + [f"witness {one.id}" for one in config.witness]
-    networks = ["make the cell's network namespaces"] if config.cell.network == "namespaces" else []
+    networks = ["create the cell's network namespaces"] if config.cell.network == "namespaces" else []
     size_mib = config.cell.state_disk_mib
     disks = [f"mount a disk of {size_mib} MiB for server {server.id}" for server in config.server if size_mib]
     return ["issue keys that are missing or due", *disks, *networks, *(f"start {member}" for member in members)]
@@ -366,6 +392,6 @@ def _client_addresses(config: "Config") -> list[str]:
 
 def _summary(errors: int, warnings: int) -> str:
     if not errors and not warnings:
-        return "no mistakes found"
+        return "no problems found"
     parts = [(errors, "error"), (warnings, "warning")]
     return ", ".join(f"{count} {word}{'s' if count > 1 else ''}" for count, word in parts if count)

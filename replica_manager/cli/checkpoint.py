@@ -13,9 +13,10 @@ from replica_manager.cli.output import console, print_json, table
 @click.option("--timeout", "timeout_s", type=float, default=300.0, show_default=True, help="Seconds to wait.")
 @click.pass_obj
 def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
-    """Compare the state of all domains at one agreed position, passive ones too.
+    """Compare the state of all domains.
 
-    Every domain gives its state as it is after exactly the same request; the exit code is 1 if two differ.
+    Every active and passive replica takes a snapshot at the same sequence number. The exit code is 1 if the digests
+    differ.
     """
     from replica_manager.admin.checkpoint import take_checkpoint
 

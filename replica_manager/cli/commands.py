@@ -14,16 +14,25 @@ if TYPE_CHECKING:
     from replica_manager.config.schema import Config
 
 RESOLVED_MAX = 10_000
-"""Requests that one `resolve` decides about; a slip of the finger must not keep the cell busy for hours."""
+"""Maximum number of requests per `resolve`, so that a typo cannot keep the cell busy for hours."""
 JOIN_MARGIN_S = 120.0
-"""Beside the time to boot two domains: finding out, and the state of the service."""
+"""Time allowed in addition to `boot_ms`, for contacting the cell and transferring the service state."""
 
 
 @click.command()
 @click.argument("sequence", type=click.IntRange(min=1))
-@click.option("--skip", "action", flag_value="skip", help="Give it up: its client gets an error, no state changes.")
-@click.option("--retry", "action", flag_value="retry", help="Hand it to domains once more, after a repair.")
-@click.option("--through", type=click.IntRange(min=1), help="Decide alike about all open requests up to this one.")
+@click.option(
+    "--skip",
+    "action",
+    flag_value="skip",
+    help="Abort the request. Its client gets an error and the state does not change.",
+)
+@click.option("--retry", "action", flag_value="retry", help="Execute the request again after a repair.")
+@click.option(
+    "--through",
+    type=click.IntRange(min=1),
+    help="Apply the same action to all open requests up to this sequence number.",
+)
 @config_option
 @output_option
 @plan_options
@@ -37,38 +46,42 @@ def resolve(
     yes: bool,
     dry_run: bool,
 ) -> int:
-    """Decide about request SEQUENCE, which stays open because more than the bound went wrong.
+    """Skip or retry a request that cannot become stable.
 
-    `spare status` and the event `request_held` name it, `spare explain SEQUENCE` shows who disagrees.  A skipped
-    request can never be executed again; domains that were handed it are replaced.
+    Request SEQUENCE stays open when more domains fail on it than the cell tolerates. `spare status` and the event
+    `request_held` show its number, and `spare explain SEQUENCE` shows the votes. A skipped request can never be
+    executed again, and the domains that received it are replaced.
     """
     if action is None:
-        raise click.UsageError("say --skip or --retry")
+        raise click.UsageError("specify --skip or --retry")
     if through is not None and not 0 <= through - sequence < RESOLVED_MAX:
-        raise click.UsageError(f"--through is from {sequence} to {sequence + RESOLVED_MAX - 1}, not {through}")
-    what = f"request {sequence}" if through is None else f"the open ones of requests {sequence} to {through}"
+        raise click.UsageError(f"--through must be from {sequence} to {sequence + RESOLVED_MAX - 1}, not {through}")
+    what = f"request {sequence}" if through is None else f"the open requests from {sequence} to {through}"
     plan = {
         "skip": [
             f"answer {what} with an error",
-            "replace every domain that was handed any of it, unless too few would be left",
+            "replace every domain that received a skipped request, unless too few would be left",
             "risk losing an acknowledged write if the cell lost power, or a server left, after it was ordered",
         ],
         "retry": [
-            f"hand {what} to domains once more",
-            "risk ending these domains too; their disks are kept, and the cell restarts from them if too few are left",
+            f"send {what} to domains again",
+            (
+                "risk crashing these domains too; their disks are kept, and the cell restarts from them if too few "
+                "are left"
+            ),
         ],
     }[action]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=action == "skip"):
         return ExitCode.OK
     if through is None:
-        return _order(
+        return _run_command(
             settings.load(), output, f"request {sequence}: {action}", "resolve", sequence=sequence, action=action
         )
     from replica_manager.admin.commands import resolve_all
 
     resolved = resolve_all(settings.load(), sequence, through, action, progress())
     document = {"sequence": sequence, "through": through, "action": action, "resolved": resolved}
-    _say(output, f"{len(resolved)} of requests {sequence} to {through}: {action}", document)
+    _print_result(output, f"{len(resolved)} of requests {sequence} to {through}: {action}", document)
     return ExitCode.OK
 
 
@@ -79,33 +92,33 @@ def resolve(
 @plan_options
 @click.pass_obj
 def activate(settings: Settings, domain: str, output: str, yes: bool, dry_run: bool) -> int:
-    """Make the passive DOMAIN active.
+    """Make the passive replica DOMAIN active.
 
-    The planner goes back to as many active domains as are wanted as soon as nothing speaks against it.
+    The cell automatically returns to its normal number of active domains as soon as that is safe.
     """
     if not confirm_plan([f"make {domain} active"], yes=yes, dry_run=dry_run, needs_answer=False):
         return ExitCode.OK
-    return _order(settings.load(), output, f"{domain} is active", "activate", domain=domain)
+    return _run_command(settings.load(), output, f"{domain} is active", "activate", domain=domain)
 
 
 @click.command()
 @click.argument("domain")
-@click.option("--reason", default="the operator retired it", show_default=True, help="Stands in the history.")
+@click.option("--reason", default="the operator retired it", show_default=True, help="Recorded in the audit log.")
 @config_option
 @output_option
 @plan_options
 @click.pass_obj
 def retire(settings: Settings, domain: str, reason: str, output: str, yes: bool, dry_run: bool) -> int:
-    """Give up DOMAIN for good: it is destroyed, and a fresh one takes its place."""
+    """Destroy DOMAIN and replace it with a new domain."""
     plan = [
         f"destroy {domain}, unless too few domains would be left to answer",
         "delete its disk as soon as enough other domains hold the state",
-        "boot a fresh domain and fill it with agreed state",
-        "risk an outage if another fault comes before that",
+        "boot a new domain and load the agreed state into it",
+        "risk an outage if another fault occurs before that",
     ]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
-    return _order(settings.load(), output, f"{domain} is retired", "retire", domain=domain, reason=reason)
+    return _run_command(settings.load(), output, f"{domain} is retired", "retire", domain=domain, reason=reason)
 
 
 @click.command("leave")
@@ -115,38 +128,46 @@ def retire(settings: Settings, domain: str, reason: str, output: str, yes: bool,
 @plan_options
 @click.pass_obj
 def leave_command(settings: Settings, server_id: int, output: str, yes: bool, dry_run: bool) -> int:
-    """Have server N leave the cell and end, for maintenance; the cell goes on with one fault less to tolerate."""
+    """Remove server N from the cell for maintenance.
+
+    The server exits and keeps its disks. The cell tolerates one fault fewer until the server joins again.
+    """
     config = settings.load()
     require_server(config, server_id)
     plan = [
-        f"have server {server_id} leave the cell, unless the others have too few domains",
-        "end its process and its domains, and keep their disks",
-        "risk an outage if more faults come than the remaining servers tolerate",
+        f"make server {server_id} leave the cell, unless the others have too few domains",
+        "stop its process and its domains, and keep their disks",
+        "risk an outage if more faults occur than the remaining servers tolerate",
     ]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
     from replica_manager.lab.directories import require_own
     from replica_manager.lab.membership import leave
 
-    if config.cell.kind == "one-machine":  # hosts have no marks
+    if config.cell.kind == "one-machine":  # cells of hosts have no owner markers
         require_own(config)
     leave(config, server_id, progress())
-    _say(output, f"server {server_id} has left", {"server": server_id, "state": "left"})
+    _print_result(output, f"server {server_id} has left", {"server": server_id, "state": "left"})
     return ExitCode.OK
 
 
 @click.command("join")
 @click.argument("server_id", metavar="N", type=int)
-@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: time to boot, and two minutes]")
+@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: boot_ms plus two minutes]")
 @config_option
 @output_option
 @click.pass_obj
 def join_command(settings: Settings, server_id: int, timeout_s: float | None, output: str) -> int:
-    """Bring server N back into the running cell: start it if it does not run, and wait until it serves."""
+    """Bring server N back into the running cell.
+
+    Starts the server if necessary and waits until it serves. For one-machine cells only.
+    """
     config = settings.load()
     require_server(config, server_id)
     if config.cell.kind != "one-machine":
-        raise click.UsageError(f"start it on its host: systemctl start spare-server@{server_id}; it joins by itself")
+        raise click.UsageError(
+            f"start it on its host: systemctl start spare-server@{server_id}; it then joins automatically"
+        )
     from replica_manager.lab.directories import require_own
     from replica_manager.lab.membership import join
     from replica_manager.lab.network.cell_network import network_of
@@ -154,26 +175,26 @@ def join_command(settings: Settings, server_id: int, timeout_s: float | None, ou
     require_own(config)
     limit_s = timeout_s or config.timeouts.boot_ms / 1000 + JOIN_MARGIN_S
     join(config, server_id, network_of(config), progress(), limit_s)
-    _say(output, f"server {server_id} serves", {"server": server_id, "state": "serving"})
+    _print_result(output, f"server {server_id} serves", {"server": server_id, "state": "serving"})
     return ExitCode.OK
 
 
 def require_server(config: "Config", server: int) -> None:
-    """Refuse a number that no server of the cell has."""
+    """Raise a usage error if the cell has no server with this id."""
     known = [one.id for one in config.server]
     if server not in known:
         there = ", ".join(map(str, known))
         raise click.BadParameter(f"the cell has no server {server}; it has {there}", param_hint="N")
 
 
-def _order(config: "Config", output: str, done: str, method: str, **parameters: Any) -> int:
+def _run_command(config: "Config", output: str, done: str, method: str, **parameters: Any) -> int:
     from replica_manager.admin.commands import order
 
-    _say(output, done, order(config, method, **parameters))
+    _print_result(output, done, order(config, method, **parameters))
     return ExitCode.OK
 
 
-def _say(output: str, sentence: str, document: Mapping[str, Any]) -> None:
+def _print_result(output: str, sentence: str, document: Mapping[str, Any]) -> None:
     if output == "json":
         print_json(dict(document))
     else:

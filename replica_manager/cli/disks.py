@@ -17,9 +17,10 @@ NOT_RUNNING = "its server does not run"
 
 @click.group()
 def disks() -> None:
-    """List and prune the disks and logs that are kept in case their state is needed.
+    """List and delete set-aside disks and logs.
 
-    Servers delete them by themselves as soon as enough other domains hold the state.
+    Servers set old disks and logs aside in case their state is needed, and delete them automatically once enough other
+    domains hold the state.
     """
 
 
@@ -28,7 +29,10 @@ def disks() -> None:
 @output_option
 @click.pass_obj
 def list_command(settings: Settings, output: str) -> int:
-    """Show what the servers on this machine have set aside, and why."""
+    """List set-aside disks and logs, and why they are kept.
+
+    Covers the servers on this machine.
+    """
     found = _find(settings.load())
     if output == "json":
         print_json({"set_aside": found})
@@ -42,15 +46,16 @@ def list_command(settings: Settings, output: str) -> int:
 
 @disks.command()
 @click.argument("paths", metavar="[PATH]...", nargs=-1, type=click.Path())
-@click.option("--force", is_flag=True, help="Delete the named ones even if the cell may need them after a fault.")
+@click.option("--force", is_flag=True, help="Delete the given paths even if the cell may need them after a fault.")
 @config_option
 @output_option
 @plan_options
 @click.pass_obj
 def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, yes: bool, dry_run: bool) -> int:
-    """Delete what is set aside and not needed; only the PATHs, if any are given.
+    """Delete set-aside disks and logs that are not needed.
 
-    Even with --force nothing is deleted unless enough domains hold the state for the cell to answer.
+    If PATHs are given, only those are deleted. Even with --force, nothing is deleted unless enough domains hold the
+    state for the cell to serve.
     """
     from replica_manager.admin.commands import send_command
 
@@ -81,7 +86,10 @@ def _step(one: dict[str, Any]) -> str:
 
 
 def _find(config: "Config") -> list[dict[str, Any]]:
-    """Ask each server; of one that does not run every disk is listed, for only it knows which are in use."""
+    """Ask each local server what it has set aside.
+
+    For a stopped server, list all its disks, because only the running server knows which are in use.
+    """
     from replica_manager.admin.cell_view import servers_here
     from replica_manager.admin.commands import send_command
     from replica_manager.protocol.control_errors import ControlUnavailable

@@ -1,4 +1,4 @@
-"""What `spare cell check` says about how much the replicas have in common."""
+"""The diversity report of `spare cell check`: how much the replicas have in common."""
 
 import re
 from collections.abc import Iterator
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from replica_manager.config.schema import Config
 
 NAMES_SHOWN_MAX = 40
-"""Packages that people are shown by name; `-o json` has all."""
+"""Maximum number of shared packages to list. `-o json` lists all."""
 
 
 def diversity_of(config: "Config") -> "Diversity":
-    """Return how diverse the cell of a configuration without errors is, as far as this machine can see."""
+    """Assess the diversity of a valid configuration, using the images and disks that this machine can see."""
     from replica_manager.admin.checks.diversity import assess
     from replica_manager.admin.checks.preflight import disk_of
 
@@ -29,23 +29,23 @@ def diversity_of(config: "Config") -> "Diversity":
 
 
 def diversity_document(diversity: "Diversity") -> dict[str, Any]:
-    """Return it as JSON has it."""
+    """Return the report as a JSON document."""
     return asdict(diversity)
 
 
 def print_diversity(diversity: "Diversity") -> None:
-    """Show it to people."""
+    """Print the report as a table."""
     rows = [(part.name, part.score, part.verdict, part.detail) for part in diversity.parts]
     click.echo(f"diversity: {diversity.score} of 100")
-    console().print(table(("PART", "SCORE", "VERDICT", "WHY"), rows, right=("SCORE",)))
+    console().print(table(("PART", "SCORE", "VERDICT", "REASON"), rows, right=("SCORE",)))
     names = [f"{package.name} {package.versions[0]}" for package in diversity.same]
     if names and diversity.parts[0].score:
         more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
-        click.echo(f"the same in every server: {', '.join(names[:NAMES_SHOWN_MAX])}{more}")
+        click.echo(f"the same on every server: {', '.join(names[:NAMES_SHOWN_MAX])}{more}")
 
 
 def _software(config: "Config", image: str) -> "Software | None":
-    """Return what an image holds; `None`: the catalog of this machine does not have it, or there are no images."""
+    """Return the packages of an image, or `None` if the cell uses no images or the local catalog lacks this one."""
     if config.hypervisor.driver == "subprocess":
         return None
     from images.catalog import Catalog
@@ -61,13 +61,13 @@ def _software(config: "Config", image: str) -> "Software | None":
 
 
 def packages_of(manifest: "Manifest") -> Iterator[tuple[str, str]]:
-    """Yield name and version of everything in an image; the digest takes the place of our own packages' version."""
+    """Yield the name and version of every package in an image. SPARE's own packages have a digest as their version."""
     yield from manifest.packages.items()
     kernel, _, version = manifest.kernel_package.rpartition(" ")
     yield kernel, version
     for wheel in manifest.wheels:
         name, version, *_ = wheel.split("-")
-        # As Debian would call it: a library is the same code, wherever an image has it from.
+        # Use the Debian name, so that a library matches whether it came from a wheel or a Debian package.
         yield f"python3-{re.sub('[-_.]+', '-', name).lower()}", version
     for name, digest in manifest.project_packages.items():
         yield name, digest[:12]

@@ -4,17 +4,17 @@ from enum import IntEnum
 
 
 class ExitCode(IntEnum):
-    """What a command says with its exit code."""
+    """The outcome of a command. docs/runbook.md explains what to do for each."""
 
     OK = 0
     ERROR = 1
     USAGE = 2
-    """Wrong command line or configuration."""
+    """The command line or the configuration is invalid."""
     DEGRADED = 3
     """The cell serves, but tolerates fewer faults than configured."""
     NOT_SERVING = 4
     TIMEOUT = 5
     OUTDATED = 6
-    """This program is older than the cell, or than what is on the disk."""
+    """This release is too old for the cell or for the data on disk."""
     INTERRUPTED = 130
-    """Ctrl-C, SIGTERM or the end of the terminal; as shells report the first."""
+    """Ctrl-C, SIGTERM or SIGHUP. The value is the one that shells report for Ctrl-C."""

@@ -22,15 +22,27 @@ ANSWER_TIMEOUT_S = 10.0
 @click.command()
 @config_option
 @output_option
-@click.option("-f", "--follow", is_flag=True, help="Go on with every new event until Ctrl-C.")
-@click.option("-n", "--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Newest events shown.")
-@click.option("-k", "--kind", "kinds", multiple=True, help="Only this kind; may be given again.")
-@click.option("-s", "--server", "servers", type=int, multiple=True, help="Only this server; may be given again.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option(
+    "-n",
+    "--limit",
+    type=click.IntRange(1, 1000),
+    default=50,
+    show_default=True,
+    help="Number of recent events to show.",
+)
+@click.option("-k", "--kind", "kinds", multiple=True, help="Show only events of this kind. May be repeated.")
+@click.option(
+    "-s", "--server", "servers", type=int, multiple=True, help="Show only events of this server. May be repeated."
+)
 @click.pass_obj
 def events(
     settings: Settings, output: str, follow: bool, limit: int, kinds: tuple[str, ...], servers: tuple[int, ...]
 ) -> int:
-    """Show what happened on all servers, oldest first; of a server that is down, what its event file has."""
+    """Show the events of all servers, oldest first.
+
+    For a server that is down, events are read from its event file.
+    """
     from replica_manager.admin.event_reader import EventQuery, follow_events, read_events
 
     config = settings.load()
@@ -44,24 +56,31 @@ def events(
         for event in follow_events(config, wanted, query):
             click.echo(json.dumps(event) if output == "json" else _event_line(event))
     except KeyboardInterrupt:
-        pass  # that is how following ends
+        pass  # the normal way to stop --follow
     return ExitCode.OK
 
 
 @click.command()
 @config_option
 @output_option
-@click.option("-n", "--limit", type=click.IntRange(min=1), default=50, show_default=True, help="Newest changes shown.")
 @click.option(
-    "--verify", "is_verified", is_flag=True, help="Instead, verify the audit logs; exit code 1: they are not intact."
+    "-n", "--limit", type=click.IntRange(min=1), default=50, show_default=True, help="Number of recent changes to show."
+)
+@click.option(
+    "--verify",
+    "is_verified",
+    is_flag=True,
+    help="Verify the audit logs instead. The exit code is 1 if they are not intact.",
 )
 @click.pass_obj
 def history(settings: Settings, output: str, limit: int, is_verified: bool) -> int:
-    """Show every change of roles and members, with its evidence, oldest first, and every server's generations.
+    """Show role and membership changes from the audit logs.
 
-    From the audit logs on this machine, whether the cell runs or not.  Each is a chain of hashes: --verify names the
-    first record of a log that was changed, records that are missing, also at its end, and positions of the agreed order
-    at which the servers' logs contradict each other.
+    Lists the changes with their evidence, oldest first, and each server's domain generations. It reads the audit logs
+    on this machine, so the cell need not be running.
+
+    Each audit log is a hash chain. --verify reports the first modified record of a log, missing records (also at the
+    end), and positions in the agreed log at which servers contradict each other.
     """
     from replica_manager.admin.audit.verification import read_chains
 
@@ -76,7 +95,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool) -> i
         _show_history(chains, limit)
     if broken:
         names = ", ".join(f"server {server}" for server in broken)
-        click.echo(f"the audit log of {names} is broken: spare history --verify", err=True)
+        click.echo(f"the audit log of {names} is broken; run spare history --verify", err=True)
     return ExitCode.OK
 
 
@@ -86,7 +105,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool) -> i
 @output_option
 @click.pass_obj
 def explain(settings: Settings, sequence: int, output: str) -> int:
-    """Show who said what about SEQUENCE: every domain's vote, and what came of it."""
+    """Show the votes and the outcome for a sequence number."""
     from replica_manager.admin.explanation import explain_sequence
 
     found = explain_sequence(settings.load(), sequence, ANSWER_TIMEOUT_S)
@@ -121,7 +140,7 @@ def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:
         ]
         for change in changes_of(chains)[-limit:]
     ]
-    columns = ("TIME", "POSITION", "SUBJECT", "CHANGE", "EVIDENCE", "KNOWN BY")
+    columns = ("TIME", "POSITION", "SUBJECT", "CHANGE", "EVIDENCE", "LOGGED BY")
     out = console()
     out.print(table(columns, rows, right=("POSITION",)))
     present = [
@@ -191,9 +210,11 @@ def _show_events(found: Iterable[Mapping[str, Any]], output: str) -> None:
 
 
 def _event_line(event: Mapping[str, Any]) -> str:
-    """Return an event for people; control characters of what others sent are shown, not obeyed."""
+    """Format an event as one line. Control characters are escaped, because the text may come from a domain or
+    client.
+    """
     text = _printable(str(event["text"]))
-    source = f"s{event['server']}" if event["server"] >= 0 else "keeper"
+    source = f"s{event['server']}" if event["server"] >= 0 else "supervisor"
     return f"{time_text(event['at_us'])}  {source:<2}  {event['kind']:<24}  {text}"
 
 

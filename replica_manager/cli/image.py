@@ -1,4 +1,4 @@
-"""`spare image build|list|verify`, and what `image_approval` and `image_roll` have."""
+"""`spare image`: the commands `build`, `list` and `verify`. The others are in the `image_*` modules."""
 
 import shutil
 import sys
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 DEFAULT_DIRECTORY = Path("var/images")
 SILENCE_MS_MAX = 15_000
-"""A running build step prints a line this often when standard error is no terminal."""
+"""Interval of progress lines for a running build step when standard error is not a terminal."""
 
 directory_option = click.option(
     "-d",
@@ -32,7 +32,7 @@ directory_option = click.option(
 
 @click.group()
 def image() -> None:
-    """Build, check, approve and roll out what virtual machines and containers are booted from."""
+    """Build, approve and roll out domain images."""
 
 
 for _command in (keygen, approve, revoke, history, roll, add, prune):
@@ -41,8 +41,8 @@ for _command in (keygen, approve, revoke, history, roll, add, prune):
 
 @image.command()
 @click.argument("recipe", required=False)
-@click.option("--variant", help="A variant of the recipe; RECIPE+VARIANT means the same.")
-@click.option("--refresh", is_flag=True, help="Build in any case, with the newest packages.")
+@click.option("--variant", help="Variant of the recipe. Same as RECIPE+VARIANT.")
+@click.option("--refresh", is_flag=True, help="Rebuild with the newest packages, even if the image exists.")
 @directory_option
 @config_option
 @output_option
@@ -50,10 +50,11 @@ for _command in (keygen, approve, revoke, history, roll, add, prune):
 def build(
     settings: Settings, recipe: str | None, variant: str | None, refresh: bool, directory: Path | None, output: str
 ) -> int:
-    """Build the image of RECIPE, unless the catalog has it; without RECIPE, say which there are.
+    """Build an image, unless it is already in the catalog.
 
-    RECIPE is a service description (a TOML file, or a directory with service.toml), or the name of a recipe or of an
-    example service. Write ./NAME for a directory that has the name of a recipe.
+    RECIPE is a service description (a TOML file, or a directory with service.toml), or the name of a recipe or an
+    example service. Write ./NAME for a directory that has the name of a recipe. Without RECIPE, lists the recipes and
+    examples.
     """
     from images.build import build as build_image
     from images.recipe import recipe_names
@@ -86,7 +87,10 @@ def build(
 @output_option
 @click.pass_obj
 def list_images(settings: Settings, directory: Path | None, output: str) -> int:
-    """Show the images, the newest of a name first."""
+    """List the images in the catalog.
+
+    Images with the same name are listed newest first.
+    """
     documents = [_document(one) for one in _catalog(settings, directory).list()]
     if output == "json":
         print_json({"images": documents})
@@ -105,7 +109,10 @@ def list_images(settings: Settings, directory: Path | None, output: str) -> int:
 @config_option
 @click.pass_obj
 def verify(settings: Settings, images: tuple[str, ...], directory: Path | None) -> int:
-    """Compare every file of IMAGES, or of all images, with its digest."""
+    """Verify the files of images against their digests.
+
+    Verifies IMAGES, or all images if none is given. The exit code is 1 if an image is damaged.
+    """
     from images.errors import ImageError
 
     catalog = _catalog(settings, directory)
@@ -125,14 +132,14 @@ def verify(settings: Settings, images: tuple[str, ...], directory: Path | None) 
 
 
 class ProgressLine:
-    """Shows a build on standard error: one line that is rewritten on a terminal, occasional lines elsewhere."""
+    """Shows build progress on standard error: one updating line on a terminal, otherwise occasional lines."""
 
     def __init__(self) -> None:
         self._is_terminal = sys.stderr.isatty()
         self._shown_ms = 0
 
     def show(self, progress: "BuildProgress") -> None:
-        """Show one report."""
+        """Show one progress report."""
         is_due = progress.is_announcement or progress.elapsed_ms - self._shown_ms >= SILENCE_MS_MAX
         if not self._is_terminal and progress.phase == "running" and not is_due:
             return
@@ -150,7 +157,7 @@ class ProgressLine:
 
 
 def _service_place(word: str) -> Path | str | None:
-    """Return the description that `word` means, or the name of an example; None: it means a recipe."""
+    """Return the description path or example name that `word` refers to, or `None` if it is a recipe name."""
     from images.recipe import VARIANT_SEPARATOR, recipe_names
     from images.services.schema import DESCRIPTION_FILE
     from images.services.templates import template_names
@@ -163,7 +170,7 @@ def _service_place(word: str) -> Path | str | None:
 
 
 def site_catalog(settings: Settings, directory: Path | None, place: Path | str) -> "Catalog":
-    """Return the catalog for a site: unless the options name one, that of the cell file beside its description."""
+    """Return a site's catalog: the one that the options name, or else that of the `spare.toml` next to the site."""
     from images.catalog import Catalog
     from replica_manager.config.loader import load
 

@@ -24,13 +24,13 @@ key_option = click.option(
     "key_file",
     type=click.Path(path_type=Path, dir_okay=False),
     envvar="SPARE_APPROVAL_KEY",
-    help=f"Private key.  [default: {DEFAULT_KEY} beside the configuration file]",
+    help=f"Private approval key.  [default: {DEFAULT_KEY} next to the configuration file]",
 )
 
 
 def _statement_options(function: FunctionT) -> FunctionT:
     function = click.option(
-        "-s", "--server", "servers", type=int, multiple=True, help="Only for this server; may be given again."
+        "-s", "--server", "servers", type=int, multiple=True, help="Apply only to this server. May be repeated."
     )(function)
     return output_option(config_option(key_option(function)))
 
@@ -41,10 +41,10 @@ def _statement_options(function: FunctionT) -> FunctionT:
 @output_option
 @click.pass_obj
 def keygen(settings: Settings, key_file: Path | None, output: str) -> int:
-    """Make the key with which images are approved, once.
+    """Create the key pair for approving images.
 
-    Keep the private key off the cell's machines if there is another place for it.  The public key goes into the cell's
-    configuration; from then on its servers boot only images that were approved.
+    Keep the private key off the cell's machines if possible. Add the public key to the cell's configuration; its
+    servers then boot only approved images.
     """
     from images.approval_key import make_key
 
@@ -54,7 +54,7 @@ def keygen(settings: Settings, key_file: Path | None, output: str) -> int:
         print_json({"key_file": str(path), "public_key": key.public})
         return ExitCode.OK
     click.echo(f'[approval]\npublic_key = "{key.public}"')
-    click.echo(f"the private key is in {path}; these lines belong into the configuration", err=True)
+    click.echo(f"the private key is in {path}; add these lines to the configuration", err=True)
     return ExitCode.OK
 
 
@@ -63,16 +63,16 @@ def keygen(settings: Settings, key_file: Path | None, output: str) -> int:
 @_statement_options
 @click.pass_obj
 def approve(settings: Settings, image: str, servers: tuple[int, ...], key_file: Path | None, output: str) -> int:
-    """Approve IMAGE for all servers, or for some.
+    """Approve an image for all or some servers.
 
-    IMAGE is a name (its newest image in the catalog), NAME-DIGEST or a digest; its files are verified first.  What was
-    approved last is what `spare image roll` brings in; approve an older image again to go back to it.
+    IMAGE is a name (meaning its newest image in the catalog), NAME-DIGEST or a digest. Its files are verified first.
+    `spare image roll` deploys the most recently approved image, so approve an older image again to return to it.
     """
     config = settings.load()
     catalog = _catalog(config)
     chosen = catalog.resolve(image, is_fault_injection_allowed=config.fault_injection)
     catalog.verify(chosen)
-    return _state(settings, "approve", (chosen.name, chosen.digest), servers, key_file, output)
+    return _sign_statement(settings, "approve", (chosen.name, chosen.digest), servers, key_file, output)
 
 
 @click.command()
@@ -80,13 +80,14 @@ def approve(settings: Settings, image: str, servers: tuple[int, ...], key_file: 
 @_statement_options
 @click.pass_obj
 def revoke(settings: Settings, image: str, servers: tuple[int, ...], key_file: Path | None, output: str) -> int:
-    """Take back what was approved: IMAGE is not booted any more, by all servers or by some.
+    """Revoke the approval of an image.
 
-    IMAGE is NAME-DIGEST or a digest; it need not be in the catalog any more.  Domains that run it go on, but
-    none that ends is replaced, for which a roll-out would wait: bring another image with `spare image roll` first.
+    IMAGE is NAME-DIGEST or a digest, and need not be in the catalog. Running domains are unaffected, but the servers no
+    longer boot this image. A domain that fails cannot be replaced then, which also blocks a roll-out, so deploy another
+    image with `spare image roll` first.
     """
     _, ledger = _ledger(settings.load())
-    return _state(settings, "revoke", _approved_before(ledger, image), servers, key_file, output)
+    return _sign_statement(settings, "revoke", _approved_before(ledger, image), servers, key_file, output)
 
 
 @click.command()
@@ -94,9 +95,10 @@ def revoke(settings: Settings, image: str, servers: tuple[int, ...], key_file: P
 @output_option
 @click.pass_obj
 def history(settings: Settings, output: str) -> int:
-    """Show what was approved and revoked, the newest first, what each server would roll out, and what was rolled out.
+    """Show approvals, revocations and roll-outs.
 
-    Exit code 1 if an approval is missing or was tampered with: then nothing is booted.
+    Lists the newest approvals first and marks the image that each server would roll out. The exit code is 1 if an
+    approval record is missing or was tampered with; no image boots in that case.
     """
     from replica_manager.admin.rollout import roll_outs_of
     from replica_manager.protocol.control_errors import ControlUnavailable
@@ -116,13 +118,20 @@ def history(settings: Settings, output: str) -> int:
 
 
 def _show_history(output: str, document: dict[str, Any], roll_outs: Sequence[Mapping[str, Any]] | None) -> int:
-    """Print statements, and roll-outs; of these None: no server answers."""
+    """Print approval statements and roll-outs. `roll_outs` is `None` if no server answers."""
     if output == "json":
         print_json({**document, "roll_outs": roll_outs})
     else:
         columns = ("SERIAL", "TIME", "ACTION", "IMAGE", "SERVERS", "STATE")
         cells = [
-            [row["serial"], time_text(row["at_us"]), row["action"], row["image"], _who(row["servers"]), _shown(row)]
+            [
+                row["serial"],
+                time_text(row["at_us"]),
+                row["action"],
+                row["image"],
+                _servers_text(row["servers"]),
+                _shown(row),
+            ]
             for row in document["approvals"]
         ]
         if cells or not roll_outs:
@@ -134,7 +143,7 @@ def _show_history(output: str, document: dict[str, Any], roll_outs: Sequence[Map
     return ExitCode.ERROR if document["problems"] else ExitCode.OK
 
 
-def _state(
+def _sign_statement(
     settings: Settings,
     action: Literal["approve", "revoke"],
     image: tuple[str, str],
@@ -142,7 +151,7 @@ def _state(
     key_file: Path | None,
     output: str,
 ) -> int:
-    """Sign one statement and say so."""
+    """Sign and store one approval or revocation, and print it."""
     from images.approval_files import add_statement
     from images.approval_key import read_key
 
@@ -152,14 +161,14 @@ def _state(
     path = _key_path(settings, key_file)
     key = read_key(path)
     if key.public != config.approval.public_key:
-        hint = f"its public key is {key.public}, the configuration has {config.approval.public_key}"
+        hint = f"its public key is {key.public}, but the configuration has {config.approval.public_key}"
         raise click.UsageError(f"{path} is not the key of this cell: {hint}")
     made = add_statement(catalog, ledger, key, action, image, servers, time.time_ns() // 1000)
     if output == "json":
         print_json({"approval": _document(made)})
     else:
         verb = "approved" if action == "approve" else "revoked"
-        click.echo(f"{made.image_id} {verb} for {_who(made.servers)} of {made.service}, serial {made.serial}")
+        click.echo(f"{made.image_id} {verb} for {_servers_text(made.servers)} of {made.service}, serial {made.serial}")
     return ExitCode.OK
 
 
@@ -170,13 +179,13 @@ def _approved_before(ledger: "Ledger", image: str) -> tuple[str, str]:
         if image == one.image_id or (len(image) >= 6 and one.manifest_digest.startswith(image))
     }
     if len(found) != 1:
-        what = f"{image} may mean {len(found)} images" if found else f"{image} was never approved for {ledger.service}"
+        what = f"{image} matches {len(found)} images" if found else f"{image} was never approved for {ledger.service}"
         raise click.BadParameter(f"{what}: spare image history shows NAME-DIGEST", param_hint="IMAGE")
     return found.pop()
 
 
 def _row(config: "Config", ledger: "Ledger", statement: "Statement") -> dict[str, Any]:
-    """Return a statement with what became of it."""
+    """Return a statement as a JSON document, with its current effect."""
     own = [server.id for server in config.server if statement.holds_for(server.id)]
     counts = [number for number in own if ledger.newest_about(statement.manifest_digest, number) == statement]
     newest = [number for number in counts if statement in _newest(ledger, config, number)]
@@ -190,7 +199,10 @@ def _row(config: "Config", ledger: "Ledger", statement: "Statement") -> dict[str
 
 
 def _newest(ledger: "Ledger", config: "Config", server: int) -> "list[Statement]":
-    """Return what a roll-out would bring to a server: of images of the name in the configuration, if it says a name."""
+    """Return the approval of the image that a roll-out would deploy to `server`, as a list of at most one element.
+
+    If the configuration has an image name, that is the newest approval for the name.
+    """
     wanted = next(one.image for one in config.server if one.id == server)
     is_name = any(one.image_name == wanted for one in ledger.statements)
     approved = ledger.approved(server, wanted if is_name else "")
@@ -217,10 +229,10 @@ def _document(statement: "Statement") -> dict[str, Any]:
 
 
 def _shown(row: dict[str, Any]) -> Any:
-    return state_text(f"newest for {_who(row['newest_for'])}" if row["newest_for"] else row["state"])
+    return state_text(f"newest for {_servers_text(row['newest_for'])}" if row["newest_for"] else row["state"])
 
 
-def _who(servers: Any) -> str:
+def _servers_text(servers: Any) -> str:
     if servers is None:
         return "all servers"
     return ("server " if len(servers) == 1 else "servers ") + ", ".join(map(str, servers))
@@ -231,8 +243,8 @@ def _ledger(config: "Config") -> "tuple[Catalog, Ledger]":
 
     if not config.approval.public_key:
         raise click.UsageError(
-            "this cell boots images without approval: spare image keygen makes a key, whose public half belongs into"
-            " [approval] of the configuration"
+            "this cell boots images without approval: run spare image keygen and add the public key to "
+            "[approval] in the configuration"
         )
     catalog = _catalog(config)
     return catalog, read_ledger(catalog, config.cell.name, config.approval.public_key)

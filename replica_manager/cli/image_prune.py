@@ -16,15 +16,17 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.option("--keep", type=click.IntRange(1), default=2, show_default=True, help="Newest images to keep per name.")
+@click.option(
+    "--keep", type=click.IntRange(1), default=2, show_default=True, help="Number of newest images to keep per name."
+)
 @plan_options
 @config_option
 @click.pass_obj
 def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     """Delete older images from the cell's catalog.
 
-    An image stays if the configuration names it or a disk of this cell is based on it. Other cells are not examined:
-    do not prune a catalog that they use too.
+    An image is kept if the configuration names it or a disk of this cell is based on it. Other cells are not checked,
+    so do not prune a catalog that is shared with them.
     """
     from replica_manager.hypervisor.boot_image import open_catalog
 
@@ -58,7 +60,7 @@ def unused_images(config: "Config", kept_count: int) -> list["Image"]:
 
 
 def _image_of(disk: Path) -> str:
-    """Return the image on which an entry of a storage directory is based; empty if it is no disk."""
+    """Return the base image of an entry in a storage directory, or an empty string if the entry is not a disk."""
     from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
     from replica_manager.hypervisor.qemu.disk_overlay import backing_file
 

@@ -15,14 +15,16 @@ if TYPE_CHECKING:
     from replica_manager.config.schema import Config
 
 MARGIN_S = 600.0
-"""Beside two boots of every server, one after the other: states, and the votes of the new image under little load."""
+"""Time allowed in addition to two boots per server, for state transfers and for proving votes under light load."""
 
 
 @click.command()
-@click.option("--image", "wanted", default="", help="NAME or NAME-DIGEST.  [default: what the configuration names]")
-@click.option("-s", "--server", "servers", type=int, multiple=True, help="Only this server; may be given again.")
-@click.option("--halt", is_flag=True, help="Halt the one that is under way: the former images come back.")
-@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: while there is progress]")
+@click.option(
+    "--image", "wanted", default="", help="Image to deploy: NAME or NAME-DIGEST.  [default: the configured image]"
+)
+@click.option("-s", "--server", "servers", type=int, multiple=True, help="Update only this server. May be repeated.")
+@click.option("--halt", is_flag=True, help="Halt the current roll-out and restore the previous images.")
+@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: as long as there is progress]")
 @config_option
 @output_option
 @plan_options
@@ -37,31 +39,31 @@ def roll(
     yes: bool,
     dry_run: bool,
 ) -> int:
-    """Bring an image into the running cell, domain by domain.
+    """Roll out an image to the running cell.
 
-    A name means its newest image, or the newest that is approved for the server.  On one server after the other a fresh
-    domain on the new image takes the place of the active one; when enough of its votes have become stable
-    (`proving_votes`) the passive domain is replaced as well, and the next server follows.  Clients notice nothing.  An
-    image that deviates, is silent, or does not boot is halted, and the former ones come back.
+    An image name means its newest image, or the newest one approved for the server. Servers are updated one at a time,
+    without interrupting clients. First a domain on the new image replaces the active one. Once `proving_votes` of its
+    votes are stable, the passive replica is replaced too. If the new image votes differently, stops responding or does
+    not boot, the roll-out halts and the previous images are restored.
 
-    Ends when the roll-out has; Ctrl-C ends the waiting, not the roll-out.  The exit code is 1 if it was halted, or a
-    server was left out.
+    Waits until the roll-out ends. Ctrl-C stops waiting but does not stop the roll-out. The exit code is 1 if the
+    roll-out was halted or skipped a server.
     """
     config = settings.load()
     _require_servers(config, servers)
     if halt and (wanted or servers):
-        raise click.UsageError("--halt concerns the roll-out that is under way, whatever its images and servers")
+        raise click.UsageError("--halt applies to the whole roll-out and cannot be combined with --image or --server")
     from replica_manager.admin.rollout import halt_and_wait, images_to_roll, roll_and_wait
 
     limit_s = timeout_s or 2 * config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
     if halt:
-        if not confirm_plan(["bring the former images back"], yes=yes, dry_run=dry_run, needs_answer=False):
+        if not confirm_plan(["restore the previous images"], yes=yes, dry_run=dry_run, needs_answer=False):
             return ExitCode.OK
         return _show(
             output, halt_and_wait(config, "the operator halted it", progress(), limit_s, is_fixed=bool(timeout_s))
         )
     if config.hypervisor.driver == "subprocess" and not any(one.image for one in config.server):
-        raise click.UsageError("the domains of this cell have no image: name one in [service], see spare image add")
+        raise click.UsageError("the domains of this cell have no image: set one in [service]; see spare image add")
     images = images_to_roll(config, wanted, servers)
     plan = [f"change server {server} to {image}" for server, image in images.items()]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=False):
@@ -76,16 +78,19 @@ def roll(
 @output_option
 @click.pass_obj
 def add(settings: Settings, name: str, directory: Path, output: str) -> int:
-    """Copy the program in DIRECTORY into the catalog, as the newest image NAME of a cell of child processes.
+    """Add a program to the catalog (subprocess driver).
 
-    `{program}` in the command of such a cell stands for the copy.  Nothing that runs changes: see spare image roll.
+    Copies DIRECTORY into the catalog as the newest image called NAME. In `[service] command`, `{program}` expands to
+    the copy. Running domains are unaffected until you run `spare image roll`.
     """
     from images.programs import add_program
     from replica_manager.hypervisor.boot_image import runs_command
 
     config = settings.load()
     if not runs_command(config):
-        raise click.UsageError("virtual machines boot images that are built: spare image build")
+        raise click.UsageError(
+            'this command needs driver = "subprocess" and a [service] command; otherwise use spare image build'
+        )
     catalog = Path(config.hypervisor.image_dir)
     catalog.mkdir(parents=True, exist_ok=True)
     added = add_program(catalog, name, directory)
@@ -102,7 +107,9 @@ def show_roll_outs(rows: Sequence[Mapping[str, Any]]) -> None:
         [row["number"], row["began_at"], state_text(str(row["outcome"])), _images(row), _why(row)]
         for row in rows
     ]  # fmt: skip
-    console().print(table(("ROLL-OUT", "SEQUENCE", "OUTCOME", "IMAGES", "WHY"), cells, right=("ROLL-OUT", "SEQUENCE")))
+    console().print(
+        table(("ROLL-OUT", "SEQUENCE", "OUTCOME", "IMAGES", "REASON"), cells, right=("ROLL-OUT", "SEQUENCE"))
+    )
 
 
 def _images(row: Mapping[str, Any]) -> str:
@@ -111,7 +118,7 @@ def _images(row: Mapping[str, Any]) -> str:
 
 
 def _why(row: Mapping[str, Any]) -> str:
-    left_out = [f"server {server} was left out: {reason}" for server, reason in row["left_out"].items()]
+    left_out = [f"server {server} was skipped: {reason}" for server, reason in row["left_out"].items()]
     return "; ".join(filter(None, (row["halted"], *left_out)))
 
 

@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 @click.group()
 def keys() -> None:
-    """Make and renew the keys and certificates with which members recognise each other.
+    """Manage the members' keys and certificates.
 
-    On one machine `spare cell up` and the keeper that it leaves behind do all of this by themselves.  A cell of hosts
-    needs `init` and `issue` where the operator works, `renew` every week, and each member its own three files:
-    authority.crt, MEMBER.crt, MEMBER.key.
+    In a one-machine cell, `spare cell up` and the supervisor do this automatically. For a cell of hosts, run `init` and
+    `issue` on the operator's machine, and `renew` every week. Copy three files to each member: authority.crt,
+    MEMBER.crt and MEMBER.key.
     """
 
 
@@ -33,35 +33,38 @@ def _directory(config: "Config") -> Path:
 @config_option
 @click.pass_obj
 def init(settings: Settings) -> int:
-    """Make the authority of the cell, unless it is there."""
+    """Create the cell's certificate authority if it is missing."""
     from replica_manager.admin.pki.keys import init as make_authority
 
     config = settings.load()
     made = make_authority(_directory(config), config.cell.name)
-    click.echo(f"authority of cell {config.cell.name} {'made' if made else 'is there'}: {_directory(config)}")
+    click.echo(f"authority of cell {config.cell.name} {'created' if made else 'already exists'}: {_directory(config)}")
     return ExitCode.OK
 
 
 @keys.command()
 @config_option
-@click.option("--always", is_flag=True, help="Issue new ones even where the old ones are good.")
+@click.option("--always", is_flag=True, help="Also replace certificates that are still valid.")
 @click.pass_obj
 def issue(settings: Settings, always: bool) -> int:
-    """Give every member of the configuration a key and a certificate where it has none, or none that is good."""
+    """Issue keys and certificates to members that need them.
+
+    A member needs them if they are missing, invalid or due for renewal.
+    """
     from replica_manager.lab.up import issue_keys
 
     config = settings.load()
     issued = issue_keys(config, _directory(config), always=always)
-    click.echo(f"issued: {', '.join(issued) or 'nothing, all certificates are good'}")
+    click.echo(f"issued: {', '.join(issued) or 'nothing, all certificates are valid'}")
     return ExitCode.OK
 
 
 @keys.command()
 @config_option
-@click.option("--always", is_flag=True, help="Renew all, due or not.")
+@click.option("--always", is_flag=True, help="Also renew certificates that are not due.")
 @click.pass_obj
 def renew(settings: Settings, always: bool) -> int:
-    """Issue certificates again that are due, with the addresses they have."""
+    """Renew certificates that are due, keeping their addresses."""
     from replica_manager.admin.pki.keys import renew as renew_keys
     from replica_manager.config.key_files import member_name
 
@@ -76,7 +79,7 @@ def renew(settings: Settings, always: bool) -> int:
 @output_option
 @click.pass_obj
 def show(settings: Settings, output: str) -> int:
-    """Show the certificates with their identities and expiry."""
+    """Show the identity and expiry date of each certificate."""
     from replica_manager.admin.pki.keys import show as read_certificates
 
     found = read_certificates(_directory(settings.load()))

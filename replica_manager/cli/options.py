@@ -16,7 +16,7 @@ DEFAULT_FILE = "spare.toml"
 
 @dataclass(slots=True)
 class Settings:
-    """What the options of the command line say, whether they stand before or after the command."""
+    """Global options, which may appear before or after the command name."""
 
     config_path: Path | None = None
 
@@ -29,7 +29,7 @@ class Settings:
         """Return the configuration.
 
         Raises:
-            ConfigError: it has mistakes.
+            ConfigError: the file has errors.
         """
         from replica_manager.config.loader import load
 
@@ -62,11 +62,11 @@ def output_option(function: FunctionT) -> FunctionT:
         "--output",
         type=click.Choice(["table", "json"]),
         default="table",
-        help="For people or for programs.",
+        help="Output format.  [default: table]",
     )(function)
 
 
 def plan_options(function: FunctionT) -> FunctionT:
-    """Add `--yes` and `--dry-run` to a command that destroys something."""
-    function = click.option("--dry-run", is_flag=True, help="Show the plan and do nothing.")(function)
-    return click.option("-y", "--yes", is_flag=True, help="Do not ask.")(function)
+    """Add `--yes` and `--dry-run` to a command that changes the cell."""
+    function = click.option("--dry-run", is_flag=True, help="Show the plan without executing it.")(function)
+    return click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")(function)

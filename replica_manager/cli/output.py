@@ -1,4 +1,4 @@
-"""How commands show things: tables for people, JSON for programs, progress on standard error."""
+"""Output formatting: tables, JSON documents, and progress lines on standard error."""
 
 import contextlib
 import json
@@ -10,18 +10,18 @@ from typing import Any
 import click
 
 SCHEMA = 1
-"""Version of the JSON documents; it changes when a key changes its meaning or goes."""
+"""Version of the JSON output. It changes when a key is removed or changes its meaning."""
 PLAIN_WIDTH = 160
-"""Columns of a table that goes into a file or pipe: no line is cut in the middle of a value."""
+"""Table width when the output is a file or pipe, chosen so that values are not truncated."""
 
 
 def print_json(document: dict[str, Any], *, indent: int | None = 2) -> None:
-    """Print one JSON document with the version of its form."""
+    """Print one JSON document, adding the `schema` version."""
     click.echo(json.dumps({"schema": SCHEMA, **document}, indent=indent, default=str))
 
 
 def console() -> Any:
-    """Return rich's view of standard output; plain where that is no terminal or `NO_COLOR` is set."""
+    """Return a rich console for standard output. It uses no color without a terminal or if `NO_COLOR` is set."""
     from rich.console import Console
 
     return Console(
@@ -30,13 +30,13 @@ def console() -> Any:
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], *, title: str = "", right: Sequence[str] = ()) -> Any:
-    """Return a table.
+    """Return a rich table.
 
     Args:
-        columns: headings.
-        rows: values; `None` is shown as `-`.
-        title: above it.
-        right: headings of the columns with numbers.
+        columns: the headings.
+        rows: the values. `None` is shown as `-`.
+        title: shown above the table.
+        right: the headings of right-aligned columns.
     """
     from rich import box
     from rich.table import Table
@@ -46,7 +46,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], *, title: str =
     for column in columns:
         shown.add_column(column, justify="right" if column in right else "left", no_wrap=True)
     for row in rows:
-        # Text, not markup: values come from domains and peers.
+        # Use `Text` so that values, which come from domains and peers, are not interpreted as markup.
         shown.add_row(*(value if isinstance(value, Text) else Text(_cell(value)) for value in row))
     return shown
 
@@ -75,19 +75,19 @@ def state_text(state: str) -> Any:
 
 
 def progress() -> Callable[[str], None]:
-    """Return a function that tells progress on standard error, with the seconds since now."""
+    """Return a function that prints progress lines to standard error, with the seconds elapsed since this call."""
     started_s = time.monotonic()
 
-    def tell(line: str) -> None:
-        # Where standard error goes to a full disk, a proxy serves on, and a cell is still taken down whole.
+    def report(line: str) -> None:
+        # Ignore write errors: a full disk must not stop a proxy or interrupt the shutdown of a cell.
         with contextlib.suppress(OSError):
             click.echo(f"[{time.monotonic() - started_s:6.1f} s] {line}", err=True)
 
-    return tell
+    return report
 
 
 def bytes_text(count: float | None) -> str | None:
-    """Return a number of bytes as people read it."""
+    """Format a size in B, KiB, MiB or GiB."""
     if count is None:
         return None
     for unit in ("B", "KiB", "MiB"):
@@ -98,7 +98,7 @@ def bytes_text(count: float | None) -> str | None:
 
 
 def seconds_text(seconds: float | None) -> str | None:
-    """Return a duration as people read it."""
+    """Format a duration in seconds, or as H:MM:SS from two minutes on."""
     if seconds is None:
         return None
     if seconds < 120:
@@ -109,7 +109,7 @@ def seconds_text(seconds: float | None) -> str | None:
 
 
 def time_text(at_us: int) -> str:
-    """Return a wall-clock time with milliseconds, in the operator's time zone."""
+    """Format a timestamp as local time with milliseconds."""
     whole, rest_us = divmod(at_us, 1_000_000)
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(whole)) + f".{rest_us // 1000:03}"
 

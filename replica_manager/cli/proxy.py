@@ -1,4 +1,4 @@
-"""`spare proxy`: HTTP clients before a cell that may lose a server."""
+"""`spare proxy`: an HTTP front end that hides server failures from clients."""
 
 import contextlib
 import socket
@@ -18,45 +18,56 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.option("--listen", "listen", required=True, metavar="ADDRESS:PORT", help="Where HTTP clients connect.")
+@click.option(
+    "--listen", "listen", required=True, metavar="ADDRESS:PORT", help="Address on which to accept HTTP clients."
+)
 @click.option(
     "--inside",
     is_flag=True,
-    help="Listen inside the network of the cell's clients (one-machine cells with namespaces), not on this machine.",
+    help="Listen in the cell's client namespace instead of on this machine (one-machine cells with namespaces).",
 )
 @click.option(
     "--deadline-s",
     type=click.FloatRange(1, 3600),
     default=30.0,
     show_default=True,
-    help="A request that no server has answered by then is given up: 503 if it was surely not executed, else 504.",
+    help=(
+        "Seconds after which an unanswered request fails: with 503 if it was certainly not executed, otherwise "
+        "with 504."
+    ),
 )
-@click.option("--connections-max", type=click.IntRange(1, 1_000_000), default=8192, show_default=True)
+@click.option(
+    "--connections-max",
+    type=click.IntRange(1, 1_000_000),
+    default=8192,
+    show_default=True,
+    help="Maximum number of client connections.",
+)
 @click.option(
     "--requests-max",
     type=click.IntRange(1, 1_000_000),
     default=2048,
     show_default=True,
-    help="Requests under way; more are answered 503.",
+    help="Maximum number of requests in flight. Further requests get 503.",
 )
 @click.option(
     "--tls-certificate",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Serve HTTPS with this PEM certificate chain, read again when it changes.  [default: as in [http]]",
+    help="Serve HTTPS with this PEM certificate chain, reloaded when it changes.  [default: as in [http]]",
 )
-@click.option("--tls-key", type=click.Path(dir_okay=False, path_type=Path), help="The key of --tls-certificate.")
-@click.option("--no-tls", is_flag=True, help="Serve plain HTTP although [http] names a certificate.")
+@click.option("--tls-key", type=click.Path(dir_okay=False, path_type=Path), help="Private key for --tls-certificate.")
+@click.option("--no-tls", is_flag=True, help="Serve plain HTTP even if [http] sets a certificate.")
 @click.option(
     "--trusted-proxy",
     "trusted_proxies",
     multiple=True,
     metavar="NETWORK",
-    help="Believe what this address or network says of its clients; may be repeated.  [default: as in [http]]",
+    help="Accept client addresses supplied by this address or network. May be repeated.  [default: as in [http]]",
 )
 @click.option(
     "--proxy-protocol/--no-proxy-protocol",
     default=None,
-    help="Connections of trusted proxies begin with a PROXY protocol header.  [default: as in [http]]",
+    help="Expect a PROXY protocol header from trusted proxies.  [default: as in [http]]",
 )
 @config_option
 @click.pass_obj
@@ -70,14 +81,14 @@ def proxy(
     requests_max: int,
     **http_options: Any,
 ) -> None:
-    """Serve HTTP to unmodified clients, and repeat their requests to another server when one dies.
+    """Serve HTTP clients and fail over between servers.
 
-    Runs in the foreground until Ctrl-C or SIGTERM, best beside the clients.  Speaks the framed protocol to the
-    cell's servers, so a request is executed at most once however often it is repeated.  The cell has
-    `[service] listen = "http"`, or a service that takes HTTP requests as payloads.
+    Runs in the foreground until Ctrl-C or SIGTERM, ideally close to the clients. When a server fails, the proxy retries
+    its requests on another one. It uses the framed protocol, so each request is executed at most once. The cell needs
+    `[service] listen = "http"`, or a service that accepts HTTP requests as payloads.
 
-    What a client sees: 503 with Retry-After means surely not executed; 502, no reply, and its text says whether the
-    request was executed; 504, unknown.
+    Status 503 with Retry-After means that the request was not executed. 502 means that there is no reply; the body
+    states whether the request was executed. 504 means that the outcome is unknown.
     """
     config = _with_http_options(settings.load(), **http_options)
     address = _parsed(listen)
@@ -99,14 +110,14 @@ def _with_http_options(
     trusted_proxies: tuple[str, ...],
     proxy_protocol: bool | None,
 ) -> "Config":
-    """Return `config` with what the command line says in place of `[http]`."""
+    """Return `config` with `[http]` overridden by the command line options."""
     from msgspec.structs import replace
 
     from replica_manager.config.http_rules import network_problem
 
     http = config.http
     if (tls_certificate is None) != (tls_key is None) or (no_tls and tls_certificate):
-        raise click.UsageError("give --tls-certificate together with --tls-key, or --no-tls, or none of them")
+        raise click.UsageError("use --tls-certificate and --tls-key together, and not with --no-tls")
     if no_tls or tls_certificate:
         http = replace(http, tls_certificate=str(tls_certificate or ""), tls_key=str(tls_key or ""))
     for text in trusted_proxies:
@@ -118,7 +129,9 @@ def _with_http_options(
         proxy_protocol=http.proxy_protocol if proxy_protocol is None else proxy_protocol,
     )
     if http.proxy_protocol and not http.trusted_proxies:
-        raise click.UsageError("--proxy-protocol needs --trusted-proxy: only a trusted proxy may name a client")
+        raise click.UsageError(
+            "--proxy-protocol needs --trusted-proxy: only a trusted proxy may supply a client's address"
+        )
     if trusted_proxies and not http.forwarded_headers and not http.proxy_protocol:
         raise click.UsageError("--trusted-proxy has no effect without forwarded_headers = true in [http]")
     return replace(config, http=http)
@@ -166,7 +179,7 @@ def _bind(address: "Address") -> socket.socket:
 
 
 def _enter_clients_network(config: "Config", *, is_needed: bool) -> None:
-    """Move this process to where the cell's clients are; the socket that it listens on stays where it was made."""
+    """Move this process into the cell's client namespace. An already bound socket stays in its own namespace."""
     if config.cell.kind != "one-machine" or config.cell.network != "namespaces":
         if is_needed:
             raise click.UsageError("--inside: the cell has no network namespaces")

@@ -1,4 +1,4 @@
-"""Asks before something is destroyed."""
+"""Confirmation prompts for destructive commands."""
 
 import sys
 from collections.abc import Sequence
@@ -9,16 +9,16 @@ from replica_manager.protocol.control_errors import RefusedByOperator
 
 
 def confirm_plan(lines: Sequence[str], *, yes: bool, dry_run: bool, needs_answer: bool = True) -> bool:
-    """Show a plan and get the operator's consent; `False`: it was only to be shown.
+    """Show a plan and ask for confirmation. Return whether to execute it, which is false only for a dry run.
 
     Args:
-        lines: the steps.
-        yes: consent is given already.
-        dry_run: only show.
-        needs_answer: whether a command without a terminal needs `--yes`; not for what can be undone.
+        lines: the steps of the plan.
+        yes: skip the prompt.
+        dry_run: only show the plan.
+        needs_answer: require `--yes` if standard input is not a terminal. Pass false for reversible actions.
 
     Raises:
-        RefusedByOperator: the answer is no, or nobody is there to answer.
+        RefusedByOperator: the operator declined, or there is no terminal to ask on.
     """
     if dry_run:
         for line in lines:
@@ -28,10 +28,12 @@ def confirm_plan(lines: Sequence[str], *, yes: bool, dry_run: bool, needs_answer
         return True
     if not sys.stdin.isatty():
         if needs_answer:
-            raise RefusedByOperator("this destroys something and nobody is at the terminal to confirm it", "say --yes")
+            raise RefusedByOperator(
+                "this command is destructive and there is no terminal to confirm it on", "pass --yes"
+            )
         return True
     for line in lines:
         click.echo(f"  {line}", err=True)
-    if not click.confirm("Go on?", err=True):
+    if not click.confirm("Continue?", err=True):
         raise RefusedByOperator("nothing was done")
     return True

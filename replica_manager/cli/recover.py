@@ -7,20 +7,23 @@ from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import print_json, progress
 
 MARGIN_S = 300.0
-"""Beside the boots of all servers, one after the other: states are given, voted on and set."""
+"""Time allowed in addition to one boot per server, for sending, comparing and loading snapshots."""
 
 
 @click.command()
-@click.option("--resilient", is_flag=True, help="Active domains give their states too: what was executed is compared.")
-@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: while there is progress]")
+@click.option("--resilient", is_flag=True, help="Also compare the state of active replicas.")
+@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: as long as there is progress]")
 @config_option
 @output_option
 @click.pass_obj
 def recover(settings: Settings, resilient: bool, timeout_s: float | None, output: str) -> int:
-    """Replace the active domain of every server by its sleeper, and the sleeper by a fresh domain from a clean image.
+    """Run a proactive recovery now.
 
-    Clients notice nothing.  Ends when the recovery has; Ctrl-C ends the waiting, not the recovery.  The exit code is 1
-    if a server was left out: a further recovery, which compares more, follows by itself then.
+    On every server, the passive replica replaces the active one, and a new domain from a clean image becomes the
+    passive replica. Clients are not interrupted.
+
+    Waits until the recovery ends. Ctrl-C stops waiting but does not stop the recovery. The exit code is 1 if a server
+    was skipped; another recovery, which compares more states, then follows automatically.
     """
     config = settings.load()
     from replica_manager.admin.recovery import recover_and_wait
@@ -33,8 +36,8 @@ def recover(settings: Settings, resilient: bool, timeout_s: float | None, output
         print_json(dict(outcome))
     else:
         left_out = "; ".join(f"server {server}: {reason}" for server, reason in outcome["given_up"].items())
-        renewed = ", ".join(f"server {server}" for server in sorted(outcome["renewed"])) or "nobody"
+        renewed = ", ".join(f"server {server}" for server in sorted(outcome["renewed"])) or "no server"
         click.echo(f"recovery {outcome['number']} ({outcome['recovery']}) renewed {renewed}")
         if left_out:
-            click.echo(f"left out: {left_out}", err=True)
+            click.echo(f"skipped: {left_out}", err=True)
     return ExitCode.ERROR if outcome["given_up"] else ExitCode.OK

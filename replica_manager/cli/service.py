@@ -21,9 +21,9 @@ from replica_manager.cli.service_trial import get, shell
 
 @click.group()
 def service() -> None:
-    """Describe and check an unmodified HTTP service.
+    """Wrap, test and manage an unmodified HTTP service.
 
-    The guide is docs/wrap-your-service.md.
+    See docs/wrap-your-service.md.
     """
 
 
@@ -41,7 +41,7 @@ service.add_command(run)
 
 @service.command()
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
-@click.option("--from", "template", type=click.Choice(template_names()), required=True, help="What to start from.")
+@click.option("--from", "template", type=click.Choice(template_names()), required=True, help="Template to start from.")
 @click.option(
     "--driver",
     type=click.Choice(["libvirt", "lxc", "subprocess"]),
@@ -50,7 +50,7 @@ service.add_command(run)
     help="How the cell runs its domains.",
 )
 def new(directory: Path, template: str, driver: str) -> int:
-    """Create a site: a description, a cell file and secrets.
+    """Create a service description, cell file and secrets.
 
     DIRECTORY is created if it is missing. Existing files are never overwritten.
     """
@@ -68,9 +68,10 @@ def new(directory: Path, template: str, driver: str) -> int:
 @click.argument("description", type=click.Path(path_type=Path), default=".")
 @output_option
 def check(description: Path, output: str) -> int:
-    """Report every mistake in a description, with its line.
+    """Check a service description.
 
-    DESCRIPTION is a TOML file, or a directory with service.toml (default: the current one).
+    Reports all errors and warnings with line numbers. DESCRIPTION is a TOML file, or a directory with service.toml
+    (default: the current directory).
     """
     from replica_manager.admin.services.description_check import check_description
     from replica_manager.admin.services.site import description_path
@@ -83,13 +84,13 @@ def check(description: Path, output: str) -> int:
     else:
         for finding in findings:
             click.echo(_wrapped(finding.render(str(path))))
-        summary = f"{error_count} {'error' if error_count == 1 else 'errors'}" if error_count else "no mistakes found"
+        summary = f"{error_count} {'error' if error_count == 1 else 'errors'}" if error_count else "no problems found"
         click.echo(f"{path}: {summary}", err=True)
     return ExitCode.USAGE if error_count else ExitCode.OK
 
 
 def _wrapped(line: str) -> str:
-    """Break a line between words for a terminal; programs get each finding on one line."""
+    """Wrap a line to the terminal's width. Without a terminal, keep each finding on one line."""
     if not sys.stdout.isatty():
         return line
     width = shutil.get_terminal_size().columns

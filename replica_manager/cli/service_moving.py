@@ -27,7 +27,7 @@ def _split_commands(_context: click.Context, _option: click.Parameter, values: t
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
     if not all(commands):
-        raise click.BadParameter("give the name of a management command")
+        raise click.BadParameter("specify the name of a management command")
     return commands
 
 
@@ -37,19 +37,21 @@ _run_option = click.option(
     multiple=True,
     metavar="'NAME [ARGUMENTS]'",
     callback=_split_commands,
-    help="A management command that runs once on the data; may be repeated.",
+    help="Management command to run once on the data. May be repeated.",
 )
-_image_option = click.option("--image", metavar="NAME", default="", help="The image to use instead of the cell's.")
+_image_option = click.option("--image", metavar="NAME", default="", help="Image to use instead of the cell's.")
 
 
 @click.command("import")
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False, exists=True), required=False)
-@click.option("--sql", multiple=True, metavar="FILE", help="An SQL dump; it may be compressed with gzip.")
-@click.option("--files", multiple=True, metavar="[PATH=]DIR", help="The content of the state directory PATH.")
+@click.option("--sql", multiple=True, metavar="FILE", help="SQL dump to import, optionally compressed with gzip.")
+@click.option(
+    "--files", multiple=True, metavar="[PATH=]DIR", help="Import DIR as the content of the state directory PATH."
+)
 @_run_option
-@click.option("--to", "state", type=_FILE, help="Write this state file and start no cell.")
-@click.option("--fresh", is_flag=True, help="Discard the state of an earlier run of the cell first.")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
+@click.option("--to", "state", type=_FILE, help="Write this state file instead of starting a cell.")
+@click.option("--fresh", is_flag=True, help="Delete the cell's existing state first.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @config_option
 @click.pass_context
 def import_command(
@@ -62,15 +64,15 @@ def import_command(
     fresh: bool,
     yes: bool,
 ) -> int:
-    """Start a new cell with the SQL dump and the files of an existing site.
+    """Start a new cell with the data of an existing site.
 
-    DIRECTORY is what `spare service dump` wrote; for other data use --sql and --files. The sources are only read. A
-    store without a source keeps the content of the image.
+    DIRECTORY is the output of `spare service dump`. For other data, use --sql and --files. The sources are not
+    modified. A store without a source keeps the content that it has in the image.
     """
     from replica_manager.admin.services.moving import find_sources, scratch_directory
 
     if directory is None and not sql and not files:
-        raise click.UsageError("Give --sql, --files, or a directory that `spare service dump` wrote.")
+        raise click.UsageError("Specify --sql, --files, or a directory that `spare service dump` wrote.")
     if state is not None and fresh:
         raise click.UsageError("--to starts no cell, so --fresh has no effect.")
     config = context.obj.load() if state else _new_cell(context.obj, fresh=fresh)
@@ -85,15 +87,15 @@ def import_command(
 
 @click.command()
 @click.argument("directory", type=_DIRECTORY)
-@click.option("--from", "state", type=_FILE, help="A state file to read instead of the running cell.")
+@click.option("--from", "state", type=_FILE, help="State file to read instead of the running cell.")
 @_image_option
 @config_option
 @click.pass_obj
 def dump(settings: Settings, directory: Path, state: Path | None, image: str) -> int:
-    """Write the service's data as an ordinary SQL dump and files.
+    """Write the service's data as an SQL dump and files.
 
-    DIRECTORY is created, with mode 0700. The data is the state that the replicas agree on at one position of the order;
-    the cell goes on serving.
+    DIRECTORY is created with mode 0700. The data is a consistent snapshot that the replicas agree on. The cell keeps
+    serving.
     """
     from replica_manager.admin.export import export_state
     from replica_manager.admin.services.moving import require_absent, scratch_directory
@@ -117,9 +119,10 @@ def dump(settings: Settings, directory: Path, state: Path | None, image: str) ->
 @config_option
 @click.pass_obj
 def migrate(settings: Settings, old: Path, new: Path, commands: "Commands", image: str) -> int:
-    """Migrate the state file OLD to the cell file's image, and write the state file NEW.
+    """Migrate a state file to the configured image.
 
-    Without --run, the command named `migrate` runs, if the description has one. No cell is changed.
+    Reads the state file OLD and writes the state file NEW. No cell is changed. Without --run, the management command
+    `migrate` runs if the description has one.
     """
     config = settings.load()
     mover = _mover(config, image)
@@ -128,16 +131,22 @@ def migrate(settings: Settings, old: Path, new: Path, commands: "Commands", imag
 
 @click.command()
 @_run_option
-@click.option("--keep-in", type=_DIRECTORY, help="For both state files.  [default: upgrades/ beside the cell file]")
+@click.option(
+    "--keep-in",
+    type=_DIRECTORY,
+    help="Directory for the old and new state files.  [default: upgrades/ next to the configuration file]",
+)
 @config_option
 @plan_options
 @click.pass_context
 def upgrade(context: click.Context, commands: "Commands", keep_in: Path | None, yes: bool, dry_run: bool) -> int:
-    """Move a running one-machine cell to the cell file's image, with a migration of its data.
+    """Upgrade a running one-machine cell and migrate its data.
 
-    Build the new image first. Clients get 503 while the state is exported and migrated; if that fails, the cell serves
-    again unchanged. Otherwise it is stopped and started with the migrated state. The old state is kept as a file.
-    Without --run, the command named `migrate` runs, if the description has one.
+    The cell moves to the configured image, which you must build first. Clients get 503 while the state is exported and
+    migrated. If that fails, the cell resumes serving unchanged. Otherwise it restarts with the migrated state. The old
+    state is kept as a file.
+
+    Without --run, the management command `migrate` runs if the description has one.
     """
     from replica_manager.admin.export import export_state
     from replica_manager.lab.paused_cell import paused, require_still_paused
@@ -161,7 +170,7 @@ def upgrade(context: click.Context, commands: "Commands", keep_in: Path | None, 
         digest = mover.migrate(old, commands, _target(config, new))
         _require_importable(config, new, digest)
         require_still_paused(config)
-        # Printed now, so that the operator has it whatever interrupts the next steps.
+        # Print this now, so that the operator has it even if a later step is interrupted.
         click.echo(f'To go back, set image = "{old_images[0]}" under [service] in {context.obj.path}, and run:')
         click.echo(f"  spare cell down && spare state import --fresh {shlex.quote(str(old))}")
         context.invoke(down, purge=False, runtime_dir=None, yes=True, dry_run=False)
@@ -175,7 +184,7 @@ def _one_machine(settings: Settings, alternative: str) -> "Config":
 
 
 def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
-    """Return the configuration; refuse now what `cell up` would refuse after a long import."""
+    """Return the configuration. Fail now if `cell up` would refuse the state after a long import."""
     from replica_manager.config.paths import CellPaths
     from replica_manager.lab.up import has_served, is_running
 
@@ -206,7 +215,9 @@ def _mover(config: "Config", image: str = "") -> "Mover":
 
     name = image or config.service.image or config.server[0].image
     if not name:
-        raise click.UsageError("The cell file names no image; this command is for services that have a description.")
+        raise click.UsageError(
+            "The configuration sets no image. This command needs an image built from a service description."
+        )
     catalog = open_catalog(config)
     return Mover(catalog, catalog.resolve(name, is_fault_injection_allowed=True), progress())
 

@@ -1,4 +1,4 @@
-"""`spare service rehearse`: find nondeterminism before a cell does."""
+"""`spare service rehearse`: find nondeterminism in a service before running it in a cell."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,7 +17,7 @@ _FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
 
 @click.command()
 @click.argument("description", default=".")
-@click.option("--har", type=_FILE, help="Replay a HAR file that a browser has exported.")
+@click.option("--har", type=_FILE, help="Replay a HAR file exported from a browser.")
 @click.option("--recording", type=_FILE, help="Replay a recording of a cell.")
 @click.option(
     "--crawl",
@@ -25,8 +25,8 @@ _FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
     metavar="COUNT",
     help=f"Follow links for COUNT requests.  [default: {CRAWL_COUNT}; 0 with --har or --recording]",
 )
-@click.option("--path", "paths", multiple=True, help="Also start the crawl here; may be repeated.")
-@click.option("--state", type=_FILE, help="Start from a file of `spare state export`.")
+@click.option("--path", "paths", multiple=True, help="Also start crawling at this path. May be repeated.")
+@click.option("--state", type=_FILE, help="Start from a file written by `spare state export`.")
 @directory_option
 @config_option
 @output_option
@@ -42,11 +42,13 @@ def rehearse(
     directory: Path | None,
     output: str,
 ) -> int:
-    """Replay requests on three instances and report where they diverge.
+    """Test a service for nondeterminism.
 
-    DESCRIPTION is a TOML file, a directory with service.toml (default: the current one), or the name of an example. The
-    image is built if necessary, and no cell is involved. The exit code is 1 if there is a divergence. The guide is
-    docs/rehearsal.md.
+    Replays requests on three instances and reports where they diverge; the exit code is 1 if they do. No cell is
+    involved, and the image is built if necessary.
+
+    DESCRIPTION is a TOML file, a directory with service.toml (default: the current directory), or the name of an
+    example. See docs/rehearsal.md.
     """
     from replica_manager.admin.services.instance import Instance
     from replica_manager.admin.services.rehearsal.report import render_text, to_document

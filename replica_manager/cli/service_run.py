@@ -1,4 +1,4 @@
-"""`spare service run`: a management command of the running service."""
+"""`spare service run`: run a management command in the running cell."""
 
 import sys
 
@@ -9,7 +9,7 @@ from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import print_json
 
 COMMAND_BYTES_MAX = 48 * 1024
-"""Of arguments and input together, as JSON: a request on the control socket has at most 64 KiB."""
+"""Limit for arguments and input together, encoded as JSON. A control socket request may have at most 64 KiB."""
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -30,11 +30,11 @@ COMMAND_BYTES_MAX = 48 * 1024
 def run(
     settings: Settings, name: str, arguments: tuple[str, ...], has_input: bool, timeout_s: float, output: str
 ) -> int:
-    """Run the description's management command NAME in the running cell.
+    """Run a management command in the running cell.
 
-    The command is ordered, executed on the active replicas and voted on like a request; other requests wait meanwhile.
-    It cannot change the database schema. Everything after NAME is passed to the command. The exit code is 1 if the
-    command fails.
+    NAME is a command from the service description, and everything after it is passed to the command. Like a request,
+    the command is ordered, executed on the active replicas and voted on. Other requests wait meanwhile. It cannot
+    change the database schema. The exit code is 1 if the command fails.
     """
     from replica_manager.admin.commands import order
     from replica_manager.protocol.control_errors import ControlTimeout
@@ -45,13 +45,13 @@ def run(
         result = order(settings.load(), "run_command", timeout_s=timeout_s, name=name, arguments=arguments, input=text)
     except ControlTimeout as error:
         hint = "it may still be executed; check its effect before you repeat it"
-        raise ControlTimeout(f"command {name!r} gave no result within {timeout_s:g} s", hint) from error
+        raise ControlTimeout(f"command {name!r} returned no result within {timeout_s:g} s", hint) from error
     if output == "json":
         print_json(dict(result))
     else:
         click.echo(result["output"], nl=False)
         if result["exit_status"]:
-            click.echo(f"{name} ended with exit status {result['exit_status']}", err=True)
+            click.echo(f"{name} exited with status {result['exit_status']}", err=True)
     return ExitCode.ERROR if result["exit_status"] else ExitCode.OK
 
 

@@ -1,4 +1,4 @@
-"""`spare service get|shell`: look at a service in a throw-away instance while its description is being written."""
+"""`spare service get|shell`: try out a service description in a temporary instance."""
 
 import contextlib
 import re
@@ -33,22 +33,22 @@ site_option = click.option(
     "place",
     type=click.Path(path_type=Path),
     default=".",
-    help="The description, or its directory.  [default: .]",
+    help="Service description, or its directory.  [default: .]",
 )
 
 
 @click.command()
 @click.argument("path", default="/")
-@click.option("--full-log", is_flag=True, help="Show the whole log, with the start and the warm-up.")
+@click.option("--full-log", is_flag=True, help="Show the whole log, including startup and warm-up.")
 @site_option
 @directory_option
 @config_option
 @click.pass_obj
 def get(settings: Settings, path: str, full_log: bool, place: Path, directory: Path | None) -> int:
-    """Request one page from a throw-away copy of the service.
+    """Request one page from a temporary service instance.
 
     The body goes to standard output. The headers, the end of this request's log and the files that were written outside
-    the stores go to standard error. The exit code is 1 if the status is 400 or more. The image is built if necessary.
+    the stores go to standard error. The exit code is 1 if the status is 400 or higher. The image is built if necessary.
     """
     if not path.startswith("/"):
         raise click.UsageError(f"PATH must start with a slash, as in /{path}")
@@ -56,10 +56,10 @@ def get(settings: Settings, path: str, full_log: bool, place: Path, directory: P
         wrapper = instance.start().connect()
         start_log = instance.console()
         head, _, body = wrapper.execute(_request(path, site.description.url)).reply.partition(b"\r\n\r\n")
-        _tell(head.decode(errors="replace") + "\n")
+        _print_stderr(head.decode(errors="replace") + "\n")
         click.echo(body, nl=False)
-        _tell_log(instance.console(), len(start_log), full_log)
-        _tell_stray_files(site, instance)
+        _print_log(instance.console(), len(start_log), full_log)
+        _print_stray_files(site, instance)
     return ExitCode.OK if int(head.split()[1]) < 400 else ExitCode.ERROR
 
 
@@ -71,10 +71,9 @@ def get(settings: Settings, path: str, full_log: bool, place: Path, directory: P
 @config_option
 @click.pass_obj
 def shell(settings: Settings, command: tuple[str, ...], no_start: bool, place: Path, directory: Path | None) -> int:
-    """Open a root shell in a throw-away copy of the service.
+    """Open a root shell in a temporary service instance.
 
-    With COMMAND, run that instead. Nothing that it changes reaches the image or a cell. The image is built if
-    necessary.
+    With COMMAND, run that instead. Changes affect neither the image nor a cell. The image is built if necessary.
     """
     with _instance(settings, place, directory) as (_, instance):
         if not no_start:
@@ -100,7 +99,7 @@ def _request(path: str, url: str) -> bytes:
     return f"GET {target} HTTP/1.1\r\nHost: {site.netloc}\r\nX-Forwarded-Proto: {site.scheme}\r\n\r\n".encode()
 
 
-def _tell_log(console: str, request_offset: int, is_full: bool) -> None:
+def _print_log(console: str, request_offset: int, is_full: bool) -> None:
     text = console if is_full else console[request_offset:]
     lines = [line for line in text.splitlines() if _WORKER_REPLACED not in line]
     if is_full:
@@ -110,24 +109,24 @@ def _tell_log(console: str, request_offset: int, is_full: bool) -> None:
         lines = lines[-_LOG_LINES_MAX:]
     else:
         title = "Log of this request:" if lines else "This request logged nothing (--full-log shows the start)."
-    _tell(f"\n{title}\n" + "".join(f"  {line}\n" for line in lines))
+    _print_stderr(f"\n{title}\n" + "".join(f"  {line}\n" for line in lines))
 
 
-def _tell_stray_files(site: "Site", instance: "Instance") -> None:
+def _print_stray_files(site: "Site", instance: "Instance") -> None:
     from images.services.compiler import state_directories
 
     expected = (*_SCRATCH, *state_directories(site.description))
     stray = [path for path in instance.written_files() if not any(map(PurePosixPath(path).is_relative_to, expected))]
     if not stray:
-        _tell("No file was written outside the stores.")
+        _print_stderr("No file was written outside the stores.")
         return
-    _tell("Written outside the stores; add their directories to `state`:")
+    _print_stderr("Written outside the stores; add their directories to `state`:")
     for path in stray[:_LISTED_FILES_MAX]:
-        _tell(f"  {path}")
+        _print_stderr(f"  {path}")
     if len(stray) > _LISTED_FILES_MAX:
-        _tell(f"  and {len(stray) - _LISTED_FILES_MAX} more")
+        _print_stderr(f"  and {len(stray) - _LISTED_FILES_MAX} more")
 
 
-def _tell(text: str) -> None:
-    """Print text of the service on standard error, without its control characters."""
+def _print_stderr(text: str) -> None:
+    """Print output of the service to standard error, without control characters."""
     click.echo(_CONTROL_CHARACTERS.sub("", text), err=True)

@@ -12,25 +12,33 @@ from replica_manager.cli.output import bytes_text, print_json, progress, time_te
 
 @click.group()
 def state() -> None:
-    """Write the agreed state of a running cell to a file, look at such files, start a new cell with one.
+    """Export, inspect and import the service state.
 
-    A cell that has served has a state of its own, and never takes another one in.
+    Only a new cell can import a state. A cell that has served keeps its own.
     """
 
 
 @state.command("export")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--server", "server_id", type=int, metavar="N", help="Which server writes.  [default: the first here]")
-@click.option("--overwrite", is_flag=True, help="Replace FILE if it is there, once the new one is whole.")
+@click.option(
+    "--server",
+    "server_id",
+    type=int,
+    metavar="N",
+    help="Server that writes the file.  [default: the first on this machine]",
+)
+@click.option("--overwrite", is_flag=True, help="Replace an existing FILE once the new one is complete.")
 @config_option
 @output_option
 @click.pass_obj
 def export_command(settings: Settings, file: Path, server_id: int | None, overwrite: bool, output: str) -> int:
-    """Write the state that enough domains agree on, as it is at one position of the order, to FILE.
+    """Write a snapshot of the agreed state to FILE.
 
-    Requests go on meanwhile.  FILE is on the machine of the server that writes, belongs to the user that it runs as
-    (0600), and is there when it is whole.  Ctrl-C leaves nothing.  The digest is the one that `spare checkpoint` prints
-    of this state: note it, and give it to `spare state import`.
+    The cell keeps serving. FILE is written by a server, on its machine and as its user, with mode 0600. It appears only
+    when it is complete, so Ctrl-C leaves no partial file.
+
+    Note the printed digest and pass it to `spare state import`. `spare checkpoint` prints the same digest for the same
+    state.
     """
     config = settings.load()
     if server_id is not None:
@@ -51,16 +59,16 @@ def export_command(settings: Settings, file: Path, server_id: int | None, overwr
 
 @state.command("import")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--digest", metavar="HEX", default="", help="The digest that the state must have; `export` printed it.")
-@click.option("--fresh", is_flag=True, help="Discard the state of an earlier run of the cell first.")
+@click.option("--digest", metavar="HEX", default="", help="Expected digest of the state, as printed by `export`.")
+@click.option("--fresh", is_flag=True, help="Delete the cell's existing state first.")
 @config_option
 @plan_options
 @click.pass_context
 def import_command(context: click.Context, file: Path, digest: str, fresh: bool, yes: bool, dry_run: bool) -> int:
-    """Start a new one-machine cell whose domains begin with the state in FILE.
+    """Start a new one-machine cell from the state in FILE.
 
-    A torn or changed file is refused before anything starts, with the offending part.  Every domain is compared with
-    the file before the cell counts as started.  The same as `spare cell up --import FILE`.
+    A truncated or modified file is rejected before anything starts, and the error names the damaged part. Every domain
+    is verified against the file before the start completes. Same as `spare cell up --import FILE`.
     """
     code: int = context.invoke(
         up, import_file=file, digest=digest, fresh=fresh, without=(), accept_loss=False, yes=yes, dry_run=dry_run
@@ -72,7 +80,10 @@ def import_command(context: click.Context, file: Path, digest: str, fresh: bool,
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @output_option
 def show_command(file: Path, output: str) -> int:
-    """Read FILE from end to end and say what is in it; a torn or changed file is refused, with the offending part."""
+    """Verify a state file and describe its contents.
+
+    For a truncated or modified FILE, the error names the damaged part.
+    """
     from replica_manager.records.state_files.state_disk import OpenStateFile
 
     with OpenStateFile(file) as opened:
@@ -84,10 +95,10 @@ def show_command(file: Path, output: str) -> int:
         print_json({"file": str(file), **{field: getattr(head, field) for field in fields}, **totals})
         return ExitCode.OK
     click.echo(f"state of cell {head.cell}, before sequence {head.point}, exported {time_text(head.at_us)}")
-    service = head.service or "not known"
+    service = head.service or "unknown"
     click.echo(f"service {service}, state format {head.state_format}, parts of at most {head.part_bytes_max} bytes")
     if head.service_time_us:
-        click.echo(f"the service's clock stands at {time_text(head.service_time_us)}")
-    click.echo(f"{found.part_count} parts, {bytes_text(found.byte_count)}: whole")
+        click.echo(f"service clock {time_text(head.service_time_us)}")
+    click.echo(f"{found.part_count} parts, {bytes_text(found.byte_count)}: intact")
     click.echo(f"digest {digest}")
     return ExitCode.OK

@@ -22,12 +22,19 @@ INTERVAL = click.FloatRange(min=0.1)
 @click.command()
 @config_option
 @output_option
-@click.option("-w", "--watch", type=INTERVAL, is_flag=False, flag_value=REDRAW_S, help="Redraw every so many seconds.")
+@click.option(
+    "-w",
+    "--watch",
+    type=INTERVAL,
+    is_flag=False,
+    flag_value=REDRAW_S,
+    help=f"Refresh the display at this interval in seconds ({REDRAW_S:g} if no value is given).",
+)
 @click.pass_obj
 def status(settings: Settings, output: str, watch: float | None) -> int:
-    """Show servers, roles, cursors, buffered updates, the last refresh, CPU.
+    """Show the health of the cell, its servers and domains.
 
-    The exit code says how the cell is: 0 serving, 3 degraded but serving, 4 not serving, 5 no answer in time.
+    Exit codes: 0 serving, 3 degraded but serving, 4 not serving, 5 no answer in time.
     """
     from replica_manager.admin.cell_view import look
 
@@ -36,7 +43,7 @@ def status(settings: Settings, output: str, watch: float | None) -> int:
         view = look(config)
         _show_status(view, output, indent=2)
         return _exit_code(view)
-    with contextlib.suppress(KeyboardInterrupt):  # that is how watching ends
+    with contextlib.suppress(KeyboardInterrupt):  # the normal way to stop --watch
         _redraw(lambda: look(config), output, watch)
     return ExitCode.OK
 
@@ -46,7 +53,7 @@ def status(settings: Settings, output: str, watch: float | None) -> int:
 @output_option
 @click.pass_obj
 def topology(settings: Settings, output: str) -> int:
-    """Show what runs where: servers, addresses, storage, domains, witnesses."""
+    """Show servers, addresses, storage, domains and witnesses."""
     from replica_manager.admin.cell_view import look
     from replica_manager.cli.views import topology_document, topology_tree
 
@@ -63,7 +70,7 @@ def topology(settings: Settings, output: str) -> int:
 @output_option
 @click.pass_obj
 def replicas(settings: Settings, output: str) -> int:
-    """Show every domain: role, power, cursor, CPU, memory, time suspended."""
+    """Show the role, progress and resource use of each domain."""
     from replica_manager.admin.cell_view import look
     from replica_manager.cli.views import domain_table
 
@@ -87,7 +94,7 @@ def _show_status(view: "CellView", output: str, *, indent: int | None) -> None:
 
 
 def _redraw(take: Any, output: str, interval_s: float) -> None:
-    """Show the status again and again: in place on a terminal, one after the other elsewhere."""
+    """Show the status repeatedly. On a terminal, redraw it in place; otherwise append each report."""
     if output == "json" or not sys.stdout.isatty():
         end_with_reader()
         while True:

@@ -1,4 +1,4 @@
-"""The standard streams of a `spare` process, whatever they are connected to."""
+"""Standard streams that cope with closed descriptors, broken pipes, full disks and limited encodings."""
 
 import codecs
 import io
@@ -13,18 +13,22 @@ _PLAIN |= {"\N{MULTIPLICATION SIGN}": "x", "\N{EN DASH}": "-", "\N{EM DASH}": "-
 
 
 class OutputFailed(OSError):
-    """Raised when standard output cannot be written.  It has no `errno`, on which click and rich would exit."""
+    """Raised when standard output cannot be written.
+
+    It has no `errno`, because click and rich exit on their own when they see `EPIPE`.
+    """
 
     def __init__(self, cause: OSError) -> None:
-        """`cause` is the error of the write."""
+        """Wrap `cause`, the error of the failed write."""
         super().__init__(f"cannot write to standard output: {cause.strerror}")
         self.is_reader_gone = isinstance(cause, BrokenPipeError)
 
 
 class _Descriptor(io.FileIO):
-    """Standard output raises its first failure and drops the rest.  Standard error only drops: it stops no work.
+    """A standard stream that discards output that it cannot write.
 
-    Neither does a reader that has seen enough: the command does all that it was asked, and keeps its exit code.
+    Standard output raises `OutputFailed` for its first failure only. Standard error never raises. A closed pipe is
+    ignored unless `needs_reader` is set, so that the command finishes its work and keeps its exit code.
     """
 
     needs_reader = False
@@ -44,7 +48,9 @@ class _Descriptor(io.FileIO):
 
 
 def prepare_streams() -> None:
-    """Replace `sys.stdout` and `sys.stderr` by streams that take any character, and fail in one defined way."""
+    """Replace `sys.stdout` and `sys.stderr` with streams that accept any character and fail only with
+    `OutputFailed`.
+    """
     # A closed standard descriptor would be reused for the next file, which would then receive the output.
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(descriptor, True)
@@ -55,7 +61,7 @@ def prepare_streams() -> None:
 
 
 def end_with_reader() -> None:
-    """Have a command that prints without end stop, with exit code 0, when its reader closes the pipe."""
+    """Make a command with endless output exit with code 0 when its reader closes the pipe."""
     _Descriptor.needs_reader = True
 
 
@@ -68,6 +74,6 @@ def _stream(descriptor: int, former: TextIO | None) -> TextIO:
 def _transliterate(error: UnicodeError) -> tuple[str | bytes, int]:
     assert isinstance(error, UnicodeEncodeError)
     character = error.object[error.start]
-    if "\udc80" <= character <= "\udcff":  # a byte of a file name that is in another encoding
+    if "\udc80" <= character <= "\udcff":  # an undecodable byte of a file name
         return bytes([ord(character) - 0xDC00]), error.start + 1
     return _PLAIN.get(character) or character.encode("unicode_escape").decode(), error.start + 1

@@ -1,4 +1,4 @@
-"""Errors of the operating system, in whatever exception they arrive, as a sentence and a hint."""
+"""Translates operating system errors into a message and a hint, whichever exception carries them."""
 
 import errno
 import os
@@ -11,10 +11,10 @@ _ACCESS = "check the owner and mode of the file and of the directories above it,
 _HINTS = {
     errno.ENOSPC: _SPACE,
     errno.EDQUOT: "free some space, or raise this user's disk quota",
-    errno.EFBIG: "raise the limit on the size of files (`ulimit -f`), or use another file system",
+    errno.EFBIG: "raise the file size limit (`ulimit -f`), or use another file system",
     errno.EACCES: _ACCESS,
     errno.EROFS: "use a directory on a writable file system",
-    errno.ENOTDIR: "a part of this path is a file; move it away, or use another path",
+    errno.ENOTDIR: "a component of this path is a file; move it away, or use another path",
     errno.EEXIST: "move it away, or use another path",
     errno.EMFILE: "raise the limit on open files (`ulimit -n`, or LimitNOFILE= in a unit)",
     errno.EADDRINUSE: "another process uses this address; `ss -ltnp` shows which",
@@ -23,7 +23,7 @@ _HINTS = {
 
 
 def system_failure(error: BaseException) -> tuple[str, str] | None:
-    """Return a sentence and a hint if `error` has its cause outside this program."""
+    """Return a message and a hint if `error` was caused by the environment. Return `None` otherwise."""
     if isinstance(error, OSError):
         return _of_system_call(error)
     if isinstance(error, UnicodeEncodeError) and error.encoding == sys.getfilesystemencoding() != "utf-8":
@@ -39,7 +39,7 @@ def system_failure(error: BaseException) -> tuple[str, str] | None:
         is_full = getattr(database_error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL
         return f"a database file cannot be used: {database_error}", _SPACE if is_full else ""
     earlier: BaseException | None = error
-    while earlier is not None:  # cleaning up may fail in its own way when a resource has run out
+    while earlier is not None:  # when a resource runs out, a cleanup error may hide the original one
         if isinstance(earlier, OSError) and earlier.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC):
             return _of_system_call(earlier)
         earlier = earlier.__context__

@@ -1,4 +1,4 @@
-"""The status of a cell as tables, trees and documents."""
+"""Renders the status of a cell as tables, trees and JSON documents."""
 
 import time
 from typing import Any
@@ -23,7 +23,7 @@ NUMBERS = frozenset(
 
 
 def status_document(view: CellView) -> dict[str, Any]:
-    """Return the status as JSON values: the cell, every server's own words, every domain once."""
+    """Return the status as a JSON document: the cell, each server's own report, and each domain once."""
     return {
         "cell": view.config.cell.name,
         "state": view.state,
@@ -51,7 +51,7 @@ def _server_document(view: CellView, server: int) -> dict[str, Any]:
 
 
 def status_tables(view: CellView) -> Any:
-    """Return the status for a terminal."""
+    """Return the status as rich tables."""
     from rich.console import Group
     from rich.text import Text
 
@@ -82,7 +82,7 @@ def _kind_text(config: Config) -> str:
 
 
 def trouble_lines(view: CellView) -> list[str]:
-    """Return a sentence for everything that an operator should know of now."""
+    """Return one line for each current problem and each operation in progress."""
     newest = view.newest
     versions = version_lines(view)  # these name the members that hold the version back
     shown = [one for one in view.conditions() if not (versions and one["kind"] == Kind.VERSION_HELD_BACK)]
@@ -116,13 +116,13 @@ def trouble_lines(view: CellView) -> list[str]:
 
 
 def repair_text(repair: Any) -> str:
-    """Return how far a repair is."""
+    """Describe the progress of a repair."""
     parts = f", {repair['parts']} of {repair['parts_total']} parts" if repair.get("parts_total") else ""
     return f"{repair['domain']} {repair['step']}{parts}"
 
 
 def export_text(export: Any) -> str:
-    """Return how far an export is."""
+    """Describe the progress of an export."""
     if not export["parts_agreed"]:
         return "waits for agreed state"
     return f"{export['parts']} parts, {bytes_text(export['bytes'])}, of {export['parts_agreed']} that are agreed on"
@@ -194,7 +194,7 @@ def domain_table(view: CellView) -> Any:
 
 
 def topology_document(view: CellView) -> dict[str, Any]:
-    """Return what runs where as JSON values."""
+    """Return the topology as a JSON document."""
     domains = view.domains()
     return {
         "cell": view.config.cell.name,
@@ -223,7 +223,7 @@ def topology_document(view: CellView) -> dict[str, Any]:
 
 
 def topology_tree(view: CellView) -> Any:
-    """Return what runs where for a terminal."""
+    """Return the topology as a rich tree."""
     from rich.text import Text
     from rich.tree import Tree
 

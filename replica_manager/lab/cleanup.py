@@ -1,6 +1,6 @@
-"""What processes of a one-machine cell leave behind when they are killed: domains, mounts, files.
+"""Finds and removes the domains, mounts and files that the killed processes of a one-machine cell leave behind.
 
-Everything is found by where it is, below the cell's runtime directory, so that it is found after `kill -9` too.
+Everything is identified by its relation to the cell's runtime directory, so cleanup also works after `kill -9`.
 """
 
 import os
@@ -24,9 +24,9 @@ from replica_manager.system.processes import ProcessIdentity, end_all, find_proc
 
 
 def find_machines(paths: CellPaths, server: int | None = None) -> Sequence[ProcessIdentity]:
-    """Return the virtual machines of the cell, or of one server, that run, also without a hypervisor connection.
+    """Return the running virtual machines of the cell or of one server, without connecting to the hypervisor.
 
-    Containers are found by `find_containers`, both by `find_domains`.
+    `find_containers` finds containers, and `find_domains` finds both.
     """
     place = paths.runtime_dir if server is None else paths.runtime("server", server)
     found = {identity.pid: identity for identity in find_processes(lambda proc: _is_machine(proc, place))}
@@ -38,7 +38,7 @@ def find_machines(paths: CellPaths, server: int | None = None) -> Sequence[Proce
 
 
 def find_containers(paths: CellPaths, server: int | None = None) -> Sequence[Partition]:
-    """Return what there is of the containers of the cell, or of one server: a partition per server that has any."""
+    """Return the cgroup partitions that hold the containers of the cell or of one server. A server has at most one."""
     roots = paths.runtime_dir.glob("s[0-9]*") if server is None else [paths.runtime("server", server)]
     hierarchies = read_hierarchies(MOUNT_TABLE.read_text())
     partitions = (Partition(root / HYPERVISOR_DIRECTORY, hierarchies) for root in sorted(roots))
@@ -46,9 +46,9 @@ def find_containers(paths: CellPaths, server: int | None = None) -> Sequence[Par
 
 
 def find_domains(paths: CellPaths, server: int | None = None) -> Mapping[str, ProcessIdentity]:
-    """Return the process that is a domain, by the domain: of a virtual machine QEMU, of a container its first program.
+    """Return each domain's process by domain name: QEMU for a virtual machine, the first process for a container.
 
-    Of cells whose hypervisors are their own, so that a domain is called what it is.
+    This requires private hypervisors, in which a guest has the same name as its domain.
     """
     found = {guest_of(machine.pid): machine for machine in find_machines(paths, server)}
     for partition in find_containers(paths, server):
@@ -60,14 +60,17 @@ def find_domains(paths: CellPaths, server: int | None = None) -> Mapping[str, Pr
 
 
 def kill_at_once(identities: Iterable[ProcessIdentity]) -> None:
-    """`kill -9`, as a power cut would, also of suspended domains."""
+    """Kill processes with SIGKILL to simulate a power cut. This also works for suspended domains."""
     for identity in identities:
         send(identity, signal.SIGKILL)
         thaw_container_of(identity.pid)
 
 
 def guest_of(pid: int) -> str:
-    """Return the name of a virtual machine's guest; empty if it has ended.  Source: qemu(1), `-name guest=…`."""
+    """Return the guest name of a QEMU process, or an empty string if it has exited.
+
+    Source: qemu(1), `-name guest=…`.
+    """
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
@@ -77,10 +80,10 @@ def guest_of(pid: int) -> str:
 
 
 def end_containers(partitions: Sequence[Partition]) -> None:
-    """End containers at once; idempotent.
+    """Kill containers immediately. Idempotent.
 
     Raises:
-        ProcessError: they do not end.
+        ProcessError: they do not exit.
     """
     for partition in partitions:
         try:
@@ -90,27 +93,26 @@ def end_containers(partitions: Sequence[Partition]) -> None:
 
 
 def find_marked(paths: CellPaths) -> Sequence[ProcessIdentity]:
-    """Return the processes of the cell, and what they started, that carry its mark in their environment."""
+    """Return the processes that have this cell's `CELL_MARK` in their environment, which includes members' children."""
     mark = f"{CELL_MARK}={paths.runtime_dir}".encode()
     return list(find_processes(lambda proc: mark in (proc / "environ").read_bytes().split(b"\0")))
 
 
 def end_leftovers(paths: CellPaths, network: CellNetwork, report: Callable[[str], None]) -> None:
-    """End processes, mounts and runtime files of a cell whose members have ended; idempotent.
+    """Remove the processes, mounts and runtime files of a cell whose members have exited. Idempotent.
 
     Raises:
-        ProcessError: something below the runtime directory cannot be removed, a disk cannot be unmounted, or another
-            cell has the same name.
+        ProcessError: a runtime file cannot be removed, a disk cannot be unmounted, or another cell has the same name.
     """
     partitions = find_containers(paths)
     if count := sum(len(partition.containers()) for partition in partitions):
-        report(f"ending {count} containers that the cell left behind")
-    # Before processes: a frozen one takes no signal.
+        report(f"killing {count} containers that the cell left behind")
+    # Containers come first, because a frozen process does not handle signals.
     end_containers(partitions)
     inside = network.processes()
     processes = {identity.pid: identity for identity in (*inside, *find_machines(paths), *find_marked(paths))}
     if processes:
-        report(f"ending {len(processes)} processes that the cell left behind")
+        report(f"killing {len(processes)} processes that the cell left behind")
         end_all(processes.values(), 0.0, lambda _pid: None)
     for partition in partitions:
         partition.remove()
@@ -122,7 +124,7 @@ def end_leftovers(paths: CellPaths, network: CellNetwork, report: Callable[[str]
 
 
 def has_leftovers(paths: CellPaths, network: CellNetwork) -> bool:
-    """Say whether a killed cell left anything behind."""
+    """Return whether a killed cell left anything behind."""
     has_files = paths.runtime_dir.exists() and any(paths.runtime_dir.iterdir())
     is_mounted = bool(find_state_disks(paths))
     has_domains = bool(find_machines(paths) or find_containers(paths))
@@ -133,7 +135,7 @@ def find_mounts(directory: Path) -> Sequence[Path]:
     """Return the mount points below `directory`, the innermost first."""
     mounts = []
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        # Source: proc(5): the fifth field; blanks and backslashes in it are octal.
+        # Source: proc(5). The mount point is the fifth field, with spaces and backslashes escaped in octal.
         point = Path(line.split(" ")[4].encode().decode("unicode_escape"))
         if point != directory and point.is_relative_to(directory):
             mounts.append(point)
@@ -147,7 +149,7 @@ def _is_machine(proc: Path, place: Path) -> bool:
 
 
 def _recorded_machine(path: Path) -> ProcessIdentity | None:
-    """Return the machine whose process id libvirt wrote to `path`, if that still is a machine."""
+    """Return the process whose id libvirt wrote to `path`, if it is still a QEMU process."""
     with suppress(OSError, ValueError):
         pid = int(path.read_text())
         if os.path.basename(Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0", 1)[0]).startswith(b"qemu"):
@@ -156,7 +158,7 @@ def _recorded_machine(path: Path) -> ProcessIdentity | None:
 
 
 def _remove_runtime(paths: CellPaths) -> None:
-    """Remove what the cell made in its runtime directory, and the directory if nothing else is in it."""
+    """Remove the cell's runtime files, and the runtime directory if nothing else is in it."""
     directory = paths.runtime_dir
     if not directory.exists():
         return
@@ -167,7 +169,7 @@ def _remove_runtime(paths: CellPaths) -> None:
         for pattern in ("cell.json*", "keeper.*"):
             for path in directory.glob(pattern):
                 path.unlink()
-        # The mark goes with the directory, and stays if somebody has put files of his own beside it.
+        # Keep the directory and its marker if it still contains files that the cell did not create.
         if all(path.name == OWNER_MARK for path in directory.iterdir()):
             (directory / OWNER_MARK).unlink(missing_ok=True)
             directory.rmdir()

@@ -1,7 +1,7 @@
-"""Whose the directories of a one-machine cell are: nothing is started in, or deleted from, those of somebody else.
+"""Ownership checks that keep a one-machine cell from using or deleting directories that are not its own.
 
-`state_dir` and `runtime_dir` each have a mark that names the cell.  A directory without one becomes the cell's if there
-is nothing in it that others may have made.
+`state_dir` and `runtime_dir` each contain a marker that names the cell. A cell may claim an unmarked directory only if
+it contains no unknown files.
 """
 
 import re
@@ -21,29 +21,29 @@ from replica_manager.system.durable_files import make_mark, replace_file
 
 ContentT = TypeVar("ContentT")
 KNOWN_STATE = ("keys", "log")
-"""What `spare keys` and a server in the foreground make in a state directory before the cell's first start."""
+"""Entries that `spare keys` or a foreground server may create in `state_dir` before the first `spare cell up`."""
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """The content of a mark: which cell a directory belongs to."""
+    """The content of a marker: the cell that owns the directory."""
 
     name: str
     state_dir: str
-    """Where the cell ran last; like the next one empty if that is not known."""
+    """The `state_dir` of the cell's last run. This and `runtime_dir` are empty if unknown."""
     runtime_dir: str
 
 
 class _StoredConfig(msgspec.Struct):
-    """What matters here of the configuration that `cell up` leaves in `runtime_dir`, whichever release wrote it."""
+    """The part of `cell.json` that identifies the owner. It can be decoded whichever release wrote the file."""
 
     cell: Owner
 
 
 def require_own(config: Config) -> None:
-    """Refuse directories that are not this cell's, before anything in them is touched.
+    """Refuse directories that do not belong to this cell. Call it before changing anything in them.
 
     Raises:
-        ForeignDirectory: one belongs to another cell, or runtime_dir has files that no cell made.
+        ForeignDirectory: a directory belongs to another cell, or `runtime_dir` contains unknown files.
     """
     paths, name = CellPaths.of(config), config.cell.name
     in_state, in_runtime = _owner_of_state(paths), _owner_of_runtime(paths)
@@ -53,18 +53,18 @@ def require_own(config: Config) -> None:
     ):
         if found is not None and found.name != name:
             message = f"{key} {directory} belongs to the cell {found.name}"
-            raise ForeignDirectory(message, f"give the cell {name} a {key} of its own")
+            raise ForeignDirectory(message, f"set a different {key} for the cell {name}")
     if in_runtime is None:
-        _require_no_strangers("runtime_dir", paths.runtime_dir, _strangers_in_runtime(paths.runtime_dir))
+        _require_no_unknown_files("runtime_dir", paths.runtime_dir, _unknown_runtime_files(paths.runtime_dir))
 
 
 def require_unmoved(config: Config) -> None:
-    """Refuse a file that was changed, or copied, and names other directories than those with which the cell runs.
+    """Refuse an edited or copied configuration whose directories differ from those of the running cell.
 
-    It would be started a second time over its state, or be ended by whoever tries a copy out.
+    Otherwise the cell could be started twice on the same state, or be stopped by an operator who is trying out a copy.
 
     Raises:
-        ForeignDirectory: so it is; the hint says how to end the cell.
+        ForeignDirectory: the directories differ. The hint explains how to stop the running cell.
     """
     paths, own = CellPaths.of(config), _owner(config)
     for found in (_owner_of_state(paths), _owner_of_runtime(paths)):
@@ -72,29 +72,29 @@ def require_unmoved(config: Config) -> None:
             continue
         if find_marked(CellPaths(Path(found.state_dir), Path(found.runtime_dir))):
             raise ForeignDirectory(
-                f"a cell {found.name} runs with state_dir {found.state_dir} and runtime_dir {found.runtime_dir}",
-                f"if it is this one, end it first: spare cell down --runtime-dir {found.runtime_dir}",
+                f"a cell {found.name} is running with state_dir {found.state_dir} and runtime_dir {found.runtime_dir}",
+                f"if that is this cell, stop it first: spare cell down --runtime-dir {found.runtime_dir}",
             )
 
 
 def require_usable_directory(config: Config) -> None:
-    """Refuse a state_dir with other people's files: `--purge` and `--fresh` will delete in it.
+    """Refuse an unmarked `state_dir` that contains unknown files, because `--purge` and `--fresh` delete from it.
 
     Raises:
-        ForeignDirectory: it has files that no cell made.
-        ProcessError: its mark cannot be read.
+        ForeignDirectory: it contains files that no cell created.
+        ProcessError: its marker cannot be read.
     """
     directory = CellPaths.of(config).state_dir
     if not is_marked(directory) and directory.exists():
-        strangers = sorted(path.name for path in directory.iterdir() if path.name not in KNOWN_STATE)
-        _require_no_strangers("state_dir", directory, strangers)
+        unknown = sorted(path.name for path in directory.iterdir() if path.name not in KNOWN_STATE)
+        _require_no_unknown_files("state_dir", directory, unknown)
 
 
 def claim(config: Config) -> None:
-    """Make the directories of a cell that may have them, mark them as its own, and leave its configuration there.
+    """Create and mark the cell's directories, and store its configuration. The caller must check ownership first.
 
     Raises:
-        ProcessError: they cannot be made.
+        ProcessError: the directories cannot be created.
     """
     paths, own = CellPaths.of(config), _owner(config)
     try:
@@ -102,14 +102,15 @@ def claim(config: Config) -> None:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             mark = directory / OWNER_MARK
             if _read(mark, Owner) != own:
-                # The name first: what a power cut leaves of the content would be a stranger in a directory without it.
+                # Create the empty marker first. Otherwise a power cut could leave the temporary file of `replace_file`
+                # in an unmarked directory, and the next start would refuse it as an unknown file.
                 make_mark(mark)
                 replace_file(mark, msgspec.json.encode(own))
-        # For `spare cell down`, whatever the file says by then.
+        # `spare cell down` uses this copy, because the configuration file may change while the cell runs.
         (paths.runtime_dir / "cell.json").write_bytes(msgspec.json.encode(config, enc_hook=str))
     except OSError as error:
         raise ProcessError(
-            f"{error.filename or directory} cannot be made: {error.strerror}", "see state_dir, runtime_dir"
+            f"{error.filename or directory} cannot be created: {error.strerror}", "check state_dir and runtime_dir"
         ) from error
 
 
@@ -122,7 +123,7 @@ def _owner_of_state(paths: CellPaths) -> Owner | None:
         return owner
     from replica_manager.admin.pki.keys import cell_of  # loads a large library
 
-    # Marks of release 0.1 are empty, and `spare keys init` may come before the first mark.
+    # Use the certificates: release 0.1.0 wrote empty markers, and `spare keys init` may run before any is written.
     name = cell_of(paths.keys)
     return Owner(name, "", "") if name else None
 
@@ -130,25 +131,25 @@ def _owner_of_state(paths: CellPaths) -> Owner | None:
 def _owner_of_runtime(paths: CellPaths) -> Owner | None:
     if owner := _read(paths.runtime_dir / OWNER_MARK, Owner):
         return owner
-    # Release 0.1 made no mark there.
+    # Release 0.1.0 wrote no marker in `runtime_dir`.
     stored = _read(paths.runtime_dir / "cell.json", _StoredConfig)
     return stored.cell if stored else None
 
 
-def _require_no_strangers(key: str, directory: Path, strangers: Sequence[str]) -> None:
-    if strangers:
-        message = f"{key} {directory} has files that no cell made: {', '.join(strangers[:3])}"
-        raise ForeignDirectory(message, "name a directory that is empty or does not exist")
+def _require_no_unknown_files(key: str, directory: Path, unknown: Sequence[str]) -> None:
+    if unknown:
+        message = f"{key} {directory} contains files that no cell created: {', '.join(unknown[:3])}"
+        raise ForeignDirectory(message, "use a directory that is empty or does not exist")
 
 
-def _strangers_in_runtime(directory: Path) -> Sequence[str]:
+def _unknown_runtime_files(directory: Path) -> Sequence[str]:
     if not directory.exists() or (directory / OWNER_MARK).exists():
         return []
     return sorted(path.name for path in directory.iterdir() if not _is_of_members(path))
 
 
 def _is_of_members(path: Path) -> bool:
-    """Say whether members that were started by hand made `path`: they leave no mark."""
+    """Return whether `path` was created by a manually started member. Such members write no marker."""
     if not path.is_dir():
         return False
     if path.name == "processes":
@@ -158,9 +159,10 @@ def _is_of_members(path: Path) -> bool:
 
 
 def _read(path: Path, kind: type[ContentT]) -> ContentT | None:
-    """Return what a file says; `None` if it is not there, says nothing or cannot be read.
+    """Return the decoded file, or `None` if it is missing, invalid or unreadable.
 
-    A cell whose disk has failed has to be ended all the same.  Who deletes or starts something asks `is_marked` too.
+    Errors are ignored because it must be possible to stop a cell whose disk has failed. Code that deletes or starts
+    something also calls `is_marked`, which does raise them.
     """
     with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
         return msgspec.json.decode(path.read_bytes(), type=kind)

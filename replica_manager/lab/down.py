@@ -1,4 +1,4 @@
-"""Stops a one-machine cell and removes what it made, also after all its processes were killed.  Idempotent."""
+"""Stops a one-machine cell and removes what it created. Idempotent, and works after its processes were killed."""
 
 import shutil
 import signal
@@ -20,12 +20,12 @@ from replica_manager.server.storage.storage_marks import foreign_owner, mark_of
 from replica_manager.system.processes import ProcessIdentity, end_all, wait_until_ended
 
 TIMEOUT_S = 30.0
-"""Time for a server to end its domains and its log by itself."""
+"""Time for a server to stop its domains and close its log before it is killed."""
 
 
 @dataclass(frozen=True, slots=True)
 class DownPlan:
-    """What `spare cell down` is about to do."""
+    """The steps that `spare cell down` will take. `keeper` is the supervisor process, if one is running."""
 
     keeper: ProcessIdentity | None
     members: Sequence[ProcessRecord]
@@ -33,14 +33,14 @@ class DownPlan:
     container_count: int
     mounts: Sequence[Path]
     removed: Sequence[Path]
-    """Directories that go with everything in them."""
+    """Directories to delete recursively."""
 
     @property
     def lines(self) -> Sequence[str]:
-        """The plan for the operator, a line per step."""
+        """The plan as shown to the operator, one line per step."""
         return [
-            *([f"end the keeper (process {self.keeper.pid})"] if self.keeper else []),
-            *(f"end {record.name} (process {record.identity.pid})" for record in self.members),
+            *([f"stop the supervisor (process {self.keeper.pid})"] if self.keeper else []),
+            *(f"stop {record.name} (process {record.identity.pid})" for record in self.members),
             *([f"destroy {self.machine_count} virtual machines"] if self.machine_count else []),
             *([f"destroy {self.container_count} containers"] if self.container_count else []),
             *(f"unmount {mount}" for mount in self.mounts),
@@ -50,15 +50,15 @@ class DownPlan:
 
 
 def plan_down(config: Config, *, purge: bool) -> DownPlan:
-    """Return what ending the cell means now.
+    """Return the steps that are needed now to stop the cell.
 
     Args:
         config: complete configuration.
-        purge: also delete the durable state.
+        purge: also delete the persistent state.
 
     Raises:
-        ForeignDirectory: a directory is another cell's, or one to delete was not made by a cell.
-        ProcessError: it cannot be read whose the state to delete is.
+        ForeignDirectory: a directory belongs to another cell, or one to be deleted was not created by a cell.
+        ProcessError: the owner of the state to be deleted cannot be determined.
     """
     require_own(config)
     paths = CellPaths.of(config)
@@ -72,41 +72,44 @@ def plan_down(config: Config, *, purge: bool) -> DownPlan:
 def take_down(
     config: Config, network: CellNetwork, plan: DownPlan, report: Reporter, patience_s: float = TIMEOUT_S
 ) -> None:
-    """Carry out `plan`; what ended meanwhile is passed over.
+    """Execute `plan`, skipping processes that have exited meanwhile.
 
     Args:
         config: complete configuration.
-        network: of the cell.
-        plan: what to do.
-        report: takes progress lines.
-        patience_s: time for members to end by themselves.
+        network: the cell's network.
+        plan: the result of `plan_down`.
+        report: receives progress lines.
+        patience_s: time for members to exit before they are killed.
 
     Raises:
         ProcessError: something cannot be removed.
     """
     paths = CellPaths.of(config)
     stop_supervisor(paths, report)
-    # Read again: until its end the keeper may have started somebody whom the plan does not know.
+    # Reread the records: the supervisor may have started a member after the plan was made.
     records = {record.identity: record for record in (*plan.members, *ProcessRecords(paths.processes).read())}
     identities = list(records)
-    end_all(identities, patience_s, lambda pid: report(f"process {pid} did not end in {patience_s:g} s and was killed"))
+    end_all(
+        identities, patience_s, lambda pid: report(f"process {pid} did not exit in {patience_s:g} s and was killed")
+    )
     end_leftovers(paths, network, report)
     network.down(report)
     wait_until_ended(identities, patience_s=5.0)
     if paths.state_dir in plan.removed:
-        # What an interruption leaves of a cell that has not served, the next start deletes; not half an authority.
+        # Delete these first, in case the purge is interrupted. Without the served marker, the next start deletes the
+        # remaining state. Without its certificate, it does not reuse a half-deleted certificate authority.
         discard([paths.state_dir / SERVED_MARK, paths.keys / "authority.crt"])
     discard(plan.removed)
 
 
 def take_down_whole(config: Config, network: CellNetwork, report: Reporter, *, purge: bool = False) -> None:
-    """End the cell; a Ctrl-C meanwhile changes nothing.  For the main thread.
+    """Plan and execute the shutdown while ignoring Ctrl-C. Call it only from the main thread.
 
     Args:
         config: complete configuration.
-        network: of the cell.
-        report: takes progress lines.
-        purge: also delete the durable state.
+        network: the cell's network.
+        report: receives progress lines.
+        purge: also delete the persistent state.
 
     Raises:
         ProcessError: something cannot be removed.
@@ -119,12 +122,13 @@ def take_down_whole(config: Config, network: CellNetwork, report: Reporter, *, p
 
 
 def plan_fresh(config: Config) -> Sequence[Path]:
-    """Return what holds the state of an earlier run: agreement logs and disks of domains; not keys, logs, events.
+    """Return the paths that `--fresh` deletes: agreement logs and domain disks, but not keys, process logs or events.
 
-    First the mark that the cell has served: what an interruption leaves without it, the next start deletes.
+    The served marker comes first. If the deletion is interrupted, the next start then treats the cell as new and
+    deletes the rest.
 
     Raises:
-        ProcessError: it cannot be read whose state it is.
+        ProcessError: the owner of the state cannot be determined.
     """
     paths = CellPaths.of(config)
     if not is_marked(paths.state_dir):
@@ -135,7 +139,7 @@ def plan_fresh(config: Config) -> Sequence[Path]:
 
 
 def discard(directories: Sequence[Path]) -> None:
-    """Delete files and directories; what is gone already is passed over.
+    """Delete files and directories, skipping those that are already gone.
 
     Raises:
         ProcessError: something cannot be deleted.
@@ -154,31 +158,31 @@ def discard(directories: Sequence[Path]) -> None:
 
 
 def _delete_contents(directory: Path) -> None:
-    """Delete what is in `directory`, but not yet the mark of whose it is: the same command can be given again."""
+    """Empty a marked `directory` except for its owner marker, so that an interrupted command can be repeated."""
     mark = directory / OWNER_MARK
     if mark.exists():
         discard([entry for entry in directory.iterdir() if entry != mark])
 
 
 def _purged(config: Config, paths: CellPaths) -> Sequence[Path]:
-    """Return the directories of durable state: only what cells made themselves."""
+    """Return the paths that `--purge` deletes. It deletes only what the cell created."""
     disks = [*_domain_disks(config), *_storage_marks(config)]
     if is_marked(paths.state_dir):
-        return [*disks, paths.state_dir]  # last: it is what the lock is on
+        return [*disks, paths.state_dir]  # last, because the lock is on it
     if paths.state_dir.exists() and any(paths.state_dir.iterdir()):
-        hint = "delete it by hand if it is the cell's"
-        raise ForeignDirectory(f"{paths.state_dir} was not made by a cell: it has no {OWNER_MARK}", hint)
+        hint = "delete it by hand if it belongs to this cell"
+        raise ForeignDirectory(f"{paths.state_dir} was not created by a cell: it has no {OWNER_MARK}", hint)
     return disks
 
 
 def _storage_marks(config: Config) -> Sequence[Path]:
-    """Return the marks that say whose storage directories are."""
+    """Return the owner markers of this cell's storage directories."""
     marks = {mark_of(storage, server) for server, storage in _own_storages(config)}
     return sorted(mark for mark in marks if mark.exists())
 
 
 def _own_storages(config: Config) -> Iterator[tuple[int, Path]]:
-    """Yield server and storage directory outside of the state directory, but for those of other cells."""
+    """Yield the server id and path of each storage directory outside `state_dir` that no other cell owns."""
     for server in config.server:
         for storage in map(Path, server.storage):
             if not storage.is_relative_to(config.cell.state_dir) and not foreign_owner(config, storage, server.id):
@@ -186,5 +190,5 @@ def _own_storages(config: Config) -> Iterator[tuple[int, Path]]:
 
 
 def _domain_disks(config: Config) -> Sequence[Path]:
-    """Return the disks of domains that are not below the state directory."""
+    """Return the domain disks that are outside `state_dir`."""
     return [disk for number, storage in _own_storages(config) for disk in sorted(storage.glob(f"s{number}.g[0-9]*"))]

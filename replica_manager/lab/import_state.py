@@ -1,4 +1,4 @@
-"""A new one-machine cell that begins with a state from a file: checked before its start, compared after it."""
+"""Imports a state file into a new one-machine cell: validates the file before the start, and the domains after it."""
 
 import time
 from collections.abc import Sequence
@@ -14,18 +14,18 @@ from replica_manager.records.state_files.fitting import ImportedState, require_f
 from replica_manager.records.state_files.state_disk import OpenStateFile
 
 COMPARE_S = 3600.0
-"""For every domain to give its state once more, however large it is."""
+"""Time limit for the snapshots that verify an import. It is generous because the state may be large."""
 
 
 class ImportFailed(ControlError):
-    """Raised when a new cell does not hold the state that it was to begin with: an operating error, or a fault."""
+    """Raised when a new cell does not hold the imported state, because of an operating error or a faulty domain."""
 
 
 def read_import(config: Config, path: Path, digest: str, report: Reporter) -> ImportedState:
-    """Read a state from end to end; return it with its digest, so that every server takes the same.
+    """Verify a whole state file. Return its path and digest, which ensures that all servers import the same state.
 
     Raises:
-        StateFileError: it is damaged, or does not fit this cell.
+        StateFileError: the file is damaged or does not fit this cell.
         OSError: it cannot be read.
     """
     with OpenStateFile(path) as file:
@@ -39,7 +39,7 @@ def read_import(config: Config, path: Path, digest: str, report: Reporter) -> Im
 
 
 def import_words(kind: MemberKind, imported: ImportedState | None) -> Sequence[str]:
-    """Return what is added to the command of a member that is born."""
+    """Return the arguments that make a bootstrapping member import the state."""
     if imported is None or kind != "server":
         return ()
     return ("--import", str(imported.path), "--digest", imported.digest)
@@ -48,22 +48,22 @@ def import_words(kind: MemberKind, imported: ImportedState | None) -> Sequence[s
 def confirm_import(config: Config, imported: ImportedState, report: Reporter) -> None:
     """Compare the states of all domains with each other and with the file.
 
-    Clients may have written already: then only the former can be told.  Each domain has been compared with the file
-    before it served.
+    If clients have already connected, they may have changed the state, so the domains are compared only with each
+    other. Each domain was already compared with the file before it served.
 
     Raises:
-        ImportFailed: they differ; with each domain's digest.
+        ImportFailed: the states differ. The message lists the digests that do not match the file.
     """
     taken = take_checkpoint(config, COMPARE_S)
     has_clients = any(answer.get("clients") for answer in look(config).answers.values())
     if not taken.is_equal or not (has_clients or imported.digest in taken.digests.values()):
-        # Whom clients have talked to is no new cell any more.
+        # A cell that has served clients is no longer new, so another import needs --fresh.
         again = "spare cell up --fresh --import" if has_clients else "spare cell up --import"
-        raise ImportFailed(_objection(taken, imported), f"see spare events; {again} tries it anew")
-    compared = "equal to each other; clients have come already" if has_clients else f"equal to {imported.path}"
+        raise ImportFailed(_mismatch_message(taken, imported), f"see spare events, then retry with {again}")
+    compared = "equal to each other (clients have already connected)" if has_clients else f"equal to {imported.path}"
     report(f"{len(taken.digests)} domains hold the imported state: {compared}, digest {imported.digest}")
 
 
-def _objection(taken: Checkpoint, imported: ImportedState) -> str:
+def _mismatch_message(taken: Checkpoint, imported: ImportedState) -> str:
     wrong = [f"{domain} {digest}" for domain, digest in sorted(taken.digests.items()) if digest != imported.digest]
     return f"the cell does not hold the state of {imported.path}, digest {imported.digest}: {', '.join(wrong)}"

@@ -1,8 +1,10 @@
-"""One command at a time starts and ends members of a one-machine cell.
+"""The lock that lets only one command at a time start or stop members of a one-machine cell.
 
-What is locked is `state_dir` itself: it is there before anything else of a cell, and `down --purge` removes it last.  A
-file in it, or `runtime_dir`, would be removed and made again while a command is at work, and two could hold it then.
-The keeper takes no lock: commands end it before they end members, or leave what it starts alone.
+The lock is on `state_dir` itself, which is created first and which `down --purge` removes last. A lock file, or
+`runtime_dir`, could be removed and recreated while a command runs, and two commands could then hold the lock.
+
+The supervisor does not take the lock. Commands either stop it before they stop members, or leave alone the members that
+it starts.
 """
 
 import fcntl
@@ -19,28 +21,27 @@ from replica_manager.records.processes import Reporter
 
 @contextmanager
 def at_work(config: Config, report: Reporter) -> Iterator[None]:
-    """Keep other commands from starting and ending members of the cell; wait until they have finished.
+    """Hold the cell's lock, waiting first for any other command that holds it.
 
-    Not to be entered twice by one process: it would wait for itself.  Processes that are started meanwhile do not have
-    the lock.
+    The lock is not reentrant: a process that enters twice deadlocks. Child processes do not inherit it.
 
     Args:
         config: complete configuration.
-        report: takes a line if there is somebody to wait for.
+        report: receives a line if the command has to wait.
 
     Raises:
-        ProcessError: state_dir cannot be made or locked.
+        ProcessError: `state_dir` cannot be created or locked.
     """
     directory = Path(config.cell.state_dir)
     try:
         made = [path for path in (directory, *directory.parents) if not path.exists()]
         descriptor = _lock(directory, report)
     except OSError as error:
-        raise ProcessError(f"state_dir {directory} cannot be made or locked: {error.strerror}") from error
+        raise ProcessError(f"state_dir {directory} cannot be created or locked: {error.strerror}") from error
     try:
         yield
     finally:
-        # What was made for the lock alone goes again, so that `down` leaves nothing where no cell ever was.
+        # Remove directories that were created only for the lock, so that `down` without a cell leaves nothing.
         with suppress(OSError):
             for path in made:
                 path.rmdir()
@@ -48,10 +49,10 @@ def at_work(config: Config, report: Reporter) -> Iterator[None]:
 
 
 def _lock(directory: Path, report: Reporter) -> int:
-    """Return a descriptor that has the lock on `directory`, which is made if it does not exist."""
+    """Create `directory` if necessary, lock it, and return the descriptor that holds the lock."""
     while True:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        with suppress(FileNotFoundError):  # whoever had the lock has removed it again
+        with suppress(FileNotFoundError):  # the previous lock holder removed the directory
             descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             _wait_for(descriptor, directory, report)
             if _is_still(directory, descriptor):
@@ -63,13 +64,13 @@ def _wait_for(descriptor: int, directory: Path, report: Reporter) -> None:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        who = ", ".join(f"process {pid}" for pid in lock_holders(directory)) or "another command"
-        report(f"{who} is starting or ending members of this cell; waiting until it has finished")
+        holders = ", ".join(f"process {pid}" for pid in lock_holders(directory)) or "another command"
+        report(f"{holders} is starting or stopping members of this cell; waiting until it has finished")
         fcntl.flock(descriptor, fcntl.LOCK_EX)
 
 
 def _is_still(directory: Path, descriptor: int) -> bool:
-    """Say whether the locked directory has not been removed, and perhaps made again, while we waited."""
+    """Return whether `descriptor` still refers to `directory`, which may have been removed or recreated meanwhile."""
     try:
         return os.path.samestat(directory.stat(), os.fstat(descriptor))
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Starts the process of one member of a one-machine cell, detached from the command that starts it."""
+"""Starts a member of a one-machine cell as a detached process."""
 
 import contextlib
 import os
@@ -23,12 +23,12 @@ PUBLISH_DESCRIPTOR = 3
 PUBLISH_BACKLOG = 1024
 
 MemberCommand = Callable[[MemberKind, int, Path], Sequence[str]]
-"""Gives the command of a member's process: kind, number, configuration file."""
+"""Returns a member's command line, given its kind, its id and the configuration file."""
 
 
 def member_command(kind: MemberKind, member: int, config_file: Path) -> Sequence[str]:
-    """Return the command of a member's process; a unit file of a real host runs the same."""
-    # -P: the directory in which the operator stands must not provide modules.
+    """Return a member's command line. The systemd units for real hosts run the same command."""
+    # -P keeps Python from importing modules from the operator's working directory.
     return (
         *(sys.executable, "-P", "-m", "replica_manager"),
         *(kind, "run", "--id", str(member), "--config", str(config_file)),
@@ -38,18 +38,18 @@ def member_command(kind: MemberKind, member: int, config_file: Path) -> Sequence
 def start_member(
     paths: CellPaths, network: CellNetwork, kind: MemberKind, member: int, command: Sequence[str], publish: str = ""
 ) -> ProcessRecord:
-    """Start `command` where the member lives, in a session of its own, and record it.
+    """Start `command` in a new session in the member's network, and write its process record.
 
     Args:
-        paths: of the cell; outputs are appended to the member's log.
-        network: where members live.
-        kind: of the member.
-        member: its number.
-        command: what to run.
-        publish: `address:port` of this machine that the process shall serve too; it gets the listening socket.
+        paths: the cell's paths. Output is appended to the member's log.
+        network: the cell's network.
+        kind: server or witness.
+        member: the member's id.
+        command: the command line.
+        publish: an extra `address:port` of this machine to serve on. The process inherits the listening socket.
 
     Raises:
-        ProcessError: it cannot be started, or the address is taken.
+        ProcessError: the process cannot be started, or the address is in use.
     """
     log = paths.log(kind, member)
     environment = {CELL_MARK: str(paths.runtime_dir)}
@@ -70,17 +70,17 @@ def start_member(
 def start_detached(
     name: str, command: Sequence[str], log: Path, environment: Mapping[str, str], files: Sequence[Any] = ()
 ) -> tuple[ProcessIdentity, int]:
-    """Start a process in a session of its own; return its identity, and the size that its log had before.
+    """Start a process in a new session. Return its identity and the offset at which its output starts in the log.
 
     Args:
-        name: what errors call it.
-        command: what to run.
-        log: both outputs are appended to it.
-        environment: added to that of this process.
-        files: what else the process finds open, as for `os.posix_spawn`.
+        name: the name of the process in error messages.
+        command: the command line.
+        log: the file to which standard output and standard error are appended.
+        environment: variables to add to the inherited environment.
+        files: additional file actions for `os.posix_spawn`.
 
     Raises:
-        ProcessError: it cannot be started, or ends at once.
+        ProcessError: the process cannot be started or exits immediately.
     """
     log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     outputs = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -93,7 +93,7 @@ def start_detached(
         os.close(outputs)
     identity = identify(pid)
     if identity is None:
-        raise ProcessError(f"{name} ended at once{ending(reap(pid))}", tail_of(log, log_offset))
+        raise ProcessError(f"{name} exited immediately{ending(reap(pid))}", tail_of(log, log_offset))
     return identity, log_offset
 
 
@@ -105,25 +105,27 @@ def _spawn(command: Sequence[str], environment: dict[str, str], files: list[Any]
 
 
 def _listen(publish: str) -> socket.socket:
-    """Open a port of this machine; its connections reach the member although it lives in another namespace."""
+    """Listen on a port of this machine. A member can accept connections on it from inside its own namespace."""
     address = parse_address(publish)
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     try:
         return socket.create_server(address, family=family, backlog=PUBLISH_BACKLOG)
     except OSError as error:
         message = f"publish = {publish} cannot be opened: {error.strerror}"
-        raise ProcessError(message, "is the port taken, or not an address of this machine?") from error
+        raise ProcessError(
+            message, "check that the port is free and that the address belongs to this machine"
+        ) from error
 
 
 def ending(exit_code: int | None) -> str:
-    """Return how a process ended, in words; empty if nobody knows."""
+    """Return a phrase such as " with code 1", or an empty string if the exit status is unknown."""
     if exit_code is None:
         return ""
-    return f" by signal {-exit_code}" if exit_code < 0 else f" with exit code {exit_code}"
+    return f" on signal {-exit_code}" if exit_code < 0 else f" with code {exit_code}"
 
 
 def tail_of(log: Path, offset: int = 0) -> str:
-    """Return the last lines that a log has behind `offset`, to be shown under an error."""
+    """Return the last lines of `log` after `offset`, formatted as the hint of an error."""
     try:
         with log.open("rb") as file:
             file.seek(max(offset, file.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))

@@ -1,4 +1,4 @@
-"""Has one server of a one-machine cell leave, or brings it back."""
+"""Makes one server leave the cell, or brings it back."""
 
 import time
 from collections.abc import Callable
@@ -19,15 +19,15 @@ from replica_manager.system.processes import end_all, reap
 
 POLL_S = 0.2
 LEAVE_S = 60.0
-"""For the departure to be ordered and the process to end by itself."""
+"""Time for the departure to be agreed and for the process to exit."""
 TIMEOUT_S = 30.0
 
 
 def leave(config: Config, server: int, report: Reporter) -> None:
-    """Have `server` leave the cell and its process end; the keeper lets it be until `join`.
+    """Make `server` leave the cell and exit. The supervisor does not restart it until `join`.
 
     Raises:
-        ControlError: it cannot leave now.
+        ControlError: the server cannot leave now.
     """
     records = ProcessRecords(CellPaths.of(config).processes)
     with at_work(config, report):
@@ -38,23 +38,25 @@ def leave(config: Config, server: int, report: Reporter) -> None:
         except BaseException:
             records.release("server", server)
             raise
-        report(f"server {server} leaves")
+        report(f"server {server} is leaving")
         if _await(lambda: not _runs(config, server, record), LEAVE_S):
             return
         view = look(config)
         if view.answers and not set(_live_servers(view)) - {server}:
-            # The others have left or crashed since it was asked.
+            # The other servers left or crashed after this one was asked to leave.
             records.release("server", server)
-            raise ProcessError(f"server {server} stays: it is the last one", "end the cell: spare cell down")
+            raise ProcessError(
+                f"server {server} cannot leave: it is the last one", "to stop the cell, run: spare cell down"
+            )
         if record is None:
-            raise ControlTimeout(f"server {server} has not ended after {LEAVE_S:g} s", "see spare events")
-        # Its departure may be ordered or not; without the process the others will order it.
-        report(f"server {server} did not end by itself")
+            raise ControlTimeout(f"server {server} has not exited after {LEAVE_S:g} s", "see spare events")
+        # The departure may not be agreed yet. If not, the others will order it once the process is gone.
+        report(f"server {server} did not exit by itself")
         end_all([record.identity], TIMEOUT_S, lambda pid: report(f"process {pid} was killed"))
 
 
 def _runs(config: Config, server: int, record: ProcessRecord | None) -> bool:
-    """Whether the process of a server is there; without a record, whether it answers."""
+    """Return whether a server is running. Without a process record, check whether its control socket accepts."""
     if record is not None:
         return record.is_alive
     try:
@@ -72,20 +74,20 @@ def _ask_to_leave(config: Config, server: int) -> None:
     except ControlUnavailable:
         view = look(config)
         if not view.answers or server in _live_servers(view):
-            raise  # the cell does not run, or the others have not noticed yet that this one does not
+            raise  # the cell is down, or the others have not yet noticed that this server is
 
 
 def join(config: Config, server: int, network: CellNetwork, report: Reporter, limit_s: float) -> None:
-    """Start `server` if it does not run, and return once it serves.
+    """Start `server` unless it is running, and wait until it serves.
 
     Raises:
-        ProcessError: it cannot be started, or ends.
-        ControlTimeout: it does not come to serve in time.
-        ControlUnavailable: the cell does not run.
+        ProcessError: the server cannot be started, or exits.
+        ControlTimeout: it does not serve in time.
+        ControlUnavailable: the cell is not running.
     """
     with at_work(config, report):
         record = _started(config, server, network, report)
-    # Others may work on the cell from here on: this server may wait for one that has to be started, too.
+    # Wait without the lock: this server may be waiting for another one, which a second command has to start.
     _await_service(config, record, report, limit_s)
 
 
@@ -93,7 +95,7 @@ def _started(config: Config, server: int, network: CellNetwork, report: Reporter
     paths = CellPaths.of(config)
     records = ProcessRecords(paths.processes)
     if not any(record.is_alive for record in records.read()):
-        raise ControlUnavailable(f"cell {config.cell.name} does not run", "start it: spare cell up")
+        raise ControlUnavailable(f"cell {config.cell.name} is not running", "start it: spare cell up")
     records.release("server", server)
     record = _record(records, server)
     if record is None or not record.is_alive:
@@ -111,7 +113,7 @@ def _await_service(config: Config, record: ProcessRecord, report: Reporter, limi
         nonlocal shown
         if not record.is_alive:
             how = ending(reap(record.identity.pid))
-            raise ProcessError(f"{record.name} ended{how}", tail_of(record.log_path, record.log_offset))
+            raise ProcessError(f"{record.name} exited{how}", tail_of(record.log_path, record.log_offset))
         view = look(config)
         progress = progress_of(record.member, view.answers.get(record.member, {}))
         if progress != shown:
@@ -120,7 +122,7 @@ def _await_service(config: Config, record: ProcessRecord, report: Reporter, limi
         return progress == "serving" or (progress == "degraded" and record.member in _live_servers(view))
 
     if not _await(serves, limit_s):
-        raise ControlTimeout(f"{record.name} does not serve after {limit_s:g} s: {shown}", "see spare events")
+        raise ControlTimeout(f"{record.name} is not serving after {limit_s:g} s: {shown}", "see spare events")
 
 
 def _record(records: ProcessRecords, server: int) -> ProcessRecord | None:

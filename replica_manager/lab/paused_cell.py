@@ -1,4 +1,4 @@
-"""Holds the intake of every server of a one-machine cell paused; see `replica_manager.server.intake_pause`."""
+"""Pauses request intake on every server of a one-machine cell. See `replica_manager.server.intake_pause`."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -12,11 +12,11 @@ from replica_manager.protocol.control_errors import ControlUnavailable, RequestR
 
 @contextmanager
 def paused(config: Config) -> Iterator[bool]:
-    """Pause all servers and wait for the requests under way.  Gives whether all of them were paused already.
+    """Pause all servers for the block, and wait for requests in flight. Yield whether all were already paused.
 
     Raises:
-        ControlUnavailable: a server does not answer; it might come back and take requests.
-        RequestRefused: a request stays open.
+        ControlUnavailable: a server does not answer. It could come back and accept requests.
+        RequestRefused: a request does not finish.
     """
     with ExitStack() as stack:
         were_paused = []
@@ -31,8 +31,8 @@ def paused(config: Config) -> Iterator[bool]:
 
 
 def require_still_paused(config: Config) -> None:
-    """Raise `RequestRefused` if a server has restarted since `paused` was entered, and so may have taken requests."""
+    """Raise `RequestRefused` if a server restarted during `paused`, because it may have accepted requests since."""
     with paused(config) as was_paused:
         if not was_paused:
-            message = "a server restarted after the export and may have taken requests; the cell was left as it is"
+            message = "a server restarted after the export and may have accepted requests; the cell was not changed"
             raise RequestRefused("failed", message, "run the command again")

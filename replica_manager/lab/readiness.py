@@ -1,4 +1,4 @@
-"""Waits until a cell that was started serves, and tells what it is waiting for."""
+"""Waits until a newly started cell serves, and reports its progress."""
 
 import re
 import time
@@ -22,12 +22,14 @@ SERVES = ("serving", "degraded")
 _GENERATION = re.compile(r"\.g\d+")
 _BOOT_HINT = "a domain is still booting: see state_dir/log/DOMAIN.console, or raise [timeouts] boot_ms"
 _HINTS = {
-    "returning": "every server of the last configuration has to start; `spare cell up --without N`"
-    " goes on without one that has stopped for ever",
-    "restarting": "a domain does not come back from its disk: see state_dir/log/DOMAIN.console and `spare events`",
-    "learning": "no server serves from which it could learn: `spare cell down`, `spare cell up --accept-loss`",
+    "returning": (
+        "every server of the last configuration must start; use `spare cell up --without N` to continue without "
+        "one that is permanently lost"
+    ),
+    "restarting": "a domain has not restarted from its disk: see state_dir/log/DOMAIN.console and `spare events`",
+    "learning": "no serving server can send it the state: run `spare cell down`, then `spare cell up --accept-loss`",
 }
-"""What may be wrong with a server that stays in a state."""
+"""The hint for a server that is stuck, by member state."""
 
 
 def wait_until_serving(
@@ -38,21 +40,21 @@ def wait_until_serving(
     *,
     may_be_degraded: bool = False,
 ) -> str:
-    """Return `serving` when every server says so.
+    """Wait until every server reports that it is serving. Return `serving` or `degraded`.
 
-    After a restart the redundancy may take longer to come back than the service: when time is up and every server
-    serves or learns from one that does, that is `degraded`, and the repair goes on.
+    After a restart, the service may be back before its redundancy is. If the timeout expires while at least one server
+    serves and the others serve or are learning, the result is `degraded` and the repair continues.
 
     Args:
         config: complete configuration.
         records: the processes of all members.
-        report: takes a line for every change.
-        limit_s: how long no server may make progress; extended on an overloaded host.
-        may_be_degraded: do not wait for what is known to be missing.
+        report: receives a line for every change.
+        limit_s: longest time without progress on any server. It is extended on an overloaded host.
+        may_be_degraded: accept degraded servers at once, because a server is known to be missing.
 
     Raises:
-        ProcessError: a member ended.
-        ControlTimeout: the cell does not serve in time; the hint says what it waits for.
+        ProcessError: a member exited.
+        ControlTimeout: the cell did not serve in time. The hint explains what it is waiting for.
     """
     paths = CellPaths.of(config)
     servers = [record for record in records if record.kind == "server"]
@@ -68,7 +70,7 @@ def wait_until_serving(
             if progress != shown.get(server.member):
                 report(f"{server.name}: {progress}")
                 shown[server.member] = progress
-            # Without generations: one fresh domain after the other that fails at the same step is no progress.
+            # Ignore generation numbers: new domains that keep failing at the same step are not progress.
             step = (server.member, _GENERATION.sub("", progress) + str(answers[server.member].get("import")))
             if step not in reached:
                 reached.add(step)
@@ -88,7 +90,7 @@ def _late(
     servers: Sequence[ProcessRecord], answers: Mapping[int, Mapping[str, Any]], shown: Mapping[int, str], limit_s: float
 ) -> ControlTimeout:
     late = next(server for server in servers if shown[server.member] != "serving")
-    message = f"{late.name} does not serve after {limit_s:g} s: {shown[late.member]}"
+    message = f"{late.name} is not serving after {limit_s:g} s: {shown[late.member]}"
     state = str(answers[late.member].get("state", "starting"))
     hint = _HINTS.get(state) or (_BOOT_HINT if " boots" in shown[late.member] else "")
     return ControlTimeout(message, hint or tail_of(Path(late.log), late.log_offset))
@@ -97,11 +99,11 @@ def _late(
 def _require_alive(record: ProcessRecord) -> None:
     if not record.is_alive:
         how = ending(reap(record.identity.pid))
-        raise ProcessError(f"{record.name} ended{how}", tail_of(Path(record.log), record.log_offset))
+        raise ProcessError(f"{record.name} exited{how}", tail_of(Path(record.log), record.log_offset))
 
 
 def _ask(socket: Path) -> Mapping[str, Any]:
-    """Return what a server says of itself; nothing before it listens."""
+    """Return a server's status, or an empty mapping if it does not answer yet."""
     if not socket.exists():
         return {}
     try:
@@ -113,15 +115,15 @@ def _ask(socket: Path) -> Mapping[str, Any]:
 
 
 def progress_of(server: int, answer: Mapping[str, Any]) -> str:
-    """Return in words how far a server is: its state, and what it waits for."""
+    """Describe a server's state and what it is waiting for."""
     state = str(answer.get("state", "starting"))
     own = [row for row in answer.get("domains", ()) if row.get("server") == server]
     repair, imported = answer.get("repair"), answer.get("import")
     if imported:
         share = 100 * imported["parts"] // imported["parts_total"]
-        return f"{state}; {imported['domain']} takes the imported state in, {share} %"
+        return f"{state}; {imported['domain']} is loading the imported state, {share} %"
     if state == "returning" and answer.get("waits_for"):
-        return f"{state}; waits for " + ", ".join(f"server {number}" for number in answer["waits_for"])
+        return f"{state}; waiting for " + ", ".join(f"server {number}" for number in answer["waits_for"])
     if state == "not_serving" and answer.get("conditions"):
         return f"{state}; {answer['conditions'][0]['text']}"
     if state in ("learning", "degraded") and repair:

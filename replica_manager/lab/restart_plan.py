@@ -1,4 +1,4 @@
-"""What an operator says about the state of an earlier run when the whole cell is started again."""
+"""The operator's options for restarting a whole cell from existing state, and the checks that go with them."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -14,15 +14,15 @@ from replica_manager.system.errors import LogsIncomplete
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """How to restart."""
+    """The options `--without` and `--accept-loss` of `spare cell up`."""
 
     without: Sequence[int] = ()
-    """Servers that have stopped for ever, for which the operator vouches."""
+    """Servers that the operator guarantees are permanently stopped."""
     accepts_loss: bool = False
-    """Go on with logs that may miss what clients were told last."""
+    """Restart even if the logs may lack the most recent acknowledged writes."""
 
     def words(self, kind: MemberKind) -> Sequence[str]:
-        """Return what is added to the command of a member."""
+        """Return the arguments to add to a member's command line."""
         loss = ("--accept-loss",) if self.accepts_loss else ()
         vouched = [word for server in self.without for word in ("--without", str(server))] if kind == "server" else []
         return (*loss, *vouched)
@@ -32,10 +32,10 @@ PLAIN = Restart()
 
 
 def require_complete_logs(config: Config, restart: Restart) -> None:
-    """Refuse a restart that may have lost acknowledged requests.
+    """Refuse a restart that may lose acknowledged requests.
 
     Raises:
-        LogsIncomplete: a server has ended without syncing its log, and the operator has not accepted that.
+        LogsIncomplete: a server stopped without syncing its log, and the operator has not accepted the loss.
     """
     if restart.accepts_loss:
         return
@@ -48,10 +48,10 @@ def require_complete_logs(config: Config, restart: Restart) -> None:
 
 
 def require_no_outage(answers: Iterable[Mapping[str, Any]]) -> None:
-    """Stop waiting for servers that say, in their `status`, that only an operator's decision helps.
+    """Fail if a server's status reports an outage that only an operator can resolve.
 
     Raises:
-        ProcessError: with the cause and the command.
+        ProcessError: with the cause and the command to run.
     """
     for answer in answers:
         if (outage := answer.get("outage")) and outage["is_final"]:
@@ -59,16 +59,16 @@ def require_no_outage(answers: Iterable[Mapping[str, Any]]) -> None:
 
 
 def reset_witnesses(config: Config, restart: Restart) -> None:
-    """Before a restart that may drop a part of the history: witnesses that remember that part would refuse it."""
+    """Set the witnesses' logs aside if the restart may drop entries. A witness that has them would refuse it."""
     if restart.without and restart.accepts_loss:
         for witness in config.witness:
             _set_log_aside(config, "witness", witness.id)
 
 
 def set_absent_aside(config: Config, restart: Restart, report: Callable[[str], None]) -> None:
-    """After the cell has gone on without some servers: what they have left must never start a second cell.
+    """Set aside the logs and disks of the servers that the cell restarted without.
 
-    It may hold writes that the cell lacks, so only an operator deletes it.
+    They must never start a second cell. They may contain writes that the cell lacks, so only an operator deletes them.
     """
     for server in restart.without:
         try:

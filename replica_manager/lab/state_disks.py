@@ -1,16 +1,16 @@
-"""A disk of its own for each member of a one-machine cell: an ext4 file system in a file, mounted on `state_dir/sN`.
+"""Gives each member of a one-machine cell its own disk, for tests of full and failing disks.
 
-A witness has its own on `state_dir/wN`.
-For tests of full and failing disks (`[cell] state_disk_mib`, with `fault_injection = true`); needs root.
-The loop device belongs to its mount: the kernel frees it with the unmounting, so that there is nothing else to find
-after `kill -9` of everything.
+A disk is an ext4 image that is mounted on `state_dir/sN` (`state_dir/wN` for a witness). It is enabled by `[cell]
+state_disk_mib` and needs `fault_injection = true` and root.
+
+The kernel frees the loop device when the disk is unmounted, so cleanup after `kill -9` only has to find the mounts.
 """
 
 import os
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,8 +18,8 @@ from typing import Final
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.processes import Reporter
 
-Reporter = Callable[[str], None]
 STATE_DISK_SUFFIX: Final = ".ext4"
 COMMAND_TIMEOUT_S: Final = 60.0
 BUSY_TIMEOUT_S: Final = 5.0
@@ -29,10 +29,10 @@ _LOOP_MAJOR: Final = 7
 
 
 def attach_state_disks(config: Config, report: Reporter) -> None:
-    """Make the disks that the configuration wants, and mount them; those that are mounted stay.
+    """Create and mount the configured disks, skipping those that are already mounted.
 
     Raises:
-        ProcessError: a disk cannot be made or mounted, or there is one that the configuration does not want so.
+        ProcessError: a disk cannot be created or mounted, or an existing disk does not have the configured size.
     """
     paths, size_mib = CellPaths.of(config), config.cell.state_disk_mib
     members: list[tuple[MemberKind, int]] = [
@@ -52,24 +52,24 @@ def attach_state_disks(config: Config, report: Reporter) -> None:
 
 
 def mount_state_disk(image: Path, directory: Path) -> None:
-    """Mount the disk `image` on `directory`, which is made if it does not exist.
+    """Mount the disk `image` on `directory`, creating the directory if necessary.
 
     Raises:
-        ProcessError: it has files, which the disk would hide, or cannot be mounted.
+        ProcessError: the directory contains files that the disk would hide, or mounting fails.
     """
     _require_empty(directory)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # `-o loop` gives the device to the mount; a device of `losetup` would outlive it.
+    # `-o loop` ties the loop device to the mount. A device from `losetup` would outlive it.
     _run("mount", "-t", "ext4", "-o", "loop,noatime", str(image), str(directory))
     directory.chmod(0o700)
 
 
 def find_state_disks(paths: CellPaths) -> Sequence[Path]:
-    """Return the directories on which disks of this cell are mounted: no others, whoever mounted them."""
+    """Return the mount points of this cell's disks, whichever process mounted them."""
     found = []
-    state_dir = paths.state_dir.resolve()  # the kernel names no symbolic links
+    state_dir = paths.state_dir.resolve()  # the kernel reports resolved paths
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        # Source: proc(5): device in the third field, mount point in the fifth; blanks in it are octal.
+        # Source: proc(5). The device is the third field and the mount point the fifth, with spaces escaped in octal.
         _, _, device, _, point, *_ = line.split(" ")
         directory = Path(point.encode().decode("unicode_escape").encode("latin-1").decode())
         if directory.parent == state_dir and _backing_file(device) == f"{directory}{STATE_DISK_SUFFIX}":
@@ -78,10 +78,10 @@ def find_state_disks(paths: CellPaths) -> Sequence[Path]:
 
 
 def detach_state_disks(paths: CellPaths, report: Reporter) -> None:
-    """Unmount the disks of the cell, whose processes have ended; idempotent.
+    """Unmount the disks of a cell whose processes have exited. Idempotent.
 
     Raises:
-        ProcessError: one cannot be unmounted.
+        ProcessError: a disk cannot be unmounted.
     """
     for directory in find_state_disks(paths):
         report(f"unmounting {directory}")
@@ -89,10 +89,11 @@ def detach_state_disks(paths: CellPaths, report: Reporter) -> None:
 
 
 def unmount_state_disk(directory: Path) -> None:
-    """Unmount the disk on `directory`; if somebody looks into it for long, it goes when they leave.
+    """Unmount the disk on `directory`. If it stays busy for `BUSY_TIMEOUT_S`, unmount it lazily.
 
-    A process that was killed may still end: its first thread has, another one waits for the disk.  Unmounted lazily the
-    file system would be there for the next mount of the same file, shut down if it was.
+    A killed process may keep the disk busy for a moment while one of its threads waits for I/O. Retrying is better than
+    an immediate lazy unmount: that would keep the file system alive, and the next mount of the image would reuse it,
+    even if a fault test has shut it down.
 
     Raises:
         ProcessError: it cannot be unmounted.
@@ -111,39 +112,41 @@ def unmount_state_disk(directory: Path) -> None:
 
 def _require_empty(directory: Path) -> None:
     if directory.exists() and any(directory.iterdir()):
-        raise ProcessError(f"{directory} has files that its disk would hide", "begin anew with `spare cell up --fresh`")
+        raise ProcessError(
+            f"{directory} contains files that its disk would hide", "discard them with `spare cell up --fresh`"
+        )
 
 
 def _make(image: Path, size_mib: int) -> None:
-    """Make the file system under another name: what an interrupt leaves is never mistaken for one."""
+    """Create the file system under a temporary name, so that an interruption never leaves an incomplete `image`."""
     unfinished = image.with_name(f"{image.name}.new")
     try:
         with unfinished.open("wb") as file:
             os.fchmod(file.fileno(), 0o600)
             file.truncate(size_mib << 20)
-        # No blocks reserved for root, as whom the servers run: full is full.
+        # Reserve no blocks for root. Servers run as root and must see a full disk as full.
         _run("mkfs.ext4", "-q", "-F", "-m", "0", "-E", "lazy_itable_init=0,lazy_journal_init=0", str(unfinished))
         unfinished.rename(image)
     except OSError as error:
-        raise ProcessError(f"the disk {image} cannot be made: {error.strerror}", "see state_dir") from error
+        raise ProcessError(f"the disk {image} cannot be created: {error.strerror}", "check state_dir") from error
 
 
 def _require_same_size(image: Path, size_mib: int) -> None:
-    """Refuse to go on without, or with another disk than, the one that holds the server's state."""
+    """Refuse a changed `state_disk_mib`, including 0, while the disk that holds the member's state exists."""
     with suppress(FileNotFoundError):
         present_mib = image.stat().st_size >> 20
         if present_mib != size_mib:
-            message = f"the disk {image} has {present_mib} MiB, and state_disk_mib is {size_mib}"
-            raise ProcessError(message, "set it back, or begin anew with `spare cell up --fresh`")
+            message = f"the disk {image} has {present_mib} MiB, but state_disk_mib is {size_mib}"
+            raise ProcessError(message, "restore the setting, or discard the state with `spare cell up --fresh`")
 
 
 def _backing_file(device: str) -> str:
-    """Return the file behind the loop device with these numbers (`major:minor`), or nothing if it is none."""
+    """Return the backing file of the device `major:minor`, or an empty string if it is not a loop device."""
     major, _, minor = device.partition(":")
     if int(major) != _LOOP_MAJOR:
         return ""
     try:
-        # Not `/sys/block/loopN`: the minor number is not N where loop devices have partitions.
+        # Do not use `/sys/block/loopN`: the minor number differs from N if loop devices have partitions.
         name = Path(f"/sys/dev/block/{major}:{minor}/loop/backing_file").read_text().removesuffix("\n")
     except OSError:
         return ""  # freed meanwhile
@@ -153,11 +156,11 @@ def _backing_file(device: str) -> str:
 def _run(*command: str) -> None:
     program = shutil.which(command[0], path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
     if program is None:
-        raise ProcessError(f"`{command[0]}` is not on this machine", "apt-get install e2fsprogs mount")
+        raise ProcessError(f"`{command[0]}` is not installed", "apt-get install e2fsprogs mount")
     try:
         done = subprocess.run([program, *command[1:]], check=False, capture_output=True, timeout=COMMAND_TIMEOUT_S)
     except subprocess.TimeoutExpired as error:
-        raise ProcessError(f"`{' '.join(command)}` did not end in {COMMAND_TIMEOUT_S:g} s") from error
+        raise ProcessError(f"`{' '.join(command)}` did not finish in {COMMAND_TIMEOUT_S:g} s") from error
     if done.returncode != 0:
         words = done.stderr.decode(errors="replace").strip().replace("\n", "; ")
-        raise ProcessError(f"`{' '.join(command)}` failed: {words}", "disks for servers need root and loop devices")
+        raise ProcessError(f"`{' '.join(command)}` failed: {words}", "state_disk_mib needs root and loop devices")

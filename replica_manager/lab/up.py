@@ -1,4 +1,4 @@
-"""Starts a one-machine cell: keys, disks, networks, one detached process per member; waits until it serves."""
+"""Starts a one-machine cell (keys, disks, networks and a detached process per member) and waits until it serves."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -30,28 +30,28 @@ from replica_manager.records.processes import ProcessRecord, ProcessRecords, Rep
 from replica_manager.records.state_files.fitting import ImportedState
 
 START_MARGIN_S = 60.0
-"""Beside the time to boot: keys, agreement, first contact between servers."""
+"""Time allowed in addition to `boot_ms`, for keys, the first connections between servers and the first agreement."""
 
 
 def has_served(paths: CellPaths) -> bool:
-    """Say whether an earlier run has come to serve: clients may have been told something."""
+    """Return whether the cell has ever served. If so, its state may contain acknowledged requests."""
     return (paths.state_dir / SERVED_MARK).exists()
 
 
 def is_running(config: Config) -> bool:
-    """Say whether the cell runs with all its members.
+    """Return whether all members of the cell are running.
 
     Raises:
-        ProcessError: some of them have ended.
+        ProcessError: some members are running and others have exited.
     """
     records = ProcessRecords(CellPaths.of(config).processes)
-    # Whom the operator had leave is not missed.
+    # A server that the operator told to leave does not count as missing.
     wanted = [record for record in records.read() if not records.is_held(record.kind, record.member)]
     return bool(wanted) and _all_run(wanted, config)
 
 
 def has_running_member(config: Config) -> bool:
-    """Say whether any member of the cell runs."""
+    """Return whether any member of the cell is running."""
     return any(record.is_alive for record in ProcessRecords(CellPaths.of(config).processes).read())
 
 
@@ -64,31 +64,29 @@ def bring_up(
     restart: Restart = PLAIN,
     imported: ImportedState | None = None,
 ) -> str:
-    """Start the cell, which does not run, and return once every server serves: `serving`, or `degraded`.
+    """Start a stopped cell and wait until it serves. Return `serving` or `degraded`.
 
-    A cell that has served restarts from its disks.
-
-    What was started is ended again if the cell does not come to serve, or at Ctrl-C.
+    A cell that has served before restarts from its disks. On failure or Ctrl-C, everything that was started is stopped.
 
     Args:
-        config: complete configuration, checked.
-        network: where the members live.
-        report: takes progress lines.
-        command_of: the command of a member's process.
-        margin_s: patience beyond the configured time to boot.
-        restart: what the operator says about the state of an earlier run.
-        imported: with what a new cell begins; None: with nothing.
+        config: complete, validated configuration.
+        network: the cell's network.
+        report: receives progress lines.
+        command_of: returns the command line of a member.
+        margin_s: time to wait in addition to `boot_ms`.
+        restart: the operator's options for restarting from existing state.
+        imported: the initial state of a new cell, if any.
 
     Raises:
-        ForeignDirectory: its directories hold what is not this cell's; nothing was touched.
+        ForeignDirectory: the directories do not belong to this cell. Nothing was changed.
         ImportFailed: a domain does not hold the imported state.
-        LogsIncomplete: the state may miss what clients were told, and the operator has not accepted that.
-        ControlError: it cannot be started; with the end of the log of the member that failed.
+        LogsIncomplete: acknowledged requests may be missing, and the operator has not accepted that.
+        ControlError: the cell cannot be started. The hint has the end of the failed member's log.
     """
     require_own(config)
     paths = CellPaths.of(config)
     if imported is not None and has_served(paths):
-        raise ProcessError(f"the cell {config.cell.name} has served", "only a new cell takes a state in")
+        raise ProcessError(f"the cell {config.cell.name} has served before", "only a new cell can import a state")
     require_usable_directory(config)
     clear_leftovers(config, network, report)
     try:
@@ -103,14 +101,14 @@ def bring_up(
             ensure_supervisor(paths, report)
         return state
     except BaseException:
-        # Ctrl-C too: a cell that half runs is worse than none.
-        report("ending what was started")
+        # This includes Ctrl-C: never leave a partly started cell behind.
+        report("stopping what was started")
         take_down_whole(config, network, report)
         raise
 
 
 def stored_config(runtime_dir: Path) -> Config | None:
-    """Return the configuration with which the cell of `runtime_dir` was started; `None` if none was."""
+    """Return the configuration that the cell in `runtime_dir` was started with, or `None` if there is none."""
     try:
         return msgspec.json.decode((runtime_dir / "cell.json").read_bytes(), type=Config, dec_hook=_path)
     except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError, UnicodeDecodeError):
@@ -122,20 +120,20 @@ def _path(wanted: type, value: Any) -> Any:
 
 
 def _all_run(records: Sequence[ProcessRecord], config: Config) -> bool:
-    """Say whether all members run; a part of them is the operator's decision."""
+    """Return whether all members are running. Raise `ProcessError` if only some are, so that the operator decides."""
     ended = [record for record in records if not record.is_alive]
     if ended and len(ended) < len(records):
         names = ", ".join(record.name for record in ended)
-        is_kept = find_supervisor(CellPaths.of(config)) is not None
-        by_hand = "`spare server join N` starts a server again, `spare cell down` ends the rest"
-        cure = "the keeper starts it again, see `spare events`" if is_kept else by_hand
-        hint = f"{cure}\n{tail_of(Path(ended[0].log), ended[0].log_offset)}"
-        raise ProcessError(f"the cell {config.cell.name} runs without {names}", hint)
+        is_supervised = find_supervisor(CellPaths.of(config)) is not None
+        by_hand = "restart a server with `spare server join N`, or stop the rest with `spare cell down`"
+        advice = "the supervisor will restart it; see `spare events`" if is_supervised else by_hand
+        hint = f"{advice}\n{tail_of(Path(ended[0].log), ended[0].log_offset)}"
+        raise ProcessError(f"the cell {config.cell.name} is running without {names}", hint)
     return not ended
 
 
 def clear_leftovers(config: Config, network: CellNetwork, report: Reporter) -> None:
-    """End and remove what a killed cell has left, but its state; nothing happens if there is nothing.
+    """Remove whatever a killed cell left behind, except its persistent state.
 
     Raises:
         ProcessError: something cannot be removed.
@@ -156,22 +154,23 @@ def _start(
 ) -> Sequence[ProcessRecord]:
     is_new = not has_served(paths)
     if is_new and restart.without:
-        raise ProcessError("a new cell starts with all its servers", "leave out --without")
+        raise ProcessError("a new cell must start with all its servers", "remove --without")
     if is_new:
-        # What a start that was given up has left: no client was told anything of it.
+        # Discard the remains of a failed first start. They contain no acknowledged requests.
         discard(plan_fresh(config))
     claim(config)
     issue_keys(config, paths.keys)
     attach_state_disks(config, report)
     if not is_new:
-        require_complete_logs(config, restart)  # the marks are on the disks
+        require_complete_logs(config, restart)  # after mounting: the log markers are on those disks
         reset_witnesses(config, restart)
         report("restarting the cell from its disks")
     network.up(report)
     publish = {("server", server.id): server.publish for server in config.server}
     records: list[ProcessRecord] = []
     for kind, member in _members(config, restart):
-        # Only here is it known that the cell is new: an empty log alone may be one that was lost.
+        # Members cannot tell a new cell from a lost log, so they are told explicitly.
+        # Pass `--born` instead of `--bootstrap`, because the member may run release 0.1.0.
         words = ("--born", *import_words(kind, imported)) if is_new else restart.words(kind)
         command = (*command_of(kind, member, config.path), *words)
         records.append(start_member(paths, network, kind, member, command, publish.get((kind, member), "")))
@@ -180,7 +179,7 @@ def _start(
 
 
 def _members(config: Config, restart: Restart) -> Sequence[tuple[MemberKind, int]]:
-    """Return whom to start, in this order."""
+    """Return the members to start, in start order."""
     return [
         *(("witness", witness.id) for witness in config.witness),
         *(("server", server.id) for server in config.server if server.id not in restart.without),
@@ -188,7 +187,7 @@ def _members(config: Config, restart: Restart) -> Sequence[tuple[MemberKind, int
 
 
 def issue_keys(config: Config, directory: Path, *, always: bool = False) -> Sequence[str]:
-    """Give the cell its authority and every member a certificate; return the members that got a new one.
+    """Create the cell's certificate authority and issue missing or due certificates. Return the members that got one.
 
     Raises:
         KeysError: a file cannot be read or written, or belongs to another cell.

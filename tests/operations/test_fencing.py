@@ -87,7 +87,7 @@ def test_a_server_that_was_fenced_and_started_again_rejoins(make_cell: Callable[
 def test_fencing_none_takes_the_thesis_at_its_word(make_cell: Callable[..., LiveCell]) -> None:
     """Silence is a crash; `cell check` warns of it."""
     cell = make_cell(witnesses=0, cell='restart = "never"\nfencing = "none"')
-    assert "a split network splits the cell" in cell.ok("cell", "check")
+    assert "a network partition splits the cell" in cell.ok("cell", "check")
     cell.ok("cell", "up")
     cell.kill("server 1")
     assert cell.put_and_get().endswith(b"1")

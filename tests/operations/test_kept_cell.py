@@ -74,7 +74,7 @@ def test_down_ends_the_keeper_first_and_nobody_comes_back(make_cell: Callable[..
     second = find_supervisor(cell.paths)
     assert second is not None
     assert second != first
-    assert f"end the keeper (process {second.pid})" in cell.ok("cell", "down", "--dry-run")
+    assert f"stop the supervisor (process {second.pid})" in cell.ok("cell", "down", "--dry-run")
     cell.kill("server 0")
     cell.ok("cell", "down")
     assert not is_alive(second)
@@ -93,7 +93,7 @@ def test_up_over_a_part_of_a_cell_has_a_new_keeper_start_the_rest(make_cell: Cal
     cell.wait("their end", lambda: not any(cell.record(name).is_alive for name in ("server 0", "witness 0")))
     serving = cell.record("server 1")
     code, _, err = cell.spare("cell", "up")
-    assert (code, "runs without server 0, witness 0" in err) == (3, True)
+    assert (code, "is running without server 0, witness 0" in err) == (3, True)
     cell.wait_whole()
     assert cell.record("server 1") == serving
     assert cell.put_and_get().endswith(b"1")

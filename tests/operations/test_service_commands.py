@@ -45,7 +45,7 @@ def test_commands_and_jobs_are_ordered_and_clients_cannot_send_them(
 
     assert cell.ok("service", "run", "note", "written").strip().isdigit()
     code, _, error = cell.spare("service", "run", "note", "fail")
-    assert (code, error.strip()) == (1, "note ended with exit status 3")
+    assert (code, error.strip()) == (1, "note exited with status 3")
     code, _, error = cell.spare("service", "run", "other")
     assert code == 1
     assert "it has: note" in error

@@ -128,7 +128,7 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
     assert "say state_part_bytes_max = 1024 in [limits]" in err
     code, _, err = old.spare("cell", "up", "--import", str(file))
     assert code == 2
-    assert "only a new cell imports one" in err
+    assert "already has a state" in err
     by_hand = ("server", "run", "--id", "0", "--born", "--import", str(file), "--digest", "ab")
     for _ in range(2):
         code, _, err = new.spare(*by_hand)

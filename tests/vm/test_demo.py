@@ -156,7 +156,7 @@ def test_ctrl_c_in_a_demo_leaves_nothing(directory: Path, catalog: Catalog, rubi
         assert rubis_image.image_id in log.read_text()
         press_ctrl_c(command)
         assert command.wait(BOOT_PATIENCE_S) == 130, log.read_text()
-    assert "ending what was started" in log.read_text()
+    assert "stopping what was started" in log.read_text()
     assert "Traceback" not in log.read_text()
     require_nothing_left(cell, before)
 

@@ -78,7 +78,7 @@ def test_ctrl_c_while_the_machines_boot_leaves_nothing(stopped_cell: VmCell, bef
         assert len(stopped_cell.members()) == 3
         press_ctrl_c(command)
         assert command.wait(BOOT_PATIENCE_S) == 130, log.read_text()
-    assert "ending what was started" in log.read_text()
+    assert "stopping what was started" in log.read_text()
     assert "Traceback" not in log.read_text()
     require_nothing_left(stopped_cell, before)
 

@@ -1,12 +1,10 @@
-"""Networks and keys: what has to exist before replica managers can talk.
+"""The virtual networks of a one-machine cell.
 
 In:     the configuration of a cell.
-Out:    addresses, bridges, network namespaces of a one-machine cell, keys and certificates of the members.
-Owns:   names `spare-<cell>-…` below `/run/netns`, which it makes a mount as `ip netns` does; everything inside those
-        namespaces, the files in the key directory.
-Never:  opens a socket of the protocol, talks to a domain, leaves a device in the machine's own namespace.
-Source: SPARE §4.9.1.2; design "Servers, domains, networks".
+Out:    network namespaces, bridges, addresses and packet filters.
+Owns:   the namespaces `spare-<cell>-…` below `/run/netns`, and everything in them.
+Never:  opens a protocol socket, contacts a domain, or leaves a device in the machine's own namespace.
+Source: SPARE §4.9.1.2.
 
-`address_plan` is pure; `namespaces`, `bridges` and `local_cell` act on the kernel and block: call them from a plain
-process or a worker thread, never inside a running event loop.
+`namespaces`, `bridges` and `topology` make blocking kernel calls. Never call them from a running event loop.
 """

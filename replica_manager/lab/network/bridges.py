@@ -1,7 +1,7 @@
-"""Bridges, virtual cables, addresses and packet filters of the network namespace that the calling thread is in.
+"""Configures bridges, veth pairs, addresses and packet filters in the calling thread's network namespace.
 
-All steps are idempotent: what is there stays, what is missing is made.  They block and must not run in a thread with a
-running event loop: pyroute2's synchronous interface has one of its own.
+All operations are idempotent. They block, and must not run in a thread with a running event loop, because pyroute2's
+synchronous interface runs its own.
 """
 
 import os
@@ -23,32 +23,33 @@ TABLE = "spare"
 
 @dataclass(frozen=True, slots=True)
 class HostBridge:
-    """A bridge of a real host, on which only the privileged domain has a device."""
+    """A bridge on a real host. Only the privileged domain has an interface on it."""
 
     name: str
-    """Name of the bridge: `public`, `private`, or what the host calls them."""
+    """Name of the bridge, such as `public` or `private`."""
     address: str = ""
-    """`address/prefix`; empty: the host has given it one already."""
+    """`address/prefix`. Empty if the host has already assigned one."""
     uplink: str = ""
-    """The network card that becomes a port of it; empty: there already.  Its own addresses stop working."""
+    """Network card to attach to the bridge; its own addresses stop working. Empty if one is already attached."""
 
 
 class Links:
-    """Devices of one namespace; made by `links`."""
+    """The network devices of one namespace. Create it with `links`."""
 
     def __init__(self, route: IPRoute) -> None:
         self._route = route
 
     def ensure_bridge(self, name: str) -> None:
-        """Make a bridge that forwards from the first packet on, and switch it on."""
+        """Create a bridge that forwards immediately, and bring it up."""
         if self._index(name) is None:
-            # Without these the first packets wait 30 s for the spanning tree, or are lost to multicast snooping.
+            # Without these settings, the first packets wait 30 s for the spanning tree or are lost to multicast
+            # snooping.
             settings = {"br_stp_state": 0, "br_forward_delay": 0, "br_mcast_snooping": 0}
             self._add(name, kind="bridge", **settings)
         self.switch_on(name)
 
     def ensure_cable(self, name: str, peer_name: str, peer_namespace: Path) -> None:
-        """Make a virtual cable from `name` here to `peer_name` in the namespace with this file."""
+        """Create a veth pair from `name` in this namespace to `peer_name` in the namespace file `peer_namespace`."""
         if self._index(name) is not None:
             return
         descriptor = os.open(peer_namespace, os.O_RDONLY | os.O_CLOEXEC)
@@ -58,27 +59,27 @@ class Links:
             os.close(descriptor)
 
     def attach(self, port: str, bridge: str) -> None:
-        """Make `port` a port of `bridge`, and switch it on."""
-        with _named(f"{port} cannot become a port of {bridge}"):
+        """Attach `port` to `bridge` and bring it up."""
+        with _named(f"{port} cannot be attached to {bridge}"):
             self._route.link("set", index=self._require(port), master=self._require(bridge))
         self.switch_on(port)
 
     def ensure_address(self, name: str, address: str, prefix_length: int) -> None:
-        """Give `name` an address, and switch it on."""
+        """Assign an address to the device `name` and bring it up."""
         index = self._require(name)
         present = {str(found.get("address")) for found in self._route.get_addr(index=index)}
         if address not in present:
-            with _named(f"{name} cannot get the address {address}/{prefix_length}"):
+            with _named(f"the address {address}/{prefix_length} cannot be assigned to {name}"):
                 self._route.addr("add", index=index, address=address, prefixlen=prefix_length)
         self.switch_on(name)
 
     def switch_on(self, name: str) -> None:
-        """Set the device up."""
-        with _named(f"{name} cannot be switched on"):
+        """Bring the device up."""
+        with _named(f"{name} cannot be brought up"):
             self._route.link("set", index=self._require(name), state="up")
 
     def remove(self, name: str) -> bool:
-        """Remove a device; tell whether it was there."""
+        """Remove a device. Return whether it existed."""
         index = self._index(name)
         if index is None:
             return False
@@ -93,7 +94,7 @@ class Links:
     def _add(self, name: str, **settings: object) -> None:
         if len(name.encode()) > INTERFACE_NAME_BYTES_MAX:
             raise NetworkError(f"device name {name} is longer than {INTERFACE_NAME_BYTES_MAX} bytes")
-        with _named(f"{name} cannot be made"):
+        with _named(f"{name} cannot be created"):
             self._route.link("add", ifname=name, **settings)
 
     def _index(self, name: str) -> int | None:
@@ -109,16 +110,16 @@ class Links:
 
 @contextmanager
 def links() -> Iterator[Links]:
-    """Open the devices of the calling thread's namespace."""
+    """Yield access to the devices of the calling thread's namespace."""
     with IPRoute() as route:
         yield Links(route)
 
 
 def ensure_host_bridges(bridges: list[HostBridge]) -> None:
-    """Make the bridges of a real host, in the calling thread's namespace.
+    """Create the bridges of a real host in the calling thread's namespace.
 
     Raises:
-        NetworkError: a card is missing, or the kernel refuses.
+        NetworkError: a network card is missing, or a kernel call fails.
     """
     with links() as devices:
         for bridge in bridges:
@@ -131,10 +132,10 @@ def ensure_host_bridges(bridges: list[HostBridge]) -> None:
 
 
 def filter_rules(networks: dict[str, str]) -> str:
-    """Return the packet filter of a server: a device takes packets for its own network, and nothing is passed on.
+    """Return a server's nftables rules: each device accepts only packets for its own network, and none are forwarded.
 
-    `networks` maps a device to its network, `address/prefix`.  Without the first rule a client would reach the private
-    address through the public device: Linux answers for all its addresses on all its devices.
+    `networks` maps each device to its network, as `address/prefix`. Without the input rules, a client could reach the
+    private address through the public device, because Linux accepts any local address on any device.
     """
     drops = "\n".join(
         f'    iifname "{device}" ip daddr != {network} drop' for device, network in sorted(networks.items())
@@ -155,10 +156,10 @@ table inet {TABLE} {{
 
 
 def install_filter(rules: str) -> None:
-    """Replace the packet filter of the calling thread's namespace, in one transaction.
+    """Apply nftables rules in the calling thread's namespace, in one transaction.
 
     Raises:
-        NetworkError: `nft` is missing or refuses.
+        NetworkError: `nft` is missing or fails.
     """
     try:
         subprocess.run(
@@ -172,9 +173,9 @@ def install_filter(rules: str) -> None:
 
 
 def settle_protocols() -> None:
-    """Switch off IPv6 and forwarding, and answer for an address on its own device only, in the thread's namespace.
+    """Disable IPv6 and forwarding in the calling thread's namespace, and answer ARP only on an address's own device.
 
-    IPv6 gives every device an address of its own that no plan and no filter knows.
+    IPv6 would give every device a link-local address that the address plan and the packet filter do not cover.
     """
     settings = {
         "ipv6/conf/all/disable_ipv6": "1",
@@ -194,7 +195,7 @@ def settle_protocols() -> None:
 
 @contextmanager
 def _named(what: str) -> Iterator[None]:
-    """Turn the kernel's refusal into a sentence."""
+    """Convert a netlink error to a `NetworkError` whose message starts with `what`."""
     try:
         yield
     except NetlinkError as error:

@@ -1,4 +1,4 @@
-"""The networks of a one-machine cell, as far as starting and stopping its processes needs them."""
+"""The network interface that is used to start and stop a one-machine cell, with its two implementations."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -15,39 +15,39 @@ from replica_manager.system.processes import ProcessIdentity, identify, variable
 ResultT = TypeVar("ResultT")
 
 CELL_MARK = "SPARE_CELL"
-"""Environment variable of every process of a cell, inherited by its children: the runtime directory."""
+"""Environment variable that identifies the processes of a cell and their children. It holds the runtime directory."""
 
 
 class CellNetwork(Protocol):
-    """Where the members of one cell run."""
+    """The networks in which the members of one cell run."""
 
     def up(self, report: Reporter) -> None:
-        """Make the networks; what is there already stays."""
+        """Create the networks. Idempotent."""
         ...
 
     def down(self, report: Reporter) -> None:
-        """Remove the networks, whatever of them is there; nothing runs inside any more."""
+        """Remove whatever is left of the networks. Their processes must have exited."""
         ...
 
     def exists(self) -> bool:
-        """Say whether anything of the networks is there."""
+        """Return whether any part of the networks exists."""
         ...
 
     def processes(self) -> Sequence[ProcessIdentity]:
-        """Return what runs inside.
+        """Return the processes that run in the networks.
 
         Raises:
-            ProcessError: it belongs to another cell of the same name.
+            ProcessError: a process belongs to another cell of the same name.
         """
         ...
 
     def inside(self, kind: MemberKind, member: int, action: Callable[[], ResultT]) -> ResultT:
-        """Run `action` where the member lives; processes that it starts live there too."""
+        """Run `action` in the member's network. Processes that it starts run there too."""
         ...
 
 
 class LoopbackNetwork:
-    """All members on 127.0.0.1 of this machine: nothing to make, no privileges needed.  Implements `CellNetwork`."""
+    """A `CellNetwork` with all members on 127.0.0.1. It needs no setup and no privileges."""
 
     def up(self, report: Reporter) -> None:
         """See `CellNetwork.up`."""
@@ -69,34 +69,34 @@ class LoopbackNetwork:
 
 
 class NamespaceNetwork:
-    """A network namespace per member, joined by switches.  Implements `CellNetwork`; needs root."""
+    """A `CellNetwork` with one network namespace per member, connected by bridges. It needs root."""
 
     def __init__(self, config: Config) -> None:
-        # pyroute2 takes a tenth of a second to import: only where it is used.
-        from replica_manager.lab.network import topology as local_cell
+        # Imported late, because importing pyroute2 takes about 100 ms.
+        from replica_manager.lab.network import topology
 
         self._config = config
-        self._local_cell = local_cell
+        self._topology = topology
 
     def up(self, report: Reporter) -> None:
         """See `CellNetwork.up`."""
-        made = self._local_cell.up(self._config)
-        report(f"networks: {len(made.created)} namespaces made in {made.duration_ms:.0f} ms")
+        made = self._topology.up(self._config)
+        report(f"networks: {len(made.created)} namespaces created in {made.duration_ms:.0f} ms")
 
     def down(self, report: Reporter) -> None:
         """See `CellNetwork.down`."""
-        removed = self._local_cell.down(self._config.cell.name)
+        removed = self._topology.down(self._config.cell.name)
         if removed:
             report(f"networks: {len(removed)} namespaces removed")
 
     def exists(self) -> bool:
         """See `CellNetwork.exists`."""
-        return bool(self._local_cell.cell_namespaces(self._config.cell.name))
+        return bool(self._topology.cell_namespaces(self._config.cell.name))
 
     def processes(self) -> Sequence[ProcessIdentity]:
         """See `CellNetwork.processes`."""
         found = []
-        for pids in self._local_cell.processes(self._config.cell.name).values():
+        for pids in self._topology.processes(self._config.cell.name).values():
             for pid in pids:
                 self._require_own(pid)
                 if (identity := identify(pid)) is not None:
@@ -116,7 +116,7 @@ class NamespaceNetwork:
         if owner is not None and Path(owner) != Path(self._config.cell.runtime_dir):
             name = self._config.cell.name
             raise ProcessError(
-                f"another cell named {name} runs, with runtime_dir {owner}", "give this one another name"
+                f"another cell named {name} is running, with runtime_dir {owner}", "give this cell another name"
             )
 
 
@@ -127,12 +127,12 @@ def network_of(config: Config) -> CellNetwork:
 
 
 def member_id(kind: MemberKind, member: int) -> MemberId:
-    """Return the agreement stage's name of a member."""
+    """Return the id by which the agreement protocol knows a member."""
     return MemberId.server(member) if kind == "server" else MemberId.witness(member)
 
 
 def certificate_addresses(config: Config, kind: MemberKind, member: int) -> Sequence[str]:
-    """Return the host names and IP addresses under which others reach a member."""
+    """Return the host names and IP addresses at which a member is reached."""
     if kind == "witness":
         texts = [one.private_address for one in config.witness if one.id == member]
     else:

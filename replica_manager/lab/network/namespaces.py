@@ -1,10 +1,10 @@
-"""Network namespaces with a name: the files below `/run/netns` that `ip netns` knows too.
+"""Named network namespaces, stored below `/run/netns` and compatible with `ip netns`.
 
-A network namespace belongs to a thread.  What has to happen inside one runs in a thread of its own, which enters it and
-ends; a process as a whole enters by `enter`, before it has any other thread.
+Each thread has its own network namespace. `call_in` runs a function in a temporary thread that enters the namespace.
+`enter` moves a whole process, which must still be single-threaded.
 
-As with `ip netns add`, the first namespace turns `/run/netns` into a mount of its own, which stays.  Were that left to
-a later `ip netns add`, its mount would cover the names that are there, and they could not be removed any more.
+Like `ip netns add`, creating the first namespace turns `/run/netns` into a permanent mount point. If a later `ip netns
+add` did that instead, its mount would cover the existing names, and they could no longer be removed.
 """
 
 import ctypes
@@ -33,12 +33,12 @@ ResultT = TypeVar("ResultT")
 
 
 def path_of(name: str) -> Path:
-    """Return the file that stands for the namespace."""
+    """Return the file that the namespace is bound to."""
     return DIRECTORY / name
 
 
 def exists(name: str) -> bool:
-    """Tell whether there is a namespace of this name; a file that none is bound to is the rest of a crash."""
+    """Return whether the namespace exists. A file with no namespace bound to it is left over from a crash."""
     try:
         return path_of(name).stat().st_dev != DIRECTORY.stat().st_dev
     except OSError:
@@ -46,15 +46,15 @@ def exists(name: str) -> bool:
 
 
 def names() -> list[str]:
-    """Return the names of all files below `/run/netns`, also of half-made namespaces."""
+    """Return the names of all files below `/run/netns`, including those of partly created namespaces."""
     return sorted(path.name for path in DIRECTORY.iterdir()) if DIRECTORY.is_dir() else []
 
 
 def create(name: str) -> bool:
-    """Make a namespace unless it exists; tell whether it was made.
+    """Create a namespace unless it exists. Return whether it was created.
 
     Raises:
-        NetworkError: the kernel refuses, mostly for want of root.
+        NetworkError: a kernel call fails, usually because the caller is not root.
     """
     if exists(name):
         return False
@@ -63,23 +63,23 @@ def create(name: str) -> bool:
         _make_mount_point()
         path_of(name).touch(mode=0o444)
     except OSError as error:
-        raise NetworkError(f"network namespace {name} cannot be made: {error.strerror}") from error
+        raise NetworkError(f"network namespace {name} cannot be created: {error.strerror}") from error
     _in_thread(lambda: _unshare_and_bind(name))
     return True
 
 
 def delete(name: str) -> bool:
-    """Remove a namespace and all that is in it, or what a crash left of it; tell whether there was anything.
+    """Remove a namespace with its devices, or a file left over from a crash. Return whether either existed.
 
-    Processes inside keep it alive, without a name, until they end.
+    Processes in the namespace keep it alive, without a name, until they exit.
 
     Raises:
-        NetworkError: the kernel refuses.
+        NetworkError: a kernel call fails.
     """
     path = path_of(name)
     if not path.exists():
         return False
-    # Bound more than once if `/run/netns` became a mount of its own meanwhile.
+    # It is bound more than once if `/run/netns` became a mount point after the namespace was created.
     while exists(name):
         _check(_LIBC.umount2(os.fsencode(path), _MNT_DETACH), f"network namespace {name} cannot be removed")
     try:
@@ -90,10 +90,10 @@ def delete(name: str) -> bool:
 
 
 def enter(name: str) -> None:
-    """Move this process into a namespace; sockets it has already stay where they are.
+    """Move this process into a namespace. Open sockets stay in their original namespace.
 
     Raises:
-        NetworkError: the process has other threads (they would stay outside), or there is no such namespace.
+        NetworkError: the process has other threads, which would stay outside, or the namespace does not exist.
     """
     if threading.active_count() != 1:
         raise NetworkError(f"network namespace {name} cannot be entered by a process with several threads")
@@ -101,9 +101,9 @@ def enter(name: str) -> None:
 
 
 def call_in(name: str, action: Callable[[], ResultT]) -> ResultT:
-    """Run `action` inside a namespace, in a thread of its own; return its result or raise its exception.
+    """Run `action` in a new thread inside a namespace. Return its result or raise its exception.
 
-    Sockets that it makes belong to the namespace wherever they are used; processes that it starts run inside.
+    Sockets and processes that `action` creates stay in that namespace.
     """
 
     def in_namespace() -> ResultT:
@@ -114,7 +114,7 @@ def call_in(name: str, action: Callable[[], ResultT]) -> ResultT:
 
 
 def process_ids(name: str) -> list[int]:
-    """Return the processes inside a namespace, without this one."""
+    """Return the ids of the processes in a namespace, excluding this process."""
     try:
         wanted = path_of(name).stat().st_ino
     except OSError:
@@ -130,12 +130,12 @@ def _namespace_of(pid: int) -> int | None:
     try:
         return os.stat(PROCESSES / str(pid) / "ns" / "net").st_ino
     except OSError:
-        # Ended meanwhile, or a zombie.
+        # The process has exited or is a zombie.
         return None
 
 
 def _make_mount_point() -> None:
-    """Turn `/run/netns` into a mount unless it is one, or holds names already, which that would cover.
+    """Turn `/run/netns` into a mount point, unless it is one or already holds names that the mount would cover.
 
     Source: ip-netns(8) does the same, under the same lock.
     """
@@ -146,9 +146,9 @@ def _make_mount_point() -> None:
         is_mount = _LIBC.mount(b"", directory, b"none", _MS_SHARED | _MS_REC, None) == 0
         if is_mount or names():
             return
-        what = f"{DIRECTORY} cannot be made a mount"
+        what = f"{DIRECTORY} cannot be turned into a mount point"
         _check(_LIBC.mount(directory, directory, b"none", _MS_BIND | _MS_REC, None), what)
-        # First alone: were it a peer of what is below it, every namespace would be bound twice.
+        # Make it private first. As a peer of the underlying mount, it would bind every namespace twice.
         for propagation in (_MS_PRIVATE, _MS_SHARED):
             _check(_LIBC.mount(b"", directory, b"none", propagation | _MS_REC, None), what)
     finally:
@@ -156,11 +156,11 @@ def _make_mount_point() -> None:
 
 
 def _unshare_and_bind(name: str) -> None:
-    """Give the calling thread a new namespace and its name; the name keeps it when the thread ends."""
-    _check(_LIBC.unshare(_CLONE_NEWNET), f"network namespace {name} cannot be made")
+    """Move the calling thread into a new namespace and bind that to `name`, so that it outlives the thread."""
+    _check(_LIBC.unshare(_CLONE_NEWNET), f"network namespace {name} cannot be created")
     source = b"/proc/thread-self/ns/net"
     bound = _LIBC.mount(source, os.fsencode(path_of(name)), b"none", _MS_BIND, None)
-    _check(bound, f"network namespace {name} cannot be given its name")
+    _check(bound, f"network namespace {name} cannot be bound to its name")
 
 
 def _enter_thread(name: str) -> None:
@@ -175,12 +175,12 @@ def _enter_thread(name: str) -> None:
 
 
 def _in_thread(action: Callable[[], ResultT]) -> ResultT:
-    """Run `action` in a fresh thread; return its result or raise its exception here."""
+    """Run `action` in a new thread. Return its result or raise its exception."""
     results: list[ResultT] = []
     errors: list[BaseException] = []
 
     def run() -> None:
-        # A supervisor: whatever is raised in the thread is raised in its caller.
+        # Catch everything: the calling thread raises it again.
         try:
             results.append(action())
         except BaseException as error:  # noqa: BLE001
@@ -195,10 +195,10 @@ def _in_thread(action: Callable[[], ResultT]) -> ResultT:
 
 
 def _check(status: int, what: str) -> None:
-    """Raise the kernel's error of the last call.
+    """Check the result of a libc call.
 
     Raises:
-        NetworkError: `status` is not 0.
+        NetworkError: `status` is not 0. The message includes the text of `errno`.
     """
     if status != 0:
         code = ctypes.get_errno()

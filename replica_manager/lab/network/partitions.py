@@ -1,6 +1,6 @@
-"""Cuts a server of a one-machine cell off a network, in one direction or both, by a packet filter in its namespace.
+"""Simulates a network partition of one server, in one or both directions, with a packet filter in its namespace.
 
-A filter, not a link that is down: the other end notices nothing, as with a switch that lost its way.
+Unlike taking the link down, a filter drops packets silently, as a failing switch would.
 """
 
 from replica_manager.lab.network.bridges import install_filter
@@ -11,29 +11,29 @@ DIRECTIONS = {"in": ("in",), "out": ("out",), "both": ("in", "out")}
 
 
 def cut(network: str, direction: str) -> None:
-    """Drop everything on `network` (`public` or `private`), in the calling thread's namespace.
+    """Drop all packets on one network, in the calling thread's namespace.
 
     Args:
-        network: the device.
-        direction: `in`: nothing is received; `out`: nothing is sent; `both`.
+        network: the device, `public` or `private`.
+        direction: `in`, `out` or `both`.
 
     Raises:
-        NetworkError: `nft` is missing or refuses.
+        NetworkError: `nft` is missing or fails.
     """
     install_filter(cut_rules(network, direction))
 
 
 def heal_partitions() -> None:
-    """Remove all cuts in the calling thread's namespace; idempotent.
+    """Remove all partitions in the calling thread's namespace. Idempotent.
 
     Raises:
-        NetworkError: `nft` is missing or refuses.
+        NetworkError: `nft` is missing or fails.
     """
     install_filter(f"add table inet {CUT_TABLE}\ndelete table inet {CUT_TABLE}\n")
 
 
 def cut_rules(network: str, direction: str) -> str:
-    """Return the packet filter of a cut.  Pure."""
+    """Return the nftables rules that `cut` installs."""
     chains = "".join(_chain(network, one) for one in DIRECTIONS[direction])
     return f"add table inet {CUT_TABLE}\ndelete table inet {CUT_TABLE}\ntable inet {CUT_TABLE} {{\n{chains}}}\n"
 

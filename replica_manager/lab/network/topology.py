@@ -1,12 +1,13 @@
-"""The networks of a cell that lives on one machine: a network namespace per place, two switches between them.
+"""Builds the networks of a one-machine cell: a namespace per member and one for clients, joined by two switches.
 
     spare-<cell>-switch      bridge public  ─┬─ s0-public  ─┬─ s1-public  ─ … ─── clients-public
                              bridge private ─┼─ s0-private ─┼─ s1-private ─ … ─── w0-private …
     spare-<cell>-s0          bridge public  ─┘ (10.77.0.10) │        spare-<cell>-clients  device public
                              bridge private ───(10.78.0.10)─┘        spare-<cell>-w0       device private
 
-A server looks as on a host of its own: a public and a private bridge, each with one card, on which only the privileged
-domain has an address.  Nothing appears in the machine's own namespace: cables are made with both ends in place.
+A server's namespace looks like a real host: a public and a private bridge, each with one card, on which only the
+privileged domain has an address. Both ends of a veth pair are created directly in their namespaces, so no device ever
+appears in the machine's own namespace.
 """
 
 import time
@@ -35,30 +36,30 @@ NETWORKS = {PUBLIC: f"{PUBLIC_NETWORK}.0/{PREFIX_LENGTH}", PRIVATE: f"{PRIVATE_N
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """One end of the switches: a server, a witness, the clients."""
+    """A namespace that is connected to the switches: a server, a witness or the clients."""
 
     name: str
-    """`s0`, `w1`, `clients`."""
+    """For example `s0`, `w1` or `clients`."""
     addresses: Mapping[str, str]
-    """Address by network, `public` and `private`."""
+    """The address in each network, `public` or `private`."""
     has_bridges: bool
-    """Whether an address sits on a bridge, as on a server, or on the cable's end itself."""
+    """True if addresses are assigned to bridges, as on a server, rather than directly to the veth devices."""
 
 
 @dataclass(frozen=True, slots=True)
 class LocalCellReport:
-    """What `up` did."""
+    """The result of `up`."""
 
     created: tuple[str, ...]
-    """Namespaces that were not there before."""
+    """The namespaces that were newly created."""
     duration_ms: float
 
 
 def up(config: Config) -> LocalCellReport:
-    """Make everything that is missing of the cell's networks.
+    """Create the missing parts of the cell's networks.
 
     Raises:
-        NetworkError: the kernel refuses; what was made stays, and another `up` or `down` goes on from there.
+        NetworkError: a kernel call fails. Nothing is rolled back; call `up` again or `down`.
     """
     started = time.monotonic()
     cell = _checked(config.cell.name)
@@ -72,29 +73,29 @@ def up(config: Config) -> LocalCellReport:
 
 
 def down(cell: str) -> tuple[str, ...]:
-    """Remove the cell's networks, whatever is left of them; return the namespaces that were there.
+    """Remove whatever is left of the cell's networks. Return the removed namespaces.
 
-    End the processes inside first (`processes`): they would keep an unnamed namespace alive.
+    Stop the processes in them first (see `processes`), because they would keep the namespaces alive without a name.
 
     Raises:
-        NetworkError: the kernel refuses.
+        NetworkError: a kernel call fails.
     """
     return tuple(name for name in cell_namespaces(cell) if namespaces.delete(name))
 
 
 def cell_namespaces(cell: str) -> list[str]:
-    """Return the namespaces of the cell that exist, half-made ones too."""
+    """Return the cell's existing namespaces, including partly created ones."""
     pattern = namespace_pattern(_checked(cell))
     return [name for name in namespaces.names() if pattern.fullmatch(name)]
 
 
 def processes(cell: str) -> dict[str, list[int]]:
-    """Return the processes inside each of the cell's namespaces; after `kill -9` of its servers, what they left."""
+    """Return the process ids in each of the cell's namespaces, including orphans of killed servers."""
     return {name: namespaces.process_ids(name) for name in cell_namespaces(cell)}
 
 
 def plan_places(config: Config) -> list[Place]:
-    """Return all places of a one-machine cell.  Pure."""
+    """Return the members' and clients' namespaces with their addresses. Does no I/O."""
     plan = plan_addresses(config)
     places = []
     for member, endpoint in plan.private.items():
@@ -107,7 +108,7 @@ def plan_places(config: Config) -> list[Place]:
 
 
 def _make_switch(cell: str, places: list[Place]) -> None:
-    """In the switch's namespace: the bridges, and a cable to every place."""
+    """Create the two bridges and a veth pair to every place. Runs in the switch's namespace."""
     settle_protocols()
     with links() as devices:
         devices.switch_on("lo")
@@ -122,7 +123,7 @@ def _make_switch(cell: str, places: list[Place]) -> None:
 
 
 def _make_place(place: Place) -> None:
-    """In a place's namespace: bridges if it is a server, addresses, the packet filter."""
+    """Assign a place's addresses and, for a server, create its bridges and packet filter. Runs in its namespace."""
     settle_protocols()
     with links() as devices:
         devices.switch_on("lo")
@@ -136,11 +137,11 @@ def _make_place(place: Place) -> None:
 
 
 def _cable_end(place: Place, network: str) -> str:
-    """Return the device of the cable's end in a place: a card below the bridge, or the device itself."""
+    """Return the name of the veth device in a place. On a server, it acts as the bridge's network card."""
     return f"{network}-card" if place.has_bridges else network
 
 
 def _checked(cell: str) -> str:
     if not CELL_NAME.fullmatch(cell):
-        raise NetworkError(f"cell name {cell!r} is not made of up to 32 lower-case letters, digits and inner hyphens")
+        raise NetworkError(f"cell name {cell!r} must consist of up to 32 lower-case letters, digits and inner hyphens")
     return cell

@@ -1,4 +1,4 @@
-"""Renews the certificates of a one-machine cell while it runs; on hosts the operator does, see `spare keys renew`."""
+"""Renews the certificates of a running one-machine cell. On hosts, the operator runs `spare keys renew`."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -9,17 +9,17 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 
 RENEWAL_INTERVAL_S: Final = 24 * 3600.0
-"""A certificate is due a month before it runs out."""
+"""A daily check is enough, because a certificate is due for renewal a month before it expires."""
 
 
 async def keep_renewed(config: Config, report: Callable[[str, Mapping[str, Any]], None]) -> None:
-    """Issue again what is due, now and once a day.
+    """Renew the certificates that are due, now and then once a day.
 
-    Members take a new certificate for their next link, without a restart.
+    Members use a new certificate for their next connection, without a restart.
 
     Args:
         config: complete configuration of the cell.
-        report: takes `certificates_renewed` and `renewal_failed`.
+        report: receives the events `certificates_renewed` and `renewal_failed`.
     """
     while True:
         try:

@@ -1,4 +1,4 @@
-"""The keeper as a process.  Its events: a file of its own, a line each in its log, and alarms."""
+"""Entry point of the supervisor process. Its events go to its event file, its log and the alarm command."""
 
 import asyncio
 import contextlib
@@ -18,19 +18,19 @@ from replica_manager.records.events.log import EventLog
 from replica_manager.system.signals import end_signals
 
 SUPERVISOR = -1
-"""Stands where an event names its server: the keeper is none."""
+"""The value of `server` in the supervisor's events, since the supervisor is not a server."""
 
 
 @contextlib.asynccontextmanager
 async def supervisor_events(config: Config) -> AsyncIterator[Report]:
-    """Give what records the keeper's events until the end of the block."""
+    """Yield a function that records the supervisor's events. Close the event file when the block ends."""
     log = EventLog(SUPERVISOR, lambda: time.time_ns() // 1000, EventFile(CellPaths.of(config).supervisor_event_file))
     hook = AlarmHook(config.alarm, config.cell.name, log) if config.alarm.command else None
 
     def report(kind: str, data: Mapping[str, Any]) -> None:
         log.record(kind, **data)
         words = ", ".join(f"{key} {value}" for key, value in data.items())
-        # A full disk must not keep the keeper from what it reports about: a member would never be started again.
+        # Ignore write errors: a full disk must not stop the supervisor from restarting members.
         with contextlib.suppress(OSError):
             print(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {kind}: {words}", flush=True)
 
@@ -43,17 +43,14 @@ async def supervisor_events(config: Config) -> AsyncIterator[Report]:
 
 
 async def keep(config: Config) -> int:
-    """Keep the members of `config` running and their certificates good, until a signal ends it.
-
-    Returns the exit code.
-    """
+    """Supervise the members of `config` and renew their certificates until a signal arrives. Return the exit code."""
     async with supervisor_events(config) as report:
-        keeper = Supervisor(config, network_of(config), report)
+        supervisor = Supervisor(config, network_of(config), report)
         for number in (signal.SIGINT, *end_signals()):
-            asyncio.get_running_loop().add_signal_handler(number, keeper.stop)
+            asyncio.get_running_loop().add_signal_handler(number, supervisor.stop)
         renewing = asyncio.create_task(keep_renewed(config, report))
         try:
-            await keeper.run()
+            await supervisor.run()
         finally:
             renewing.cancel()
     return 0

@@ -1,4 +1,4 @@
-"""The keeper's process: started by `spare cell up`, found and ended by `spare cell down`."""
+"""Starts the supervisor process for `spare cell up` and stops it for `spare cell down`."""
 
 import os
 import sys
@@ -16,17 +16,19 @@ from replica_manager.system.processes import end_all
 from replica_manager.system.release import release
 
 TIMEOUT_S = 5.0
-"""The keeper has nothing to finish."""
+"""Time for the supervisor to exit before it is killed. It has no work to finish."""
 
 
 def supervisor_command(paths: CellPaths) -> Sequence[str]:
-    """Return the command of the keeper's process."""
+    """Return the command line of the supervisor process."""
     program = (sys.executable, "-P", "-m", "replica_manager")
-    return (*program, "cell", "keep", "--runtime-dir", str(paths.runtime_dir))
+    return (*program, "cell", "supervise", "--runtime-dir", str(paths.runtime_dir))
 
 
 def ensure_supervisor(paths: CellPaths, report: Reporter) -> None:
-    """Start the keeper unless it runs; one of another release is replaced, and members run on.
+    """Start the supervisor unless it is running. Replace one of another release, leaving the members running.
+
+    A running supervisor is recognized by its process record, not by its command line, which differs between releases.
 
     Raises:
         ProcessError: it cannot be started.
@@ -34,17 +36,17 @@ def ensure_supervisor(paths: CellPaths, report: Reporter) -> None:
     if find_supervisor(paths) is not None:
         if _is_of_this_release(paths):
             return
-        # It goes on as its own program does, whatever members have become meanwhile: 0.1.0 renews no certificates.
-        report("replacing the keeper, which is of another release")
+        # It would keep its old behavior after the members are upgraded. Release 0.1.0 renews no certificates.
+        report("replacing the supervisor, which belongs to another release")
         stop_supervisor(paths, report)
     identity, _ = start_detached(
-        "the keeper", supervisor_command(paths), paths.supervisor_log, {CELL_MARK: str(paths.runtime_dir)}
+        "the supervisor", supervisor_command(paths), paths.supervisor_log, {CELL_MARK: str(paths.runtime_dir)}
     )
     temporary = paths.supervisor_record.with_suffix(f".{os.getpid()}")
     record = SupervisorRecord(identity.pid, identity.started_ticks, identity.boot_id, release())
     temporary.write_bytes(msgspec.json.encode(record))
     temporary.replace(paths.supervisor_record)
-    report(f"keeper: process {identity.pid}, log {paths.supervisor_log}")
+    report(f"supervisor: process {identity.pid}, log {paths.supervisor_log}")
 
 
 def _is_of_this_release(paths: CellPaths) -> bool:
@@ -54,10 +56,10 @@ def _is_of_this_release(paths: CellPaths) -> bool:
 
 
 def restart_what_ended(config: Config, report: Reporter) -> bool:
-    """If a part of the cell has ended, and its keeper too, have a new keeper start it; say whether that was so.
+    """Start a new supervisor if the old one and some, but not all, members have exited. Return whether it did.
 
     Raises:
-        ProcessError: the keeper cannot be started.
+        ProcessError: the supervisor cannot be started.
     """
     paths = CellPaths.of(config)
     records = ProcessRecords(paths.processes)
@@ -65,14 +67,19 @@ def restart_what_ended(config: Config, report: Reporter) -> bool:
     ended = [record.name for record in wanted if not record.is_alive]
     if not ended or len(ended) == len(wanted) or find_supervisor(paths) is not None:
         return False
-    report(f"cell {config.cell.name} runs without {', '.join(ended)}: the keeper starts them, see spare status")
+    report(
+        f"cell {config.cell.name} is running without {', '.join(ended)}: the supervisor will restart them; see "
+        "spare status"
+    )
     ensure_supervisor(paths, report)
     return True
 
 
 def stop_supervisor(paths: CellPaths, report: Reporter) -> None:
-    """End the keeper, so that it starts nothing again; one that was killed is passed over."""
+    """Stop the supervisor, if it is running, so that it restarts no more members."""
     identity = find_supervisor(paths)
     if identity is not None:
-        end_all([identity], TIMEOUT_S, lambda pid: report(f"the keeper, process {pid}, did not end and was killed"))
+        end_all(
+            [identity], TIMEOUT_S, lambda pid: report(f"the supervisor, process {pid}, did not exit and was killed")
+        )
     paths.supervisor_record.unlink(missing_ok=True)

@@ -1,9 +1,9 @@
-"""Keeps the members of a one-machine cell running: a process that ended is started again.
+"""Restarts the members of a one-machine cell when they exit.
 
-Without it the second fault finds a cell that has not recovered from the first one.  On real hosts the service manager
-does this, see `Restart=` in the unit file.
+Without restarts, a second fault would hit a cell that has not recovered from the first. On hosts, systemd does this
+job; see `Restart=` in the unit file.
 
-A member that is started again is not born: a server finds out whether the cell went on without it, and rejoins.
+A restarted member never gets the bootstrap flag. A server checks whether the cell continued without it, and rejoins.
 """
 
 import asyncio
@@ -22,42 +22,42 @@ from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
 
 DELAY_S_MIN, DELAY_S_MAX = 1.0, 30.0
-"""Before a member is started again: doubled each time it ends soon."""
+"""Range of the restart delay, which doubles with every early exit."""
 STEADY_S = 60.0
-"""A member that has lived so long has not ended soon."""
+"""An exit is early if the member ran for less than this."""
 LOOK_S = 1.0
-"""How often the records are read: others start members too."""
+"""Interval for rereading the process records, because commands start members too."""
 SOON_ENDS_MAX = 3
-"""Ends in a row, each soon after the start, that a person should know of."""
+"""Consecutive early exits that raise the alarm `member_keeps_ending`."""
 
 Member = tuple[MemberKind, int]
 Report = Callable[[str, Mapping[str, Any]], None]
-"""Takes a named event with its data."""
+"""Receives the kind and the data of an event."""
 
 
 class RestartDelay:
-    """How long to wait before one member is started again.  Pure; time is an argument."""
+    """Exponential backoff for the restarts of one member. The caller supplies the time."""
 
     def __init__(self) -> None:
         self.soon_ends = 0
-        """Ends in a row that came soon after the start; a start in vain is one."""
+        """Consecutive exits since the member last ran for `STEADY_S`. A failed start counts as an exit."""
         self._started_s = float("-inf")
 
     def on_started(self, now_s: float) -> None:
-        """The member was started, or found running."""
+        """Record that the member was started or found running."""
         self._started_s = now_s
 
     def on_ended(self, now_s: float) -> float:
-        """The member has ended, or could not be started; return the seconds until its next start."""
+        """Record an exit or a failed start. Return the seconds to wait before the next start."""
         self.soon_ends = 1 if now_s - self._started_s >= STEADY_S else self.soon_ends + 1
-        self._started_s = now_s  # its long life counts once: if the next start is in vain, that is an early end
-        # A whole number: after nine hours of ends, the power is too large for a float.
+        self._started_s = now_s  # a long run counts only once: if the next start fails, that is an early exit
+        # Keep this an integer: after nine hours of early exits, the power would overflow a float.
         factor: int = 2 ** (self.soon_ends - 1)
         return DELAY_S_MIN * min(DELAY_S_MAX / DELAY_S_MIN, factor)
 
 
 class Supervisor:
-    """Watches the members of one cell; for one event loop."""
+    """Watches and restarts the members of one cell. Use it from a single event loop."""
 
     def __init__(
         self,
@@ -66,14 +66,14 @@ class Supervisor:
         report: Report,
         command_of: MemberCommand = member_command,
     ) -> None:
-        """Prepare; `run` does the work.
+        """Create a supervisor. Nothing happens until `run` is called.
 
         Args:
-            config: complete configuration, as the cell was started with it.
-            network: where members live.
-            report: takes `keeper_started`, `member_ended`, `member_started`, `member_keeps_ending`,
-                `member_start_failed`, `keeper_stopping`.
-            command_of: the command of a member's process.
+            config: the complete configuration that the cell was started with.
+            network: the network in which members run.
+            report: receives the events `keeper_started`, `member_ended`, `member_started`, `member_keeps_ending`,
+                `member_start_failed` and `keeper_stopping`.
+            command_of: returns the command line of a member.
         """
         self._config = config
         self._paths = CellPaths.of(config)
@@ -84,13 +84,13 @@ class Supervisor:
         self._watch = ProcessWatch()
         self._watched: dict[Member, ProcessRecord] = {}
         self._ended: set[Member] = set()
-        """Those of the watched that have ended."""
+        """Watched members whose process has exited."""
         self._delays: dict[Member, RestartDelay] = {}
         self._starting: dict[Member, asyncio.TimerHandle] = {}
         self._publish = {("server", server.id): server.publish for server in config.server}
         self._stopping = asyncio.Event()
         self.look_count = 0
-        """How often the records were read."""
+        """Number of times that the process records have been read."""
 
     async def run(self) -> None:
         """Keep members running until `stop`."""
@@ -107,11 +107,11 @@ class Supervisor:
             self._report("keeper_stopping", {})
 
     def stop(self) -> None:
-        """Let `run` return; nothing is started from here on."""
+        """Make `run` return. No member is started after this call."""
         self._stopping.set()
 
     def _look(self) -> None:
-        """Watch what is on record and not watched yet; start again whom the operator holds no longer."""
+        """Watch newly recorded processes, and restart exited members that the operator no longer holds stopped."""
         for record in self._records.read():
             member = (record.kind, record.member)
             if member in self._starting:
@@ -119,7 +119,8 @@ class Supervisor:
             if self._watched.get(member) != record:
                 self._take_up(member, record)
             elif member in self._ended and not self._records.is_held(*member):
-                # `leave` has failed, and this is up to us; or `join` is about to start it, well within the delay.
+                # Either `leave` failed and the restart is our job, or `join` is about to start the member.
+                # In the second case `join` does so well within the delay, and `_start` finds it running.
                 self._start_in(member, DELAY_S_MIN)
         self.look_count += 1
 
@@ -128,7 +129,7 @@ class Supervisor:
         self._ended.discard(member)
         self._delay(member).on_started(time.monotonic())
         is_there = self._watch.watch(record.identity.pid, partial(self._on_end, member, record))
-        # The number may have been given to another process before it was watched.
+        # The process id may have been reused before the watch was set up.
         if not is_there or not record.is_alive:
             self._on_end(member, record, ProcessEnd(record.identity.pid, "process ended", None))
 
@@ -141,7 +142,7 @@ class Supervisor:
         self._ended.add(member)
         data = {"member": record.name, "pid": end.pid, "reason": end.reason}
         if self._records.is_held(*member):
-            self._report("member_ended", {**data, "text": f"{record.name} ended, as the operator wishes"})
+            self._report("member_ended", {**data, "text": f"{record.name} exited at the operator's request"})
             return
         delay = self._delay(member)
         delay_s = delay.on_ended(time.monotonic())
@@ -169,5 +170,5 @@ class Supervisor:
         self._take_up(member, record)
 
     def _runs(self, member: Member) -> bool:
-        """Say whether somebody else has started it; `_look` will see it."""
+        """Return whether a command has already started the member. The next `_look` will then watch it."""
         return any((record.kind, record.member) == member and record.is_alive for record in self._records.read())

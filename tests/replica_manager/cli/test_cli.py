@@ -316,7 +316,7 @@ def test_down_without_a_terminal_deletes_data_only_when_told_to(cell: FakeCell) 
     plan = cell.run("cell", "down", "--purge", "--dry-run")
     assert (plan.exit_code, f"would delete {cell.paths.state_dir}" in plan.output) == (0, True)
     refused = cell.run("cell", "down", "--purge")
-    assert (refused.exit_code, "say --yes" in refused.stderr) == (2, True)
+    assert (refused.exit_code, "pass --yes" in refused.stderr) == (2, True)
     assert cell.paths.state_dir.exists()
     cell.close()
     assert cell.run("cell", "down", "--purge", "--yes").exit_code == 0

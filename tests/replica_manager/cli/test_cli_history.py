@@ -70,7 +70,7 @@ def test_a_changed_record_is_named_with_its_file_and_what_the_other_server_says(
     assert "CONTRADICTION: position 9: server 0 says" in result.stdout
     history = cell.run("history")
     assert history.exit_code == 0
-    assert "the audit log of server 1 is broken: spare history --verify" in history.stderr
+    assert "the audit log of server 1 is broken; run spare history --verify" in history.stderr
 
 
 def test_a_cut_end_is_found_by_the_head(cell: FakeCell, logs: list[ServerLog]) -> None:

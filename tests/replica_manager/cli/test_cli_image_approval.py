@@ -184,4 +184,4 @@ def test_child_processes_have_no_images_to_approve(keyed: Desk) -> None:
     text = keyed.file.read_text().replace("[hypervisor]", '[hypervisor]\ndriver = "subprocess"\nisolation = "none"')
     keyed.file.write_text(text.replace("[service]", '[service]\ncommand = ["true", "{channel}"]'))
     result = keyed.run("cell", "check")
-    assert (result.exit_code, "nothing could be approved" in result.output) == (2, True)
+    assert (result.exit_code, "image approval is not supported" in result.output) == (2, True)

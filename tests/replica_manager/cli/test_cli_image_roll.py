@@ -74,7 +74,7 @@ def test_the_progress_is_told_by_who_counts_the_votes(cell: FakeCell) -> None:
 def test_mistakes_are_usage_errors_and_refusals_are_told(cell: FakeCell) -> None:
     for words, said in (
         (("-s", "7"), "no server 7"),
-        (("--halt", "-s", "1"), "--halt concerns"),
+        (("--halt", "-s", "1"), "--halt applies to"),
     ):
         result = cell.run("image", "roll", *words)
         assert (result.exit_code, said in result.stderr) == (2, True), result.stderr

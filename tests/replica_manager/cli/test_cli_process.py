@@ -230,7 +230,7 @@ def test_a_cell_lives_from_check_to_purge(short_directory: Path) -> None:
         assert len(json.loads(out)["digests"]) == 4
         assert run("explain", "1", "-c", file)[0] == 0
         assert "manager_started" in run("events", "-c", file)[1]
-        assert "already runs" in run("cell", "up", "-c", file)[2]
+        assert "is already running" in run("cell", "up", "-c", file)[2]
     finally:
         code, _, err = run("cell", "down", "-c", file)
     assert code == 0, err
@@ -251,7 +251,7 @@ def test_an_interrupt_while_a_cell_starts_leaves_nothing(short_directory: Path, 
     while "server 1: process" not in process.stderr.readline():
         assert process.poll() is None
     process.send_signal(numbers[0])
-    while "ending what was started" not in process.stderr.readline():
+    while "stopping what was started" not in process.stderr.readline():
         assert process.poll() is None
     for number in numbers[1:]:
         process.send_signal(number)

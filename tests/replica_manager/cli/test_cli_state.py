@@ -99,9 +99,9 @@ def test_a_file_is_shown_with_everything_that_its_head_says(cell: FakeCell, file
     first, service, clock, *rest = result.stdout.splitlines()
     assert first.startswith("state of cell shop, before sequence 777, exported 2023-11-1")
     assert service == "service key-value, state format 1, parts of at most 262144 bytes"
-    assert clock.startswith("the service's clock stands at 2020-09-1")
+    assert clock.startswith("service clock 2020-09-1")
     assert rest == [
-        "3 parts, 11 B: whole",
+        "3 parts, 11 B: intact",
         f"digest {digest}",
     ]
     document = json.loads(cell.run("state", "show", str(file), "-o", "json").stdout)
@@ -176,7 +176,7 @@ def test_only_a_new_cell_imports_a_state(cell: FakeCell, file: Path) -> None:
     mark_served(cell.paths.state_dir)
     result = cell.run("cell", "up", "--import", str(file))
     assert result.exit_code == 2
-    assert "only a new cell imports one, and --fresh discards what is there" in result.stderr
+    assert "already has a state; to replace it, run `spare cell down` and add --fresh" in result.stderr
     with pytest.raises(ProcessError, match="has served"):
         bring_up(load(cell.file), LoopbackNetwork(), print, imported=ImportedState(file))
 
@@ -185,7 +185,7 @@ def test_only_a_new_cell_imports_a_state(cell: FakeCell, file: Path) -> None:
 def test_a_dry_run_reads_the_file_and_shows_what_would_be(cell: FakeCell, file: Path, command: tuple[str, ...]) -> None:
     result = cell.run(*command, str(file), "--dry-run")
     assert result.exit_code == 0, result.output
-    assert result.stdout.endswith(f"would fill every domain with the state in {file}\n")
+    assert result.stdout.endswith(f"would load the state in {file} into every domain\n")
     file.write_bytes(file.read_bytes()[:-1])
     result = cell.run(*command, str(file), "--dry-run")
     assert result.exit_code == 1
@@ -195,7 +195,7 @@ def test_a_dry_run_reads_the_file_and_shows_what_would_be(cell: FakeCell, file: 
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("cell", "up", "--digest", "ab"), "--digest is that of the state to --import"),
+        (("cell", "up", "--digest", "ab"), "--digest needs --import"),
         (("server", "run", "--id", "0", "--born", "--import", "f"), "--import and --digest go together"),
         (("server", "run", "--id", "0", "--born", "--digest", "ab"), "--import and --digest go together"),
         (("server", "run", "--id", "0", "--import", "f", "--digest", "ab"), "for a server that is --born"),
@@ -233,7 +233,7 @@ def test_a_cell_that_holds_another_state_fails_loudly(cell: FakeCell) -> None:
 
 def test_clients_that_came_early_are_no_failure_of_the_import(cell: FakeCell) -> None:
     """They may have written; then the domains can only be compared with each other."""
-    assert "equal to each other; clients have come already" in confirm(cell, "cd" * 32)
+    assert "equal to each other (clients have already connected)" in confirm(cell, "cd" * 32)
     cell.servers[0].digests = {"s0.g1": DIGEST, "s1.g1": "cd" * 32}
     with pytest.raises(ImportFailed) as raised:
         confirm(cell, DIGEST)
@@ -243,4 +243,4 @@ def test_clients_that_came_early_are_no_failure_of_the_import(cell: FakeCell) ->
 def test_the_progress_of_an_import_is_told_in_percent() -> None:
     """A line per part would be hundreds of thousands."""
     answer = {"state": "starting", "import": {"domain": "s0.g1", "parts": 170, "parts_total": 400}}
-    assert progress_of(0, answer) == "starting; s0.g1 takes the imported state in, 42 %"
+    assert progress_of(0, answer) == "starting; s0.g1 is loading the imported state, 42 %"

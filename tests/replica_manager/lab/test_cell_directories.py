@@ -131,7 +131,7 @@ def test_other_peoples_files_in_the_runtime_directory_are_left_alone(cell: Cell)
     for words in (("up",), ("down",), ("down", "--purge", "--yes")):
         result = command(cell, "cell", *words)
         assert result.exit_code == 2, words
-        assert "run has files that no cell made: cell.json, keeper.txt, processes" in result.stderr
+        assert "run contains files that no cell created: cell.json, keeper.txt, processes" in result.stderr
     assert all((cell.paths.runtime_dir / name).exists() for name in files)
     assert not cell.paths.state_dir.exists()
     for name in files:
@@ -195,8 +195,8 @@ def test_a_cell_whose_directory_cannot_be_locked_is_ended(cell: Cell) -> None:
     cell.paths.state_dir.rename(cell.directory / "gone")
     cell.paths.state_dir.touch()
     result = command(cell, "cell", "down", "--purge", "--yes")
-    assert (result.exit_code, "cannot be made or locked" in result.stderr) == (1, True)
+    assert (result.exit_code, "cannot be created or locked" in result.stderr) == (1, True)
     assert is_running(cell.config)
     result = command(cell, "cell", "down")
-    assert (result.exit_code, "going on without" in result.stderr) == (0, True), result.stderr
+    assert (result.exit_code, "continuing without the lock" in result.stderr) == (0, True), result.stderr
     assert find_marked(cell.paths) == []

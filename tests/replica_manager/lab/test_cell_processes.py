@@ -119,7 +119,7 @@ def test_keys_are_issued_to_every_member(cell: Cell) -> None:
 def test_a_member_that_fails_ends_the_start_and_shows_its_log(cell: Cell) -> None:
     """The rest is ended, nothing of it runs on."""
     cell.behaviour["server", 1] = "fail"
-    with pytest.raises(ProcessError, match="server 1 ended with exit code 7") as raised:
+    with pytest.raises(ProcessError, match="server 1 exited with code 7") as raised:
         cell.up()
     assert "the disk is on fire" in raised.value.hint
     assert not cell.paths.runtime_dir.exists()
@@ -149,7 +149,7 @@ def test_a_state_directory_with_other_files_is_refused(cell: Cell) -> None:
     cell.up()
     cell.down(purge=True)
     (cell.paths.state_dir / "s0").mkdir(parents=True)
-    with pytest.raises(ForeignDirectory, match="has files that no cell made: s0"):
+    with pytest.raises(ForeignDirectory, match="contains files that no cell created: s0"):
         cell.up()
     assert (cell.paths.state_dir / "s0").exists()
 
@@ -186,7 +186,7 @@ def test_a_server_that_does_not_come_to_serve_is_a_timeout(cell: Cell) -> None:
     cell.behaviour["server", 0] = "quiet"
     timeouts = msgspec.structs.replace(cell.config.timeouts, boot_ms=1)
     cell.config = msgspec.structs.replace(cell.config, timeouts=timeouts)
-    with pytest.raises(ControlTimeout, match=r"server 0 does not serve after 0.501 s: starting"):
+    with pytest.raises(ControlTimeout, match=r"server 0 is not serving after 0.501 s: starting"):
         bring_up(cell.config, cell.network, cell.lines.append, cell.command, margin_s=0.5)
     assert not cell.paths.runtime_dir.exists()
 
@@ -201,7 +201,7 @@ def impatient(cell: Cell) -> str:
 @pytest.mark.parametrize(
     ("state", "shown", "hint"),
     [
-        ("returning", "returning; waits for server 1", "--without N"),
+        ("returning", "returning; waiting for server 1", "--without N"),
         ("restarting", "restarting", "console"),
         ("learning", "learning", "--accept-loss"),
     ],
@@ -209,7 +209,7 @@ def impatient(cell: Cell) -> str:
 def test_a_restart_that_does_not_end_says_what_it_waits_for(cell: Cell, state: str, shown: str, hint: str) -> None:
     """And how to go on; what was started is ended, the state stays."""
     cell.behaviour["server", 0] = cell.behaviour["server", 1] = f"={state}"
-    with pytest.raises(ControlTimeout, match=f"server 0 does not serve after 3.001 s: {shown}") as raised:
+    with pytest.raises(ControlTimeout, match=f"server 0 is not serving after 3.001 s: {shown}") as raised:
         impatient(cell)
     assert hint in raised.value.hint
     assert f"server 0: {shown}" in cell.lines
@@ -229,12 +229,12 @@ def test_time_is_not_up_while_an_imported_state_goes_in(cell: Cell) -> None:
     timeouts = msgspec.structs.replace(cell.config.timeouts, boot_ms=1)
     cell.config = msgspec.structs.replace(cell.config, timeouts=timeouts)
     assert bring_up(cell.config, cell.network, cell.lines.append, cell.command, margin_s=2.0) == "serving"
-    assert "server 0: starting; s0.g1 takes the imported state in, 50 %" in cell.lines
+    assert "server 0: starting; s0.g1 is loading the imported state, 50 %" in cell.lines
 
 
 def test_a_new_cell_does_not_start_without_a_server(cell: Cell) -> None:
     """There is nothing yet that the others could go on with."""
-    with pytest.raises(ProcessError, match="a new cell starts with all its servers"):
+    with pytest.raises(ProcessError, match="a new cell must start with all its servers"):
         bring_up(cell.config, cell.network, cell.lines.append, cell.command, restart=Restart(without=(1,)))
     assert not cell.paths.runtime_dir.exists()
 
@@ -300,7 +300,7 @@ def test_a_cell_that_runs_in_part_is_for_the_operator_to_decide(cell: Cell) -> N
     """Neither silently started twice nor said to run."""
     cell.up()
     cell.kill(cell.pids[1])
-    with pytest.raises(ProcessError, match="runs without server 1") as raised:
+    with pytest.raises(ProcessError, match="is running without server 1") as raised:
         is_running(cell.config)
     assert "spare cell down" in raised.value.hint
 
@@ -318,7 +318,7 @@ def test_a_stubborn_member_is_killed_after_patience(cell: Cell) -> None:
     cell.behaviour["server", 0] = "stubborn"
     cell.up()
     take_down(cell.config, cell.network, plan_down(cell.config, purge=False), cell.lines.append, patience_s=0.5)
-    assert "did not end in 0.5 s and was killed" in cell.lines[-1]
+    assert "did not exit in 0.5 s and was killed" in cell.lines[-1]
     assert not cell.paths.runtime_dir.exists()
 
 
@@ -366,7 +366,7 @@ def test_purge_deletes_only_what_a_cell_made(cell: Cell) -> None:
     assert not cell.paths.state_dir.exists()
     cell.paths.state_dir.mkdir()
     (cell.paths.state_dir / "thesis.tex").touch()
-    with pytest.raises(ForeignDirectory, match="was not made by a cell"):
+    with pytest.raises(ForeignDirectory, match="was not created by a cell"):
         plan_down(cell.config, purge=True)
     assert (cell.paths.state_dir / "thesis.tex").exists()
 

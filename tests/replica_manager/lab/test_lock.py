@@ -57,7 +57,7 @@ def test_the_second_waits_for_the_first_and_says_so(cell: Cell, last: str, monke
             with pytest.raises(BlockingIOError):
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.close(descriptor)
-    assert said == [f"process {first.pid} is starting or ending members of this cell; waiting until it has finished"]
+    assert said == [f"process {first.pid} is starting or stopping members of this cell; waiting until it has finished"]
 
 
 def test_a_killed_command_holds_nobody_up(cell: Cell) -> None:
@@ -97,7 +97,7 @@ def test_nothing_is_left_where_no_cell_ever_was(cell: Cell) -> None:
 def test_a_directory_that_cannot_be_made_is_named(cell: Cell) -> None:
     """And nobody tries for ever."""
     config = cell.load(cell.config.path.read_text().replace('"state"', '"/proc/state"'))
-    with pytest.raises(ProcessError, match="state_dir /proc/state cannot be made"), at_work(config, pytest.fail):
+    with pytest.raises(ProcessError, match="state_dir /proc/state cannot be created"), at_work(config, pytest.fail):
         pass
 
 
@@ -120,7 +120,7 @@ def test_a_cell_that_came_back_during_the_question_is_not_discarded(cell: Cell) 
         os.write(leader, b"y\n")
         _, err = process.communicate(timeout=TIMEOUT_S)
     os.close(leader)
-    assert (process.returncode, "the cell proc runs" in err) == (2, True)
+    assert (process.returncode, "the cell proc is running" in err) == (2, True)
     assert log.exists()
     assert is_running(cell.config)
 
@@ -134,6 +134,6 @@ def test_two_starts_at_once_are_one(cell: Cell) -> None:
     both = [start("cell", "up", "-c", file) for _ in range(2)]
     ends = [finish(process) for process in both]
     assert [code for code, _, _ in ends] == [0, 0], ends
-    assert sorted("already runs" in err for _, _, err in ends) == [False, True]
+    assert sorted("is already running" in err for _, _, err in ends) == [False, True]
     assert is_running(cell.config)
     assert run("cell", "down", "-c", file)[0] == 0

@@ -160,7 +160,7 @@ def test_files_that_a_disk_would_hide_are_not_hidden(cell: Cell) -> None:
     """The state of a cell that had no disks; and nothing is made."""
     cell.directories[1].mkdir(parents=True)
     (cell.directories[1] / "agreement.db").touch()
-    with pytest.raises(ProcessError, match="has files that its disk would hide"):
+    with pytest.raises(ProcessError, match="contains files that its disk would hide"):
         cell.attach()
     cell.detach()
     assert not cell.paths.state_disk("server", 1).exists()
@@ -171,7 +171,7 @@ def test_a_disk_is_not_forgotten(cell: Cell, size_mib: int) -> None:
     """A server without the disk that holds its log would believe itself to be new."""
     cell.attach()
     cell.detach()
-    with pytest.raises(ProcessError, match=f"has {SIZE_MIB} MiB, and state_disk_mib is {size_mib}"):
+    with pytest.raises(ProcessError, match=f"has {SIZE_MIB} MiB, but state_disk_mib is {size_mib}"):
         cell.attach(size_mib)
 
 

@@ -11,9 +11,9 @@ from typing import Any, TextIO
 import msgspec
 import pytest
 
-from replica_manager.lab.member_process import start_member
+from replica_manager.lab.member_process import start_detached, start_member
 from replica_manager.lab.supervisor.main import supervisor_events
-from replica_manager.lab.supervisor.process import ensure_supervisor
+from replica_manager.lab.supervisor.process import ensure_supervisor, stop_supervisor, supervisor_command
 from replica_manager.lab.supervisor.supervisor import (
     DELAY_S_MAX,
     DELAY_S_MIN,
@@ -236,6 +236,18 @@ def test_a_member_is_started_again_though_the_keepers_log_is_full(
             await running
 
     asyncio.run(scenario())
+
+
+def test_a_supervisor_started_as_by_the_first_release_is_found_and_stopped(cell: Cell) -> None:
+    """Release 0.1.0 ran `spare cell keep` and wrote a record without a release."""
+    cell.up()
+    stop_supervisor(cell.paths, cell.lines.append)
+    command = ["keep" if word == "supervise" else word for word in supervisor_command(cell.paths)]
+    old, _ = start_detached("the supervisor", command, cell.paths.supervisor_log, {})
+    cell.paths.supervisor_record.write_bytes(msgspec.json.encode(old))
+    assert find_supervisor(cell.paths) == old
+    stop_supervisor(cell.paths, cell.lines.append)
+    assert not is_alive(old)
 
 
 def test_a_keeper_of_another_release_is_replaced(cell: Cell) -> None:
