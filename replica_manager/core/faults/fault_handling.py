@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from replica_manager.core.cell.effects import RoundOpened
 from replica_manager.core.cell.entries import Convicted, Demote, Offer, Promote, Stalled, encode_entry
+from replica_manager.core.cell.revival import is_reviving
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed, Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
@@ -25,10 +26,12 @@ from replica_manager.core.faults.state_rest import StateRest
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable
 from replica_manager.core.voting.voter import Contradiction, Voter
-from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import StableNotice, Votes
 from replica_manager.protocol.roles import Role
 
+SCOUT_WAITS_MAX = 10
+"""Timeouts without a vote from any scout, after which a server that lost a domain to the request tries again."""
 ALERT_SHARE = 0.5
 """Fraction of the stall timeout after which passive replicas are resumed, so that this overlaps with ordering."""
 
@@ -157,6 +160,9 @@ class FaultHandling:
         lost. The exception is crashes on at most `f'` servers, which ordinary faults can explain. One domain on another
         server (a scout) then executes the request, and the others wait for its vote. The scout may be faulty too. If it
         stays silent another is added, as long as at most `f'+1` servers would have lost a domain.
+
+        A faulty scout that works slowly through a backlog could delay the cell for hours. A cell that reboots crashed
+        domains loses no state by one more crash, so in the end it tries one domain on an affected server, once.
         """
         if record.votes:
             if self._quarantined == record.sequence:  # a vote was still in flight
@@ -176,7 +182,10 @@ class FaultHandling:
                 record.scouted_ms = now_ms
             waited_ms = 0 if record.scouted_ms is None else now_ms - record.scouted_ms
             wait_ms = self._settings.activation_ms + self.clock.limit_ms
-            record.scouts = frozenset(able[: min(allowed, 1 + waited_ms // wait_ms)])
+            retried = {domain for domain in record.scouts if int(server_of(domain)) in record.dead_on}
+            if not retried and waited_ms >= SCOUT_WAITS_MAX * wait_ms and is_reviving(self._cell):
+                retried = set([one.domain for one in active if one.server in record.dead_on][:1])
+            record.scouts = frozenset(able[: min(allowed, 1 + waited_ms // wait_ms)]) | retried
         else:
             self._quarantined, record.is_held = record.sequence, True
             output.events.append(NamedEvent("request_held", held_data(self._requests, record.sequence)))

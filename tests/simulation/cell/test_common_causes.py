@@ -203,3 +203,16 @@ def test_a_server_keeps_its_disks_in_the_cell_while_a_common_cause_spreads() -> 
     run.go()
     assert run.history.events["cell_reboots"] > 0
     assert run.history.events["server_leaves"] == 0
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(107003499, id="the only scout is faulty and slow"),
+        pytest.param(107004530, id="the proof of an image overtakes the replacement of its domain"),
+    ],
+)
+def test_rare_interleavings_pass_all_checkers(seed: int) -> None:
+    run = Run(seed, draw_options(seed))
+    run.go()
+    assert all(client.is_done for client in run.clients)

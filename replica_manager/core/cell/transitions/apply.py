@@ -165,7 +165,7 @@ def _apply_entry(cell: CellState, sequence: int, agreed: Entry, entry: CellEntry
             if not any(isinstance(effect, RoleChanged) for effect in effects):
                 return effects
         case Dissented():
-            effects = cell.settlement.apply_dissent(sequence, entry, cell.table)
+            effects = _apply_dissented(cell, sequence, entry)
         case Stopped():
             effects = apply_stopped(cell, sequence, entry)
         case Offer():
@@ -300,3 +300,16 @@ def _apply_joined(cell: CellState, sequence: int, server: int, incarnation: int,
     cell.roles_changed_at = sequence
     effects.append(MembershipChanged(cell.live_servers, cell.f_prime, cell.threshold, None))
     return (*effects, *abort_skips(cell), *maybe_open_round(cell, sequence))
+
+
+def _apply_dissented(cell: CellState, sequence: int, entry: Dissented) -> tuple[Effect, ...]:
+    """Suspect a dissenter, unless the proposal is stale.
+
+    A domain that is proving a new image is proposed without regard to the rate limit. If the proof was ordered first,
+    the limit applies again, so the proposer has to decide once more.
+    """
+    rollout = cell.roll_outs.current
+    is_proving = rollout is not None and rollout.proving == entry.domain
+    if not is_proving and cell.is_overtaken(entry.seen):
+        return ()
+    return cell.settlement.apply_dissent(sequence, entry, cell.table)

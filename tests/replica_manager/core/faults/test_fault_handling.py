@@ -470,6 +470,21 @@ def test_one_domain_goes_ahead_where_those_that_died_may_have_been_a_single_faul
     assert record.is_held
 
 
+def test_a_rebooting_cell_tries_one_domain_of_the_affected_server_if_no_scout_votes() -> None:
+    bench = Bench(1)
+    bench.cell.version = FIRST_VERSION_OF_REVIVAL
+    record = bench.request()
+    record.deadly_at, record.dead_on, record.crashes_tolerated = 2, frozenset({0}), 1
+    for crashed, passive in ((A0, P0), (A1, P1)):
+        bench.order(Stopped(crashed, "killed", 1, 0))
+        bench.order(Promote(passive, bench.cell.sequence))
+    bench.look(NOW_MS)
+    bench.look(NOW_MS + SETTINGS.activation_ms)
+    assert record.scouts == {P1}
+    bench.look(NOW_MS + 600_000)
+    assert record.scouts == {P0, P1}
+
+
 def test_more_contradictions_than_may_be_faulty_wake_nobody() -> None:
     bench = Bench()
     record = bench.request()
