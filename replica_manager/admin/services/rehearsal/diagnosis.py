@@ -1,4 +1,4 @@
-"""Finds where two results differ, and names the likely cause.  No I/O."""
+"""Finds where two results differ, and names the likely cause. No I/O."""
 
 import re
 from collections.abc import Iterator, Sequence

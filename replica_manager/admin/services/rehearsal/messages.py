@@ -1,4 +1,4 @@
-"""The HTTP messages of a rehearsal.  No I/O."""
+"""The HTTP messages of a rehearsal. No I/O."""
 
 import zlib
 from collections.abc import Iterable

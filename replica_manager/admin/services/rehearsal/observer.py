@@ -1,6 +1,6 @@
 """Watches an instance from the host: which programs it runs, which files it uses, and whether it calls other hosts.
 
-Files and programs come from fanotify(7); on a kernel without it, they are not observed.  Calls come from the counters
+Files and programs come from fanotify(7); on a kernel without it, they are not observed. Calls come from the counters
 of the instance's network namespace, which has only a loopback interface.
 """
 
@@ -31,7 +31,7 @@ _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class Observer:
-    """Observes one run of an instance.  Call `begin` before a request and `end` after it."""
+    """Observes one run of an instance. Call `begin` before a request and `end` after it."""
 
     def __init__(self, init_pid: int, description: Description) -> None:
         self._init_pid = init_pid

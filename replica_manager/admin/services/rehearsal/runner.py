@@ -76,7 +76,7 @@ class _Unexplained(NamedTuple):
 
 
 class Rehearsal:
-    """One rehearsal.  During `run`, the traffic uses `description`, `send` and `warn`."""
+    """One rehearsal. During `run`, the traffic uses `description`, `send` and `warn`."""
 
     description: Description
 

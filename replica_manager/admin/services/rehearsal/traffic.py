@@ -30,7 +30,7 @@ class Traffic:
         self._paths = paths
 
     def __call__(self, rehearsal: Rehearsal) -> None:
-        """Send the requests.  The crawl continues the session of the HAR file, and also starts from its pages."""
+        """Send the requests. The crawl continues the session of the HAR file, and also starts from its pages."""
         browser = Browser(rehearsal.send, rehearsal.description)
         mismatches = [] if self._recording is None else _replay_recording(rehearsal, self._recording)
         mismatches += replay_har(browser, self._har) if self._har else []

@@ -25,7 +25,7 @@ class Execution(NamedTuple):
 
 
 class Transcript:
-    """Requests are numbered from 1, as in a cell.  The state at cursor `n` precedes request `n`."""
+    """Requests are numbered from 1, as in a cell. The state at cursor `n` precedes request `n`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
