@@ -21,6 +21,7 @@ from replica_manager.core.cell.entries import (
     decode_entry,
     encode_entry,
 )
+from replica_manager.core.cell.revival import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.apply import apply
