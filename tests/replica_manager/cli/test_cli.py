@@ -77,10 +77,14 @@ def speaks(cell: int, newest: int, **members: int | None) -> dict[str, object]:
     [
         ({}, {}, None),
         (speaks(2, 2, s1=2, w0=2), speaks(2, 2, s0=2, w0=2), None),
-        (speaks(1, 2, s1=1, w0=2), {}, "version 1, not 2: s1 an older program, or held back"),
-        (speaks(1, 2, s1=2, w0=1), speaks(1, 2, s0=2, w0=1), "version 1, not 2: w0 an older program, or held back"),
-        (speaks(1, 2, s1=2, w0=None), speaks(1, 2, s0=2, w0=2), "version 1, not 2: w0 not heard"),
-        (speaks(1, 2, s1=1, w0=None), {}, "s1 an older program, or held back; w0 not heard"),
+        (speaks(1, 2, s1=1, w0=2), {}, "version 1, not 2: s1 on an older release or with a version limit"),
+        (
+            speaks(1, 2, s1=2, w0=1),
+            speaks(1, 2, s0=2, w0=1),
+            "version 1, not 2: w0 on an older release or with a version limit",
+        ),
+        (speaks(1, 2, s1=2, w0=None), speaks(1, 2, s0=2, w0=2), "version 1, not 2: w0 not reachable"),
+        (speaks(1, 2, s1=1, w0=None), {}, "s1 on an older release or with a version limit; w0 not reachable"),
         (speaks(1, 2, s1=2, w0=2), speaks(1, 2, s0=2, w0=2), "version 1, not 2: about to change"),
     ],
 )
@@ -91,7 +95,7 @@ def test_status_says_why_a_cell_does_not_speak_the_newest_version(
     cell.servers[0].more_status, cell.servers[1].more_status = zero, one
     result = cell.run("status")
     assert "version" in result.output
-    assert ("the cell speaks version" in result.output) == (words is not None)
+    assert ("the cell uses protocol version" in result.output) == (words is not None)
     assert words is None or words in result.output
     document = json.loads(cell.run("status", "-o", "json").output)
     assert document["version"] == (2 if words is None and zero else 1)
@@ -179,7 +183,7 @@ def test_events_of_a_server_that_is_down_come_from_its_file(cell: FakeCell) -> N
     cell.stop(0)
     result = cell.run("events")
     assert result.exit_code == 4
-    assert "server 0 does not answer and has left no events" in result.output
+    assert "server 0 does not respond and has no event file" in result.output
 
 
 def test_explain_shows_who_said_what(cell: FakeCell) -> None:
@@ -260,7 +264,7 @@ def test_check_scores_how_much_the_replicas_have_in_common(cell: FakeCell) -> No
     assert document["images"] == {"0": images[0].image_id, "1": images[1].image_id}
     assert {"name": "python3", "versions": ["3.11.2"]} in document["same"]
     assert document["other_versions"] == []
-    assert "3 packages 3 are in every server" in shown.output
+    assert "of 3 packages, every server has 3 in the same version" in shown.output
 
 
 def test_check_scores_nothing_that_has_mistakes(cell: FakeCell) -> None:

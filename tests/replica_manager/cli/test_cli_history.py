@@ -67,7 +67,7 @@ def test_a_changed_record_is_named_with_its_file_and_what_the_other_server_says(
     assert result.exit_code == 1
     assert f"server 1: BROKEN: 6 records in {logs[1].path}" in result.stdout
     assert "record 3 was changed" in result.stdout
-    assert "CONTRADICTION: position 9: server 0 says" in result.stdout
+    assert "CONTRADICTION: position 9: server 0 recorded" in result.stdout
     history = cell.run("history")
     assert history.exit_code == 0
     assert "the audit log of server 1 is broken; run spare history --verify" in history.stderr
@@ -78,7 +78,7 @@ def test_a_cut_end_is_found_by_the_head(cell: FakeCell, logs: list[ServerLog]) -
     logs[0].edit(lambda lines: lines[:3])
     document = json.loads(cell.run("history", "--verify", "-o", "json").stdout)
     assert document["ok"] is False
-    assert document["logs"][0]["problems"] == ["records 4 to 6 are missing at its end: it was cut"]
+    assert document["logs"][0]["problems"] == ["records 4 to 6 are missing at the end: the log was truncated"]
 
 
 def test_a_cut_end_is_found_by_another_server_if_the_head_was_cut_too(cell: FakeCell, logs: list[ServerLog]) -> None:
@@ -88,7 +88,7 @@ def test_a_cut_end_is_found_by_another_server_if_the_head_was_cut_too(cell: Fake
     logs[0].head_path.write_text(f"{number:020d} {stated.hex()}\n")
     result = cell.run("history", "--verify")
     assert result.exit_code == 1
-    assert "server 0 has nothing behind position 9, server 1 goes on to 15" in result.stdout
+    assert "position 9, but that of server 1 continues to 15" in result.stdout
 
 
 @pytest.mark.parametrize("keeps_head", [True, False])
@@ -98,7 +98,7 @@ def test_a_log_that_is_not_there_is_told(cell: FakeCell, logs: list[ServerLog], 
     if not keeps_head:
         logs[1].head_path.unlink()
     document = json.loads(cell.run("history", "--verify", "-o", "json").stdout)
-    assert [log["problems"] for log in document["logs"]] == [[], ["it is not there"]]
+    assert [log["problems"] for log in document["logs"]] == [[], ["the log file is missing"]]
 
 
 def test_a_torn_line_is_a_note_before_and_after_the_next_start(cell: FakeCell, logs: list[ServerLog]) -> None:
@@ -108,10 +108,10 @@ def test_a_torn_line_is_a_note_before_and_after_the_next_start(cell: FakeCell, l
     with logs[0].path.open("ab") as file:
         file.write(b"0123")
     before = cell.run("history", "--verify")
-    assert "note: its last line is torn" in before.stdout
+    assert "note: the last line is incomplete" in before.stdout
     logs[0].run(standing="returning")
     after = cell.run("history", "--verify")
-    assert "is a torn line of 5 bytes, as it says itself" in after.stdout
+    assert "reports an incomplete line of 5 bytes before it" in after.stdout
     assert (before.exit_code, after.exit_code) == (0, 0)
 
 

@@ -173,7 +173,7 @@ def test_tampered_and_missing_approvals_are_named(keyed: Desk) -> None:
     second.unlink()
     result = keyed.run("image", "history")
     assert result.exit_code == 1
-    assert f"PROBLEM: {first.name}: its signature is not that of its content" in result.stdout
+    assert f"PROBLEM: {first.name}: its signature does not match its content" in result.stdout
     assert "PROBLEM: approval 2 is missing" in result.stdout
     check = keyed.run("cell", "check")
     assert (check.exit_code, first.name in check.output) == (2, True)

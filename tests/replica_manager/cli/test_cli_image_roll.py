@@ -42,7 +42,7 @@ def test_every_server_is_rolled_to_the_newest_image_by_default(cell: FakeCell) -
     image = cell.image
     assert result.exit_code == 0, result.output
     assert "roll-out 4 is complete: server 0 shop-b, server 1 shop-b" in result.stdout
-    assert "roll-out 4 has begun" in result.stderr
+    assert "roll-out 4 has started" in result.stderr
     assert cell.servers[0].orders == [("roll", {"images": {"0": image, "1": image}})]
 
 

@@ -50,8 +50,8 @@ def test_an_export_names_an_absolute_path_and_tells_its_progress(cell: FakeCell)
     result = cell.run("state", "export", "f")
     assert result.exit_code == 0, result.output
     assert cell.servers[0].orders == [("export", {"path": str(Path.cwd() / "f"), "overwrite": False})]
-    assert "server 0 writes" in result.stderr
-    assert "1 of 2 parts that are agreed on, 700 bytes" in result.stderr
+    assert "server 0 is writing" in result.stderr
+    assert "1 of 2 agreed parts written, 700 bytes" in result.stderr
     assert result.stdout == f"/x/f: 3 parts, 2.0 KiB, at sequence 777\ndigest {DIGEST}\n"
     assert json.loads(cell.run("state", "export", "f", "-o", "json").stdout) == {"schema": 1, **DONE}
 
@@ -66,7 +66,7 @@ def test_the_first_server_that_serves_writes_or_the_one_that_is_named(cell: Fake
     cell.servers[1].state = "restarting"
     result = cell.run("state", "export", "f")
     assert result.exit_code == 4
-    assert "no server of cell shop serves" in result.stderr
+    assert "no server of cell shop is serving" in result.stderr
 
 
 def test_an_export_that_fails_says_why(cell: FakeCell) -> None:
@@ -77,7 +77,7 @@ def test_an_export_that_fails_says_why(cell: FakeCell) -> None:
     cell.servers[1].export_items = []
     result = cell.run("state", "export", "f", "--server", "1")
     assert result.exit_code == 1
-    assert "without a word" in result.stderr
+    assert "without reporting a result" in result.stderr
 
 
 def test_the_status_tells_of_an_export(cell: FakeCell) -> None:
@@ -140,8 +140,8 @@ def test_what_a_cell_imports_is_read_before_it_starts_and_fixed_by_its_digest(ce
 @pytest.mark.parametrize(
     ("head", "digest", "words"),
     [
-        (FITS, "ab" * 32, f"wanted is {'ab' * 32}"),
-        (HEAD, "", "is cut into parts of at most 4096 bytes, this cell's service cuts at 262144"),
+        (FITS, "ab" * 32, f"but {'ab' * 32} is required"),
+        (HEAD, "", "has parts of at most 4096 bytes, but this cell uses parts of at most 262144 bytes"),
     ],
 )
 def test_what_does_not_fit_the_cell_is_refused(
@@ -165,9 +165,9 @@ def test_the_clock_of_a_service_never_goes_back(cell: FakeCell, file: Path, star
     if not is_refused:
         assert read_import(config, file, "", lambda _: None).path == file
         return
-    with pytest.raises(StateUnfit, match=f"the service's clock stands at {stands_at}, this cell's begins") as raised:
+    with pytest.raises(StateUnfit, match=f"is at {stands_at}, but this cell's clock would start") as raised:
         read_import(config, file, "", print)
-    assert raised.value.hint == f"say clock_start_us = {stands_at + 1}, or later, in [service]"
+    assert raised.value.hint == f"set clock_start_us = {stands_at + 1} or later in [service]"
 
 
 def test_only_a_new_cell_imports_a_state(cell: FakeCell, file: Path) -> None:
@@ -189,7 +189,7 @@ def test_a_dry_run_reads_the_file_and_shows_what_would_be(cell: FakeCell, file: 
     file.write_bytes(file.read_bytes()[:-1])
     result = cell.run(*command, str(file), "--dry-run")
     assert result.exit_code == 1
-    assert "its end record is cut off" in result.stderr
+    assert "the end record is truncated" in result.stderr
 
 
 @pytest.mark.parametrize(
