@@ -27,6 +27,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.identifiers import DomainId, generation_of
 from replica_manager.records.recording.file import Recording
+from replica_manager.system.directories import data_directory
 
 IMAGES = ("rubis-mariadb", "rubis-postgres")
 """By server."""
@@ -197,8 +198,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="benchmarks.heterogeneous", description="A cell of different software.")
-    parser.add_argument("--directory", type=Path, default=Path("var/bench/heterogeneous"), help="report, recordings")
-    parser.add_argument("--images", type=Path, default=Path("var/images"), help="the image directory")
+    parser.add_argument(
+        "--directory", type=Path, default=data_directory() / "bench/heterogeneous", help="report, recordings"
+    )
+    parser.add_argument("--images", type=Path, default=data_directory() / "images", help="the image directory")
     parser.add_argument("--driver", choices=("libvirt", "lxc"), default="libvirt", help="machines or containers")
     parser.add_argument("--interactions", type=int, default=INTERACTIONS, help="at least so many, of the bidding mix")
     parser.add_argument("--clients", type=int, default=20, help="emulated users")

@@ -20,6 +20,7 @@ from images.build import build
 from images.catalog import Catalog, Image
 from replica_manager.hypervisor.selection import preload_libvirt
 from replica_manager.records.recording.file import Recording
+from replica_manager.system.directories import data_directory
 from replica_manager.system.event_loop import run as run_event_loop
 
 IMAGE = "rubis-mariadb"
@@ -64,8 +65,10 @@ def _document(settings: LiveSettings, session: LiveSession, result: ReplayReport
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="benchmarks.machine_replay", description="Record live, then replay.")
-    parser.add_argument("--directory", type=Path, default=Path("var/replay"), help="report, recordings, scratch files")
-    parser.add_argument("--images", type=Path, default=Path("var/images"), help="the image directory")
+    parser.add_argument(
+        "--directory", type=Path, default=data_directory() / "replay", help="report, recordings, scratch files"
+    )
+    parser.add_argument("--images", type=Path, default=data_directory() / "images", help="the image directory")
     parser.add_argument("--requests", type=int, default=5000, help="at least so many are recorded")
     parser.add_argument("--clients", type=int, default=20, help="emulated users")
     parser.add_argument("--seed", type=int, default=1, help="of the emulated users")

@@ -40,6 +40,7 @@ from replica_manager.hypervisor.selection import preload_libvirt
 from replica_manager.protocol.state_digest import StateReader
 from replica_manager.records.recording.file import Recording
 from replica_manager.records.recording.format import RecordedCheckpoint, RecordedRequest
+from replica_manager.system.directories import data_directory
 from replica_manager.system.event_loop import run as run_event_loop
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
@@ -281,7 +282,7 @@ def _parser() -> argparse.ArgumentParser:
     where.add_argument("--image", help="boot a virtual machine of this image")
     where.add_argument("--database", type=DatabaseKind, choices=list(DatabaseKind), help="RUBiS in a child process")
     where.add_argument("--command", nargs="+", metavar="WORD", help="a wrapper command, as in [service] command")
-    parser.add_argument("--images", type=Path, default=Path("var/images"), help="the image directory")
+    parser.add_argument("--images", type=Path, default=data_directory() / "images", help="the image directory")
     parser.add_argument("--until", type=int, help="stop at this position, usually that of a checkpoint")
     parser.add_argument("--report", type=Path, help="write a JSON report to this file")
     return parser

@@ -20,6 +20,7 @@ from benchmarks.harness.native_rubis import DATA_SET
 from benchmarks.harness.report import print_line
 from replica_manager.config.address_plan import namespace_name
 from replica_manager.config.loader import load
+from replica_manager.system.directories import data_directory
 
 UPDATES_MAX = 100
 """`U_max`."""
@@ -34,7 +35,7 @@ def main() -> None:
     options = parser.parse_args()
     data_set = DATA_SET if options.service == "rubis" else ""
     key = SystemKey(options.mode, options.service, data_set, 1, UPDATES_MAX if options.mode == "spare" else 0)
-    place = Place(options.directory.absolute(), Path("var/images"), has_networks=may_make_networks())
+    place = Place(options.directory.absolute(), data_directory() / "images", has_networks=may_make_networks())
 
     def complain(text: str) -> None:
         sys.stderr.write(text + "\n")

@@ -8,7 +8,7 @@ import tomllib
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
@@ -17,6 +17,7 @@ from benchmarks.harness.usage import peak_memory_bytes, process_cpu_seconds
 from replica_manager.config.schema import TimeoutsSection
 from replica_manager.lab.cell import LocalCell, config_text, loopback_members, write_config
 from replica_manager.protocol.modes import ModeName, mode_of
+from replica_manager.system.directories import data_directory
 
 Driver = Literal["subprocess", "lxc", "libvirt"]
 Durability = Literal["sync", "async", "none"]
@@ -61,7 +62,7 @@ class MeasuredPlan:
     driver: Driver = "subprocess"
     service: MeasuredService = KEY_VALUE
     durability: Durability = "sync"
-    images: Path = Path("var/images")
+    images: Path = field(default_factory=lambda: data_directory() / "images")
     """Of machines."""
     name: str = "bench"
     """What the cell's name begins with."""

@@ -140,7 +140,7 @@ class PowerLoss:
     # -- until the power is gone -----------------------------------------------------------------------------------
 
     def _cut_under_load(self, row: Round, users: Users, chance: random.Random) -> None:
-        with users.at_work(self._cell.in_place):
+        with users.at_work(self._cell.among_clients):
             tokens = self._pace.tokens_min // (10 if row.moment == "reading" else 1)
             users.wait_for(tokens, BOOT_S)
             if not self._is_sync:
