@@ -9,6 +9,7 @@ from replica_manager.admin.commands import order
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import image_name
 from replica_manager.protocol.control_errors import ControlTimeout
+from replica_manager.protocol.reasons import display_reason
 from replica_manager.system.host_load import LoadTimer
 
 POLL_S = 0.3
@@ -107,5 +108,5 @@ def roll_out_text(view: CellView) -> str:
         return ""
     roll_out = next((one for one in found if one.get("votes") is not None), view.newest.get("roll_out") or found[0])
     votes = "" if roll_out.get("votes") is None else f", {roll_out['votes']} of {roll_out['votes_wanted']} votes"
-    back = f"rolling back ({roll_out['halted']}); " if roll_out["halted"] else ""
+    back = f"rolling back ({display_reason(roll_out['halted'])}); " if roll_out["halted"] else ""
     return f"{back}{roll_out['step']}{votes}"

@@ -10,6 +10,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import console, print_json, state_text, table, time_text
 from replica_manager.cli.streams import end_with_reader
+from replica_manager.protocol.reasons import display_reason
 
 if TYPE_CHECKING:
     from replica_manager.admin.audit.verification import Verification
@@ -135,7 +136,7 @@ def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:
             change.position or None,
             change.subject,
             state_text(change.what),
-            _printable(change.evidence),
+            _printable(display_reason(change.evidence)),
             " ".join(f"s{server}" for server in change.servers),
         ]
         for change in changes_of(chains)[-limit:]

@@ -13,12 +13,14 @@ from replica_manager.cli.image_prune import prune
 from replica_manager.cli.image_roll import add, roll
 from replica_manager.cli.options import DEFAULT_FILE, Settings, config_option, output_option
 from replica_manager.cli.output import bytes_text, console, print_json, table
+from replica_manager.system.directories import LOCAL, data_directory
 
 if TYPE_CHECKING:
     from images.catalog import Catalog, Image
     from images.progress import BuildProgress
 
-DEFAULT_DIRECTORY = Path("var/images")
+DEFAULT_DIRECTORY = LOCAL / "images"
+"""The image directory of a checkout. See `data_directory` for other places."""
 SILENCE_MS_MAX = 15_000
 """Interval of progress lines for a running build step when standard error is not a terminal."""
 
@@ -26,7 +28,7 @@ directory_option = click.option(
     "-d",
     "--directory",
     type=click.Path(path_type=Path, file_okay=False),
-    help=f"Image directory.  [default: image_dir of the configuration, or {DEFAULT_DIRECTORY}]",
+    help="Image directory.  [default: image_dir of the configuration, or images in the data directory]",
 )
 
 
@@ -188,7 +190,7 @@ def _catalog(settings: Settings, directory: Path | None) -> "Catalog":
         return Catalog(directory.absolute())
     if settings.config_path is not None or Path(DEFAULT_FILE).exists():
         return Catalog(Path(settings.load().hypervisor.image_dir))
-    return Catalog(DEFAULT_DIRECTORY.absolute())
+    return Catalog(data_directory().absolute() / "images")
 
 
 def _document(one: "Image") -> dict[str, Any]:

@@ -173,10 +173,13 @@ def _sign_statement(
 
 
 def _approved_before(ledger: "Ledger", image: str) -> tuple[str, str]:
+    from images.image_names import stored_image_name
+
+    image_id = stored_image_name(image)
     found = {
         (one.image_name, one.manifest_digest)
         for one in ledger.statements
-        if image == one.image_id or (len(image) >= 6 and one.manifest_digest.startswith(image))
+        if image_id == one.image_id or (len(image) >= 6 and one.manifest_digest.startswith(image))
     }
     if len(found) != 1:
         what = f"{image} matches {len(found)} images" if found else f"{image} was never approved for {ledger.service}"
@@ -203,7 +206,9 @@ def _newest(ledger: "Ledger", config: "Config", server: int) -> "list[Statement]
 
     If the configuration has an image name, that is the newest approval for the name.
     """
-    wanted = next(one.image for one in config.server if one.id == server)
+    from images.image_names import stored_image_name
+
+    wanted = stored_image_name(next(one.image for one in config.server if one.id == server))
     is_name = any(one.image_name == wanted for one in ledger.statements)
     approved = ledger.approved(server, wanted if is_name else "")
     if not is_name:

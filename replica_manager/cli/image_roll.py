@@ -10,6 +10,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
 from replica_manager.cli.output import console, print_json, progress, state_text, table
 from replica_manager.cli.questions import confirm_plan
+from replica_manager.protocol.reasons import display_reason
 
 if TYPE_CHECKING:
     from replica_manager.config.schema import Config
@@ -118,8 +119,8 @@ def _images(row: Mapping[str, Any]) -> str:
 
 
 def _why(row: Mapping[str, Any]) -> str:
-    left_out = [f"server {server} was skipped: {reason}" for server, reason in row["left_out"].items()]
-    return "; ".join(filter(None, (row["halted"], *left_out)))
+    left_out = [f"server {server} was skipped: {display_reason(why)}" for server, why in row["left_out"].items()]
+    return "; ".join(filter(None, (display_reason(row["halted"]), *left_out)))
 
 
 def _show(output: str, ended: Mapping[str, Any]) -> int:

@@ -5,6 +5,7 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import print_json, progress
+from replica_manager.protocol.reasons import display_reason
 
 MARGIN_S = 300.0
 """Time allowed in addition to one boot per server, for sending, comparing and loading snapshots."""
@@ -35,7 +36,7 @@ def recover(settings: Settings, resilient: bool, timeout_s: float | None, output
     if output == "json":
         print_json(dict(outcome))
     else:
-        left_out = "; ".join(f"server {server}: {reason}" for server, reason in outcome["given_up"].items())
+        left_out = "; ".join(f"server {server}: {display_reason(why)}" for server, why in outcome["given_up"].items())
         renewed = ", ".join(f"server {server}" for server in sorted(outcome["renewed"])) or "no server"
         click.echo(f"recovery {outcome['number']} ({outcome['recovery']}) renewed {renewed}")
         if left_out:

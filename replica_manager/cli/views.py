@@ -11,6 +11,7 @@ from replica_manager.cli.output import bytes_text, seconds_text, state_text, tab
 from replica_manager.config.schema import Config
 from replica_manager.protocol.health import Kind
 from replica_manager.protocol.modes import mode_of
+from replica_manager.protocol.reasons import display_reason
 
 SERVER_COLUMNS = (
     *("SERVER", "STATE", "LEADER", "DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "LAST REFRESH"),
@@ -87,8 +88,8 @@ def trouble_lines(view: CellView) -> list[str]:
     versions = version_lines(view)  # these name the members that hold the version back
     shown = [one for one in view.conditions() if not (versions and one["kind"] == Kind.VERSION_HELD_BACK)]
     lines = [f"{one['effect'].replace('_', ' ')}: {one['text']}" for one in shown]
-    lines += [f"{row['domain']} is suspected: {row['reason']}" for row in newest.get("suspected", ())]
-    lines += [f"{row['domain']} was {row['reason']}" for row in newest.get("convicted", ())]
+    lines += [f"{row['domain']} is suspected: {display_reason(row['reason'])}" for row in newest.get("suspected", ())]
+    lines += [f"{row['domain']} was {display_reason(row['reason'])}" for row in newest.get("convicted", ())]
     for server, answer in sorted(view.answers.items()):
         if answer.get("waits_for"):
             missed = ", ".join(f"server {number}" for number in answer["waits_for"])

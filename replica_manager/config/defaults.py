@@ -1,14 +1,17 @@
 """Fills in the defaults that depend on other values, and makes paths absolute."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from agreement.identifiers import MemberId
+from images.image_names import stored_image_name
 from replica_manager.config.address_plan import plan_addresses
-from replica_manager.config.schema import CellSection, Config, ServerSection, WitnessSection
+from replica_manager.config.schema import CellSection, Config, HypervisorSection, ServerSection, WitnessSection
 from replica_manager.protocol.modes import mode_of
+from replica_manager.system.directories import shared_directory
 
 LOOPBACK_PUBLIC_PORT = 7100
 """With `network = "loopback"`, server `i` accepts clients on this port + i. The ports below work the same way."""
@@ -31,7 +34,7 @@ def complete(config: Config, path: Path) -> Config:
         command=_complete_command(config.service.command, directory),
         record=_absolute(config.service.record, directory),
     )
-    hypervisor = msgspec.structs.replace(config.hypervisor, image_dir=_absolute(config.hypervisor.image_dir, directory))
+    hypervisor = msgspec.structs.replace(config.hypervisor, image_dir=_image_directory(config, directory))
     http = msgspec.structs.replace(
         config.http,
         tls_certificate=_absolute(config.http.tls_certificate, directory),
@@ -49,6 +52,23 @@ def complete(config: Config, path: Path) -> Config:
         path=path.resolve(),
     )
     return _with_addresses(completed) if cell.kind == "one-machine" else completed
+
+
+def _image_directory(config: Config, directory: Path) -> str:
+    """Return the catalog of the cell.
+
+    An image that was built without a configuration is in the data directory. The default falls back to that place if
+    it has an image of the cell and there is no catalog beside the file.
+    """
+    beside = _absolute(config.hypervisor.image_dir, directory)
+    if config.hypervisor.image_dir != HypervisorSection().image_dir or os.path.exists(beside):
+        return beside
+    shared = shared_directory() / "images"
+    names = {stored_image_name(name) for name in (config.service.image, *(one.image for one in config.server)) if name}
+    with suppress(OSError):
+        if any(names & {entry, entry.rpartition("-")[0]} for entry in os.listdir(shared)):
+            return str(shared)
+    return beside
 
 
 def _complete_cell(cell: CellSection, directory: Path) -> CellSection:

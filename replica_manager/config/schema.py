@@ -199,7 +199,7 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     request waits for them; needs root or `CAP_SYS_NICE`. A domain gets a full share once its boot has used half of
     `boot_ms`, or after 10 s with less than 5 % of a CPU."""
     image_dir: str = "var/images"
-    """Directory of the image catalog. See `spare image`."""
+    """Directory of the image catalog. If the default does not exist, an image in the data directory is used."""
     qemu_user: str = "auto"
     """User that QEMU runs as with the embedded driver; `root` disables the confinement. `auto` gives each machine its
     own unprivileged user id, or uses the server's user, with a warning, if the host does not allow that."""

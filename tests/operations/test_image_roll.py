@@ -182,7 +182,7 @@ def test_an_operator_halts_a_roll_out_that_waits_for_votes(cell: LiveCell) -> No
     """Nobody asks anything: the new image can prove nothing."""
     put_version(cell, "patched")
     code, _, err = cell.spare("image", "roll", "--timeout", "1")
-    assert (code, "has not ended after 1 s" in err) == (5, True)
+    assert (code, "has not finished after 1 s" in err) == (5, True)
     cell.wait("a domain that proves", lambda: "0 of 30 votes" in roll_out_text(look(cell.config)))
     assert "is proving the image" in cell.spare("status")[1]
     code, _, err = cell.spare("recover")

@@ -120,12 +120,12 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
     bad.write_bytes(content[:1500] + bytes([content[1500] ^ 1]) + content[1501:])
     assert f"part 2 of {done['parts']} does not match its digest" in refusal(bad)
     bad.write_bytes(content[:1500])
-    assert "part 2 is cut off" in refusal(bad)
+    assert "part 2 is truncated" in refusal(bad)
     assert f"has the digest {done['digest']}, wanted is ab" in refusal(file, "--digest", "ab")
     large = make_cell(cell=NEVER)
     code, _, err = large.spare("cell", "up", "--import", str(file))
     assert code == 1
-    assert "say state_part_bytes_max = 1024 in [limits]" in err
+    assert "set state_part_bytes_max = 1024 in [limits]" in err
     code, _, err = old.spare("cell", "up", "--import", str(file))
     assert code == 2
     assert "already has a state" in err

@@ -1,13 +1,6 @@
 """Errors in setting up a cell's networks and keys."""
 
 
-class NetworkError(Exception):
-    """Raised when the kernel refuses to set up a network namespace, bridge or address. An operating error.
-
-    The message names the object and includes the kernel's error.
-    """
-
-
 class KeysError(Exception):
     """Raised when a key or certificate is missing, unreadable or belongs to another cell. An operating error.
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from pyroute2 import IPRoute
 from pyroute2.netlink.exceptions import NetlinkError
 
-from replica_manager.admin.pki.errors import NetworkError
+from replica_manager.lab.network.errors import NetworkError
 
 INTERFACE_NAME_BYTES_MAX = 15
 NFT_TIMEOUT_S = 30

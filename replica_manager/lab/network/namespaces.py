@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from replica_manager.admin.pki.errors import NetworkError
+from replica_manager.lab.network.errors import NetworkError
 
 DIRECTORY = Path("/run/netns")
 PROCESSES = Path("/proc")

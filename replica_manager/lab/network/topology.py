@@ -15,7 +15,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from replica_manager.admin.pki.errors import NetworkError
 from replica_manager.config.address_plan import (
     CELL_NAME,
     CLIENTS_HOST,
@@ -29,6 +28,7 @@ from replica_manager.config.address_plan import (
 from replica_manager.config.schema import Config
 from replica_manager.lab.network import namespaces
 from replica_manager.lab.network.bridges import filter_rules, install_filter, links, settle_protocols
+from replica_manager.lab.network.errors import NetworkError
 
 PUBLIC, PRIVATE = "public", "private"
 NETWORKS = {PUBLIC: f"{PUBLIC_NETWORK}.0/{PREFIX_LENGTH}", PRIVATE: f"{PRIVATE_NETWORK}.0/{PREFIX_LENGTH}"}

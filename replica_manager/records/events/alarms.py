@@ -6,6 +6,8 @@ docs/runbook.md has an entry for each alarm: what it means, what to check and wh
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from replica_manager.protocol.reasons import BOOT_FAILED_PREFIX, PROVEN_FAULTY_PREFIX
+
 Data = Mapping[str, Any]
 
 
@@ -25,7 +27,7 @@ def _is_departure(data: Data) -> bool:
 
 
 def _is_proven_faulty(data: Data) -> bool:
-    return str(data.get("reason", "")).startswith("convicted")
+    return str(data.get("reason", "")).startswith(PROVEN_FAULTY_PREFIX)
 
 
 def _is_repeated(data: Data) -> bool:
@@ -33,7 +35,7 @@ def _is_repeated(data: Data) -> bool:
 
 
 def _is_failed_boot(data: Data) -> bool:
-    return str(data.get("reason", "")).startswith("it could not be booted")
+    return str(data.get("reason", "")).startswith(BOOT_FAILED_PREFIX)
 
 
 def _is_expired(data: Data) -> bool:

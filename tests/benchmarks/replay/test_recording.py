@@ -161,13 +161,16 @@ def test_a_last_entry_that_was_not_finished_is_left_out(tmp_path: Path, left: in
 @pytest.mark.parametrize(
     ("content", "word"),
     [
-        (b"", "no recording"),
-        (b"SPARE recording", "no recording"),
-        (b"something else altogether, and long", "no recording"),
+        (b"", "not a recording"),
+        (b"SPARE recording", "not a recording"),
+        (b"something else altogether, and long", "not a recording"),
         (encode_head(HEAD)[:17] + b"\x09" + encode_head(HEAD)[18:], "version 9"),
         (encode_head(HEAD) + b"\x07" + bytes(8), "kind 7"),
-        (encode_head(HEAD) + b"\x01" + b"\xff" * 8, "at most"),
-        (encode_head(HEAD) + encode_request(request(2)) + encode_request(request(2)), "request 2 comes after 2"),
+        (encode_head(HEAD) + b"\x01" + b"\xff" * 8, "the limit is"),
+        (
+            encode_head(HEAD) + encode_request(request(2)) + encode_request(request(2)),
+            "request 2 is out of order: it comes after request 2",
+        ),
     ],
 )
 def test_what_no_recorder_wrote_is_refused_by_name(tmp_path: Path, content: bytes, word: str) -> None:

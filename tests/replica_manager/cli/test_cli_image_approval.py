@@ -185,3 +185,13 @@ def test_child_processes_have_no_images_to_approve(keyed: Desk) -> None:
     keyed.file.write_text(text.replace("[service]", '[service]\ncommand = ["true", "{channel}"]'))
     result = keyed.run("cell", "check")
     assert (result.exit_code, "image approval is not supported" in result.output) == (2, True)
+
+
+def test_the_faulty_spelling_works_in_approve_history_and_revoke(keyed: Desk) -> None:
+    """The image is stored as `+treacherous`, as release 0.1.0 built it."""
+    keyed.file.write_text(keyed.file.read_text().replace('"auction"', '"auction+faulty"'))
+    image = put_image(keyed.catalog, "auction+treacherous")
+    keyed.ok("approve", "auction+faulty")
+    assert keyed.states() == [(1, "approve", image.image_id, "newest", [0, 1])]
+    keyed.ok("revoke", f"auction+faulty-{image.digest[:12]}")
+    assert keyed.states()[0][:4] == (2, "revoke", image.image_id, "revoked")

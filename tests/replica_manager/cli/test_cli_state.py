@@ -70,10 +70,10 @@ def test_the_first_server_that_serves_writes_or_the_one_that_is_named(cell: Fake
 
 
 def test_an_export_that_fails_says_why(cell: FakeCell) -> None:
-    cell.servers[0].refusal = RequestRefused("export_failed", "no state was exported: f exists", "say --overwrite")
+    cell.servers[0].refusal = RequestRefused("export_failed", "no state was exported: f exists", "pass --overwrite")
     result = cell.run("state", "export", "f")
     assert result.exit_code == 1
-    assert result.stderr.endswith("error: no state was exported: f exists\nhint: say --overwrite\n")
+    assert result.stderr.endswith("error: no state was exported: f exists\nhint: pass --overwrite\n")
     cell.servers[1].export_items = []
     result = cell.run("state", "export", "f", "--server", "1")
     assert result.exit_code == 1

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from replica_manager.config.loader import load
 from replica_manager.system.directories import data_directory
 
 
@@ -38,3 +39,16 @@ def test_a_checkout_and_a_directory_of_the_first_release_keep_var(monkeypatch, e
     assert data_directory() == Path("var")
     monkeypatch.setenv("SPARE_DATA_DIR", "/chosen")
     assert data_directory() == Path("/chosen")
+
+
+def test_a_configuration_finds_an_image_that_was_built_without_it(monkeypatch, tmp_path: Path) -> None:
+    shared, beside = tmp_path / "data" / "images", tmp_path.resolve() / "var" / "images"
+    monkeypatch.setenv("SPARE_DATA_DIR", str(shared.parent))
+    file = tmp_path / "spare.toml"
+    file.write_text('[cell]\nname = "shop"\n[service]\nimage = "key-value"\n')
+    (shared / "key-value+next-0123456789ab").mkdir(parents=True)
+    assert load(file).hypervisor.image_dir == str(beside)
+    (shared / "key-value-0123456789ab").mkdir()
+    assert load(file).hypervisor.image_dir == str(shared)
+    beside.mkdir(parents=True)
+    assert load(file).hypervisor.image_dir == str(beside)

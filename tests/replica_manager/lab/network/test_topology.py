@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.admin.pki.errors import NetworkError
 from replica_manager.config.schema import CellSection, Config, ServerSection, ServiceSection, WitnessSection
 from replica_manager.lab.network import bridges, namespaces
 from replica_manager.lab.network import topology as local_cell
+from replica_manager.lab.network.errors import NetworkError
 
 pytestmark = pytest.mark.netns
 

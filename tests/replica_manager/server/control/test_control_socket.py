@@ -116,12 +116,12 @@ def test_a_process_that_hangs_is_a_timeout_and_one_that_is_gone_is_unavailable(s
     """The two have different exit codes."""
     with ControlClient(served.path, timeout_s=0.05) as client, pytest.raises(ControlTimeout):
         client.call("never")
-    with pytest.raises(ControlUnavailable, match="nobody answers"):
+    with pytest.raises(ControlUnavailable, match="no process is listening"):
         ControlClient(tmp_path / "none.sock")
     with ControlClient(served.path) as client:
         client.call("echo")
         served.loop.run(served.socket.close())
-        with pytest.raises(ControlUnavailable, match="hung up"):
+        with pytest.raises(ControlUnavailable, match="closed the connection|connection to .* was lost"):
             client.call("echo")
     assert not served.path.exists()
 

@@ -132,7 +132,10 @@ def test_a_frame_over_the_limit_is_misbehaviour() -> None:
     """Its header is enough."""
     receiver = session()
     receiver.receive(frames(ECHO) + b"\0\0\x20\x01\x43")
-    assert misbehaviour(receiver) == (MisbehaviourKind.MALFORMED_FRAME, "a frame of 8193 bytes, allowed are 1 to 8192")
+    assert misbehaviour(receiver) == (
+        MisbehaviourKind.MALFORMED_FRAME,
+        "a frame has 8193 bytes; the allowed range is 1 to 8192",
+    )
 
 
 def test_a_second_hello_is_misbehaviour() -> None:

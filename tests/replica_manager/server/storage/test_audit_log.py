@@ -67,7 +67,7 @@ def test_a_torn_line_stays_and_a_record_tells_of_it(log: ServerLog, torn: bytes)
     assert log.kinds[3:] == ["line_torn", "log_opened", "role_changed", "log_closed"]
     assert problems(log) == []
     assert len(found.notes) == 1
-    assert "before record 4" in found.notes[0]
+    assert found.notes[0].startswith("record 4 reports ") and found.notes[0].endswith(" before it")
     assert torn in log.path.read_bytes()
 
 
@@ -131,7 +131,7 @@ def test_durable_records_that_are_missing_at_a_start_are_told_for_ever(log: Serv
     log.edit(lambda lines: lines[:3])
     log.run(RETIRED, STARTING, standing="returning")
     assert log.kinds[3:] == ["records_lost", "log_opened", "role_changed", "log_closed"]
-    assert problems(log) == ["record 4 says that records up to 5 were lost"]
+    assert problems(log) == ["record 4 reports that records up to 5 were lost"]
 
 
 def test_a_log_that_was_replaced_is_told_for_ever(log: ServerLog, tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def test_a_log_that_was_replaced_is_told_for_ever(log: ServerLog, tmp_path: Path
     forged.run(STARTING, FILLED)
     log.path.write_bytes(forged.path.read_bytes())
     log.run(standing="returning")
-    assert problems(log) == ["record 6 says that records up to 4 were lost"]
+    assert problems(log) == ["record 6 reports that records up to 4 were lost"]
 
 
 def test_after_a_cut_the_head_follows_the_file_again(log: ServerLog) -> None:
@@ -151,7 +151,7 @@ def test_after_a_cut_the_head_follows_the_file_again(log: ServerLog) -> None:
     log.run(standing="returning")
     assert log.head == (4, log.chain.end.stated)
     log.edit(lambda lines: lines[:2])
-    assert "missing at its end" in check_head(log.chain, log.head)
+    assert "missing at the end" in check_head(log.chain, log.head)
 
 
 def test_a_head_that_is_missing_at_a_start_is_told_for_ever(log: ServerLog) -> None:
@@ -159,7 +159,7 @@ def test_a_head_that_is_missing_at_a_start_is_told_for_ever(log: ServerLog) -> N
     log.run(RETIRED)
     log.head_path.unlink()
     log.run(standing="returning")
-    assert problems(log) == ["record 5 says that the head was not there when the server started"]
+    assert problems(log) == ["record 5 reports that the head file was missing when the server started"]
 
 
 def test_what_a_snapshot_covers_is_named_with_the_roles_that_came_of_it(log: ServerLog) -> None:
@@ -248,7 +248,7 @@ def test_a_disk_that_refuses_for_long_loses_changes_and_the_log_says_which(log: 
     it.close()
     (dropped,) = (record.data for record in log.chain.records if record.kind == "changes_dropped")
     assert dropped == {"count": 6, "since": 0, "through": 6}
-    assert any("the disk refused 6 changes" in words for words in problems(log))
+    assert any("6 changes could not be written to disk" in words for words in problems(log))
 
 
 def test_writing_costs_no_more_than_an_ordinary_log(log: ServerLog) -> None:

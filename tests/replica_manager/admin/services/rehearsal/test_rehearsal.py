@@ -91,7 +91,7 @@ class StartsOnce(Instance):
 
 def test_a_failed_start_is_an_error_with_the_log_and_no_divergence() -> None:
     image = open_site("dokuwiki", CATALOG).build(CATALOG)
-    with pytest.raises(InstanceStartFailed, match="'nginx' ended with status 1") as raised:
+    with pytest.raises(InstanceStartFailed, match="'nginx' exited with status 1") as raised:
         Rehearsal(lambda: StartsOnce(CATALOG, image)).run(lambda _: None)
     assert "/etc/spare/nginx.conf" in raised.value.hint
 
