@@ -125,7 +125,8 @@ async def run_load(options: argparse.Namespace) -> dict[str, Any]:
         figures = await asyncio.wait_for(loop.measure(slots, options.warm_up_s, options.session_s), whole_s)
         if not figures["requests"]:
             raise LoadFailed("no request was acknowledged in the whole session")
-        return figures
+        cpu_us = figures.pop("client_cpu_us_per_request")
+        return {**figures, "client_cpu_us": cpu_us}
     finally:
         await client.close()
 

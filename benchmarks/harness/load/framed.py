@@ -95,7 +95,7 @@ async def _run_with_failover(addresses: Sequence[Address], options: argparse.Nam
         record.unsent = await pace.end()
         pacing.cancel()
         await asyncio.gather(*tasks)
-        return vars(record)
+        return {"replies": record.replies, "failed": record.failed, "unsent": record.unsent}
 
 
 async def _write(session: ClientSession, pace: Pace, values: Iterator[int], record: Record) -> None:
