@@ -21,9 +21,6 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda _number, _frame: None)
 
-# No test uses the data directory of the machine.
-os.environ["SPARE_DATA_DIR"] = "/nonexistent/spare"
-
 LONG_MARKERS = ("slow", "vm", "netns", "disk", "db", "browser", "long")
 """What `make check` leaves out."""
 LONGEST = "test_cell_simulation.py"

@@ -51,3 +51,9 @@ def cell() -> Iterator[Cell]:
         it = Cell(Path(directory))
         yield it
         it.down()
+
+
+@pytest.fixture(autouse=True)
+def own_data_directory(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the images in the machine's data directory from changing the defaults of a configuration."""
+    monkeypatch.setenv("SPARE_DATA_DIR", str(tmp_path_factory.getbasetemp() / "data"))

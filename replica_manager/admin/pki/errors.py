@@ -1,4 +1,4 @@
-"""Errors in setting up a cell's networks and keys."""
+"""Errors in setting up a cell's keys."""
 
 
 class KeysError(Exception):

@@ -166,8 +166,8 @@ def test_status_says_what_is_wrong_and_how_far_the_repair_is(cell: FakeCell) -> 
     cell.servers[1].more_status = {"waits_for": [0], "certificate": {"warning": ends}}
     shown = cell.run("status").output
     for line in (
-        "s0.g1 is suspected: no vote on 7 in time",
-        "s1.g4 was convicted: differs",
+        "s0.g1 is suspected: it did not vote on request 7 in time",
+        "s1.g4 was proven faulty: differs",
         "server 0 repairs: s0.g3 takes its state, 3 of 17 parts",
         "server 0 says that server 1 cannot be fenced (2 attempts): no power",
         "server 1 has started again and waits for server 0",

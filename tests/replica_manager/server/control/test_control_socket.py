@@ -121,7 +121,7 @@ def test_a_process_that_hangs_is_a_timeout_and_one_that_is_gone_is_unavailable(s
     with ControlClient(served.path) as client:
         client.call("echo")
         served.loop.run(served.socket.close())
-        with pytest.raises(ControlUnavailable, match="closed the connection|connection to .* was lost"):
+        with pytest.raises(ControlUnavailable, match=r"closed the connection|connection to .* was lost"):
             client.call("echo")
     assert not served.path.exists()
 

@@ -67,7 +67,8 @@ def test_a_torn_line_stays_and_a_record_tells_of_it(log: ServerLog, torn: bytes)
     assert log.kinds[3:] == ["line_torn", "log_opened", "role_changed", "log_closed"]
     assert problems(log) == []
     assert len(found.notes) == 1
-    assert found.notes[0].startswith("record 4 reports ") and found.notes[0].endswith(" before it")
+    assert found.notes[0].startswith("record 4 reports ")
+    assert found.notes[0].endswith(" before it")
     assert torn in log.path.read_bytes()
 
 
