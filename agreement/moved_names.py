@@ -31,4 +31,5 @@ NAMES: dict[str, str] = {
     ".birth:begin_life": ".paxos.startup:begin_process_run",
     ".origin:PATIENCE_MS_MAX": ".paxos.origin:TIMEOUT_MS_MAX",
     ".transferring:Giving": ".paxos.snapshot_transfer:SnapshotSender",
+    ".transferring:Taking": ".paxos.snapshot_transfer:SnapshotReceiver",
 }

@@ -28,3 +28,6 @@ def _path_option(flag: str, default: str, summary: str) -> Callable[[Command], C
         default=lambda: data_directory() / default,
         help=f"{summary}  [default: {default} in the data directory]",
     )
+
+
+fresh_option = click.option("--fresh", is_flag=True, help="Start over; earlier samples are moved aside.")

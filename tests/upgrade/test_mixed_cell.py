@@ -106,8 +106,8 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
                 assert versions(cell) == [reported, version]
                 trouble = "\n".join(cell.spare_status()["trouble"])
                 assert (
-                    f"uses protocol version {version}, not {NEWEST_VERSION}: s0 on an older release or with a version limit"
-                    in trouble
+                    f"uses protocol version {version}, not {NEWEST_VERSION}: "
+                    "s0 on an older release or with a version limit" in trouble
                 )
         await asyncio.to_thread(cell.wait, "the newest version", lambda: versions(cell) == ALL_NEWEST)
         await writes_go_on(writers)

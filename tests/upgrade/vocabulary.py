@@ -20,6 +20,7 @@ from tests.upgrade.python_names import ROOT
 def vocabulary() -> dict[str, list[str]]:
     """Return the sorted words of each kind."""
     texts = {node.value for node in _nodes("replica_manager", "exec_wrapper") if isinstance(node, ast.Constant)}
+    context = click.Context(spare)
     words = {
         "commands": _commands(spare, "spare"),
         "exit codes": (f"{code.name} {code.value}" for code in ExitCode),
@@ -28,7 +29,8 @@ def vocabulary() -> dict[str, list[str]]:
         "events": texts & set(re.findall(r"`([a-z_]+)`", "".join(re.findall(r"(?m)^\|.*?\|", section("Events"))))),
         "alarms": ALARM_KINDS,
         "metrics": metric_names(render(new_registry(lambda: STATUS)).decode()),
-        "report keys": _dictionary_keys("benchmarks", "replica_manager/cli"),
+        # The recording took the table of commands for a report; some of its keys are entry points.
+        "report keys": (*_dictionary_keys("benchmarks", "replica_manager/cli"), *spare.list_commands(context)),
     }
     return {kind: sorted(set(found)) for kind, found in words.items()}
 
