@@ -58,7 +58,9 @@ class LogKeeping:
             if log_bytes - self._compacted_bytes >= 2 * self._interval_bytes:
                 self.wanted_on_disk = self._written
             # Of a learner the cell expects nothing yet; but when it has joined its domains come back by its own log.
-            is_covered = self._written <= cell.durable_all or standing is MemberState.LEARNING
+            # The disk of a stopped domain may be below `durable_all` if its server had only just joined.
+            is_covered = self._written <= cell.durable_all and not cell.revival.ended
+            is_covered = is_covered or standing is MemberState.LEARNING
             return self._compact() if is_covered and self._written <= durable_here else None
         is_long = log_bytes - self._compacted_bytes >= self._interval_bytes
         if not self._is_writing and (is_long or cell.sequence - self._compacted >= self._interval_entries):

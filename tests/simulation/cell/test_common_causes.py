@@ -208,6 +208,7 @@ def test_a_server_keeps_its_disks_in_the_cell_while_a_common_cause_spreads() -> 
 @pytest.mark.parametrize(
     "seed",
     [
+        pytest.param(107001800, id="the domains of a server stop just after it has joined"),
         pytest.param(107003499, id="the only scout is faulty and slow"),
         pytest.param(107004530, id="the proof of an image overtakes the replacement of its domain"),
     ],

@@ -5,9 +5,11 @@ Source: design "Log and checkpoints" (`L4` of its list of traps).
 
 from agreement.changes import Entry
 from agreement.storage import Put
+from replica_manager.core.cell.ended_domains import End
 from replica_manager.core.cell.entries import Progress, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
+from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.storage.compaction import LogKeeping
 
@@ -90,3 +92,12 @@ def test_disks_that_keep_a_log_from_being_cut_may_take_their_time_until_it_is_tw
     assert keeping.wanted_on_disk == 0
     assert keeping.next_step(cell_at(8, durable=0), MemberState.SERVING, 0, 2 * INTERVAL_BYTES) is None
     assert keeping.wanted_on_disk == 4
+
+
+def test_a_log_is_not_cut_while_a_stopped_domain_may_be_booted_again() -> None:
+    """The disks of a server that has just joined may be older than `durable_all`."""
+    keeping, cell = written(cell_at(12, durable=5)), cell_at(16, durable=12)
+    cell.revival.ended[DomainId("s1.g3")] = End(15)
+    assert keeping.next_step(cell, MemberState.SERVING, 16, 0) is None
+    cell.revival.ended.clear()
+    assert keeping.next_step(cell, MemberState.SERVING, 16, 0) is not None
