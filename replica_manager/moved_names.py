@@ -258,7 +258,7 @@ MODULES = {
 NAMES: dict[str, str] = {
     ".audit.comparison:Life": ".admin.audit.comparison:CellRun",
     ".audit.comparison:lives_of": ".admin.audit.comparison:runs_of",
-    ".cell.cell_state:CellState.apply": ".core.cell.transitions.apply:apply",
+    ".cell.cell_state:CellState.apply": ".core.cell.transitions.apply:apply_as_method",
     ".cell.fault_entries:NOT_OPEN": ".protocol.reasons:NOT_OPEN",
     ".cell.fault_entries:apply_convicted": ".core.cell.transitions.faults:apply_proven_faulty",
     ".cell.fault_entries:give_up_skips": ".core.cell.transitions.faults:abort_skips",
@@ -324,6 +324,7 @@ NAMES: dict[str, str] = {
     ".recovery.state_digests:StateOrderError": ".protocol.state_digest:StateOrderError",
     ".recovery.state_digests:StateReader": ".protocol.state_digest:StateReader",
     ".recovery.state_digests:part_digest": ".protocol.state_digest:part_digest",
+    ".server_settings:MESSAGE_BYTES_MAX": ".server.ordering.settings:MESSAGE_BYTES_MAX",
     ".server_settings:agreement_settings": ".server.ordering.settings:agreement_settings",
     ".server_settings:first_members": ".server.ordering.settings:first_members",
     ".standing:Standing": ".protocol.member_state:MemberState",

@@ -313,3 +313,8 @@ def _apply_dissented(cell: CellState, sequence: int, entry: Dissented) -> tuple[
     if not is_proving and cell.is_overtaken(entry.seen):
         return ()
     return cell.settlement.apply_dissent(sequence, entry, cell.table)
+
+
+def apply_as_method(self: CellState, sequence: int, agreed: Entry | Change) -> tuple[Effect, ...]:
+    """`CellState.apply` of release 0.1.0; `moved_names` installs it for programs that import the former path."""
+    return apply(self, sequence, agreed)
