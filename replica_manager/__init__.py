@@ -1,12 +1,15 @@
-"""The replica manager: the trusted process of one server.
+"""The replica manager, which is the trusted process of each server, and the tools around it.
 
-In:     client requests (intake), messages of peers (ordering), frames of domains (execution), hypervisor events.
-Out:    replies that `T` domains agreed on, agreed entries, feed frames, suspend and resume of domains.
-Owns:   everything that one server must believe; the rooms below own its parts, `manager_core` composes them.
-Never:  interprets a request, reply, update or state part: they are opaque bytes.
-Source: SPARE §4.3; design "Servers, domains, networks".
+The packages are layers; each imports only from the lines below it (docs/architecture.md):
 
-A request walks intake → ordering → cell → execution → (domain) → voting → intake and updates.
+    cli                                 the `spare` command
+    lab                                 a whole cell on one machine, with its supervisor
+    admin, server, client               operator library; the server process; client library and proxy
+    core, hypervisor, intake, records   replication logic without I/O; drivers; listeners; file formats
+    config                              the configuration file
+    protocol, system                    identifiers and messages; operating system helpers
+
+Requests, replies, updates and snapshots are opaque bytes here. Source: SPARE §4.3.
 """
 
 from agreement.import_aliases import install

@@ -252,7 +252,7 @@ def test_a_killed_domain_is_reported_within_two_seconds(implementation: Implemen
 
 @every_with_processes
 def test_a_killed_domain_starts_again_from_its_own_disk(implementation: Implementation) -> None:
-    """A cell restart boots every domain from its own disk (design 5.1)."""
+    """A cell restart boots every domain from its own disk."""
 
     async def scenario(bench: Bench) -> None:
         spec = await bench.running(1)
@@ -327,7 +327,7 @@ def test_a_background_weight_lasts_over_a_start(implementation: Implementation) 
 
 @every_that_outlives_us
 def test_domains_of_a_former_process_are_seen_and_can_be_destroyed(implementation: Implementation) -> None:
-    """A restarted manager destroys the domains that it finds (design 9.4)."""
+    """A restarted manager destroys the domains that it finds."""
 
     async def scenario(bench: Bench) -> None:
         running, suspended = await bench.running(1), await bench.running(2)

@@ -1,6 +1,6 @@
 """Two images with hardly a program in common serve the same site: nobody can tell from a byte which one answered.
 
-Source: SPARE §4.6.2 (heterogeneous replicas); design "Service adapter" (the uniform representation).
+Source: SPARE §4.6.2.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,6 @@
 """A patched service comes into a living cell without a failed request; a wrong patch is halted, and goes back.
 
-Source: SPARE §4.5.4; design "Choice and evolution".
+Source: SPARE §4.5.4.
 """
 
 import asyncio

@@ -1,7 +1,4 @@
-"""The private network is really cut while both servers run and have clients: never do both sides answer.
-
-Source: design "Fault model and promises", the two assumptions about the private network.
-"""
+"""The private network is really cut while both servers run and have clients: never do both sides answer."""
 
 import os
 import sys

@@ -4,5 +4,5 @@ In: a configuration with a disk for each member, unique tokens appended by clien
 Out: `var/power-loss/report.json`, a row per cut.
 Owns: what is lost at which moment: disks are shut down without a flush, and every process is killed.
 Never: waits for a fixed time to be through with something; ends or unmounts what is not the cell's.
-Source: design "Agreement stage" A4 and "Cell restart" (`L4`, `S4` of its list of traps).
+Source: docs/protocol.md, A4, L4, S4.
 """

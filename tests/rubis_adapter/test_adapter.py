@@ -1,6 +1,6 @@
 """The adapter's contract, its failures, and what survives a crash, over real tiers on both databases.
 
-Source: design "Service adapter"; SPARE §4.10.2.
+Source: SPARE §4.10.2.
 """
 
 import gc

@@ -1,6 +1,6 @@
 """What applying an update costs compared with executing its request.
 
-Source: design "Numbers to reach": more than ten times less, and in a batch of 100 at most 0.4 of a single one.
+The target is more than ten times less, and in a batch of 100 at most 0.4 of a single one.
 """
 
 import time

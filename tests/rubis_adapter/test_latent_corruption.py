@@ -1,6 +1,6 @@
 """Rows of a real database that change behind the service's back: found, named, or discarded with their domain.
 
-Source: SPARE §4.5; design "Lightweight", "Resilient".
+Source: SPARE §4.5.
 """
 
 import time

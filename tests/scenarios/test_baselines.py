@@ -1,6 +1,6 @@
 """The baselines: who is believed, who is not asked, and what nobody needs to keep.
 
-Source: SPARE §4.11.1; design "Baselines in the same code base"; decision 0025.
+Source: SPARE §4.11.1; docs/decisions.md, 0025.
 """
 
 from dataclasses import replace

@@ -1,6 +1,6 @@
 """A service that executes nothing while it gives its state: fault handling does not wait for that.
 
-Source: design 10.2 (`L6` of its list of traps: all passive domains are busy at the same time during a recovery).
+Source: docs/protocol.md, L6.
 """
 
 from dataclasses import replace

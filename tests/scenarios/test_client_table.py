@@ -1,6 +1,6 @@
 """The client table: executed once, answered everywhere, nobody gets what is another's.
 
-Source: design "Client table"; `L7` of its list of traps.
+Source: docs/protocol.md, L7.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """Domains die of a request, or seem to, and then the whole cell loses its power.
 
-Source: design "Cell restart", "More rounds, and more than f faults"; `L4` and `L13` of its list of traps.
+Source: docs/protocol.md, L4, L13.
 """
 
 from dataclasses import replace

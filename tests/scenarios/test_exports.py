@@ -1,7 +1,4 @@
-"""A state that leaves the cell is the agreed one, whoever lies, ends or falls silent, and holds nobody up.
-
-Source: design "Lightweight", steps 2 and 3; "Repair" (what it has to give way to).
-"""
+"""A state that leaves the cell is the agreed one, whoever lies, ends or falls silent, and holds nobody up."""
 
 from collections.abc import Iterator
 

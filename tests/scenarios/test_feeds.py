@@ -1,6 +1,6 @@
 """One feed per domain: a role change never moves a cursor; rounds find the domains that are missing.
 
-Source: design sections 6, 7 and 7.1; `L1`, `L2`, `L5` and the low entries of its list of traps.
+Source: docs/protocol.md, L1, L2, L5.
 """
 
 import pytest

@@ -1,7 +1,7 @@
 """A live server that stands still: its agreement stage answers, and it has nothing stable any more.
 
 Without a bound the others keep every request and value for it until their memory is full.
-Source: design 8.1 (`L12` of its list of traps), and `S2` for whom a cell can do without.
+Source: docs/protocol.md, L12, S2.
 """
 
 from dataclasses import replace

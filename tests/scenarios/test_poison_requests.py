@@ -1,6 +1,6 @@
 """A request that kills whoever executes it: held, until an operator decides.
 
-Source: design "More rounds, and more than f faults"; `L13` of its list of traps.
+Source: docs/protocol.md, L13.
 """
 
 from dataclasses import replace

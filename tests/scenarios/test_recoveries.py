@@ -1,6 +1,6 @@
 """Every domain is replaced by a fresh one from a clean image while clients notice nothing, whatever goes wrong.
 
-Source: SPARE §4.5; design "Proactive recovery"; `L6`, `L10` (b) of its list of traps.
+Source: SPARE §4.5; docs/protocol.md, L6, L10.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """Redundancy is restored at once, from clean images, with a state that was voted on; whatever goes wrong meanwhile.
 
-Source: design "Repair"; `M12`, `L10` (b), `L6`, `M7` of its list of traps.
+Source: docs/protocol.md, M12, L10, L6, M7.
 """
 
 from collections.abc import Callable

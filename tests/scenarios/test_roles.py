@@ -1,6 +1,6 @@
 """Back to normal: who is active, who leaves, and commands that come too late.
 
-Source: design "Server crash, leave, join", "Back to normal"; `L3`, `L5`, `M13`, `S1` of its list of traps.
+Source: docs/protocol.md, L3, L5, M13, S1.
 """
 
 from dataclasses import replace

@@ -1,6 +1,6 @@
 """A patched image comes into the running cell domain by domain; one that deviates is halted, and the old one is back.
 
-Source: SPARE §4.5.4; design "Choice and evolution"; `M5` of its list of traps.
+Source: SPARE §4.5.4; docs/protocol.md, M5.
 """
 
 from collections.abc import Callable

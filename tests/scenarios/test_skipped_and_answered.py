@@ -1,6 +1,6 @@
 """An operator skips a request that some client was told the result of, or that somebody has executed unseen.
 
-Source: design "More rounds, and more than f faults" (`L13` of its list of traps).
+Source: docs/protocol.md, L13.
 """
 
 from agreement.changes import ServerLeft

@@ -1,6 +1,6 @@
 """A server that goes on from a snapshot does exactly what the others do; time and seeds are the cell's.
 
-Source: design section 6; `S6` and `M9` of its list of traps.
+Source: docs/protocol.md, S6, M9.
 """
 
 from typing import Any

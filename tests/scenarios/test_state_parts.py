@@ -1,4 +1,4 @@
-"""State parts: nobody can leave something out, or mix them up.  Source: design section 10; `L11` of its traps."""
+"""State parts: nobody can leave something out, or mix them up.  Source: docs/protocol.md, L11."""
 
 from hashlib import sha256
 

@@ -1,6 +1,6 @@
 """What counts as agreed: thresholds, contradictions, and who is believed.
 
-Source: design sections 2, 3 and 7; `S2`, `L10` and "checked, sound" of its list of traps.
+Source: docs/protocol.md, S2, L10.
 """
 
 from collections import Counter
@@ -246,7 +246,7 @@ def sleepers_row_after_a_lie(cell: LockstepCell) -> bytes:
 
 
 def test_a_passive_domain_applies_no_update_that_is_not_stable() -> None:
-    """Promise 1 of the design."""
+    """docs/protocol.md, L10: conflicting majorities."""
     assert sleepers_row_after_a_lie(LockstepCell(1)) == b""
 
 

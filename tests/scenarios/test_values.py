@@ -1,6 +1,6 @@
 """Every server gets every stable value, whatever becomes of its own domain.
 
-Source: design "Execution and voting" (`M10`), "What may be dropped, and catching up" (`L12`).
+Source: docs/protocol.md, M10, L12.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""A witness that missed one slot must still be of use for the next ones.  Source: design "Configurations"."""
+"""A witness that missed one slot must still be of use for the next ones."""
 
 from agreement.identifiers import MemberId
 from tests.scenarios.agreement_bench import AgreementBench

@@ -1,7 +1,6 @@
 """Something ends in the middle of a proactive recovery of virtual machines: nothing is lost, all is whole again.
 
 A choice; `tests/simulation/cell/test_recovery_steps.py` has every fault at every step.
-Source: design "Proactive recovery".
 """
 
 import signal

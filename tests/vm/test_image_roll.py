@@ -1,6 +1,6 @@
 """A patched image comes into a cell of virtual machines under load; a wrong one is halted, and the old one comes back.
 
-Source: SPARE §4.5.4; design "Choice and evolution".
+Source: SPARE §4.5.4.
 """
 
 import json

@@ -57,10 +57,7 @@ def _replies_in(path: Path) -> int:
 
 
 def assert_answered_and_linearizable(counts: Counter[str], path: Path) -> None:
-    """Every request has its reply, and some order of them explains all replies.
-
-    Source: design "Fault model and promises".
-    """
+    """Every request has its reply, and some order of them explains all replies."""
     assert counts["answered"] == counts["sent"] >= REQUESTS_MAX
     verdict = check(read_history(path), KeyValueModel())
     assert isinstance(verdict, Linearizable), verdict.explain()

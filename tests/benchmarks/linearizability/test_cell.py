@@ -26,10 +26,7 @@ CLIENTS = 10
 def test_a_process_is_killed_under_load_and_the_history_is_linearizable(
     tmp_path: Path, victim_of: Callable[[MeasuredCell], int], has_lost_connections: bool
 ) -> None:
-    """And with one fault of `f = 1` every request is answered in the end.
-
-    Source: design "Fault model and promises".
-    """
+    """And with one fault of `f = 1` every request is answered in the end."""
     path = tmp_path / "history.jsonl"
     with null_cell(tmp_path / "cell", lambda _: None) as cell:
         victim = victim_of(cell)

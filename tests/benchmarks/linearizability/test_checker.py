@@ -1,7 +1,4 @@
-"""The checker accepts what one execution explains and nothing else.
-
-Source: design "Simulation and checkers".
-"""
+"""The checker accepts what one execution explains and nothing else."""
 
 import random
 import time

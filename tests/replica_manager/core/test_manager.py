@@ -1,4 +1,4 @@
-"""The replica manager's core in the normal case and after a server left.  Source: design sections 6 to 8."""
+"""The replica manager's core in the normal case and after a server left."""
 
 import pytest
 

@@ -1,6 +1,6 @@
 """What the modes want: servers, domains, equal votes.
 
-Source: SPARE §4.11.1; design "Baselines in the same code base".
+Source: SPARE §4.11.1.
 """
 
 import pytest
@@ -50,7 +50,7 @@ def test_thresholds_of_the_baselines_stay_when_servers_leave(f: int, is_fenced: 
 
 @pytest.mark.parametrize("f", [1, 2, 3])
 def test_the_threshold_of_spare_follows_who_has_left(f: int) -> None:
-    """The table of the design: f'+1, or f'+2 after an unfenced departure."""
+    """The threshold is f'+1, or f'+2 after an unfenced departure."""
     mode = mode_of("spare", f)
     assert [mode.threshold(f, has_unfenced_departure=False), mode.threshold(f - 1, has_unfenced_departure=True)] == [
         f + 1,

@@ -5,7 +5,7 @@ domain is retired, every number that it can have voted on is stable, and redunda
 may come, and repairs of repairs happen.  A crashed server's fault is over when it serves again; the loss of power of
 the whole cell is apart from the bound, as long as everybody comes back.
 
-Source: design "Fault model and promises" (`S1` of its list of traps).
+Source: docs/protocol.md, S1.
 """
 
 from collections.abc import Sequence

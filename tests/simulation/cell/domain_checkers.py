@@ -122,7 +122,7 @@ def check_held(history: History) -> None:
 def check_few_are_fed_what_kills(history: History, f: int) -> None:
     """Who steps in for those that a request has killed is not fed it, but for whoever has to show that it kills.
 
-    Source: design "More rounds, and more than f faults" (`L13` of its list of traps).
+    Source: docs/protocol.md, L13.
     """
     changes = [data for _, kind, data in history.core_events if kind == "role_changed"]
     victims = {domain for domain, how in history.faulty.items() if how == KILLED_BY_REQUEST}
@@ -151,7 +151,7 @@ def check_can_go_on(servers: "Iterable[SimulatedServer]", history: History) -> N
     """The invariant that makes the cell live: each correct domain of a live server has voted on an open number, or can
     still execute it, or its server has the number stable.
 
-    Source: design "Why this is live" (`L1`).
+    Source: docs/protocol.md, L1.
     """
     for server in servers:
         core = server.core

@@ -1,7 +1,4 @@
-"""The baselines under the same random faults as SPARE, as far as they tolerate them, and under fixed ones.
-
-Source: design "Baselines in the same code base", "Simulation and checkers".
-"""
+"""The baselines under the same random faults as SPARE, as far as they tolerate them, and under fixed ones."""
 
 from dataclasses import replace
 

@@ -1,7 +1,4 @@
-"""Whole cells under random faults: every seed keeps every rule and finishes.
-
-Source: design "Simulation and checkers".
-"""
+"""Whole cells under random faults: every seed keeps every rule and finishes."""
 
 from collections import Counter
 from collections.abc import Callable

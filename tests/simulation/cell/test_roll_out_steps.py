@@ -1,7 +1,4 @@
-"""Every step of a roll-out, and at each of them everything that may end then: always safe, always back to whole.
-
-Source: design "Choice and evolution"; "a planner that can be interrupted after any step".
-"""
+"""Every step of a roll-out, and at each of them everything that may end then: always safe, always back to whole."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,6 +1,7 @@
 """The known defects of protocol version 1, which the simulator lets pass in exactly these situations.
 
-They cannot be fixed: servers of different releases must come to the same cell state.  `docs/testing.md` names each.
+They cannot be fixed: servers of different releases must come to the same cell state.
+`docs/contributing.md` names each.
 """
 
 from typing import TYPE_CHECKING

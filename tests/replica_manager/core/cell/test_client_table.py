@@ -1,7 +1,4 @@
-"""The client table's bound: who is forgotten, and when.
-
-Source: design "Client table".
-"""
+"""The client table's bound: who is forgotten, and when."""
 
 from replica_manager.core.cell.client_table import PAYLOAD_DIGEST_BYTES, ClientTable, Verdict
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId

@@ -1,4 +1,4 @@
-"""What becomes of domains.  Source: design "Back to normal", "Repair"; `M12`, `L9` of its list of traps."""
+"""What becomes of domains.  Source: docs/protocol.md, M12, L9."""
 
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import RoleChanged

@@ -1,6 +1,6 @@
 """What managers order, as bytes.
 
-Source: design "The replicated cell state"; decision 0026.
+Source: docs/decisions.md, 0026.
 """
 
 import msgspec

@@ -1,7 +1,6 @@
 """What departures, arrivals and reports of servers do to the cell state.
 
-Source: SPARE §4.4.4; design "Words" (`T`), "Server crash, leave, join", "What may be dropped" (`S2` of its list of
-traps).
+Source: SPARE §4.4.4; docs/protocol.md, S2.
 """
 
 import msgspec

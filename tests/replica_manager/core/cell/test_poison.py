@@ -1,4 +1,4 @@
-"""Requests that kill who executes them.  Source: design "More rounds, and more than f faults"; `L13`."""
+"""Requests that kill who executes them.  Source: docs/protocol.md, L13."""
 
 from replica_manager.core.cell.poison import Death, Poison
 from replica_manager.protocol.reasons import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN

@@ -1,6 +1,6 @@
 """Where each server is in a proactive recovery, and what decides about the next one.
 
-Source: SPARE §4.5; design "Proactive recovery".
+Source: SPARE §4.5.
 """
 
 import pytest

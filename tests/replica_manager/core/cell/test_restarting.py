@@ -1,6 +1,6 @@
 """Which numbers nobody votes on after a restart of the cell.
 
-Source: design "Cell restart" (`L4` of its list of traps); decision 0016.
+Source: docs/protocol.md, L4; docs/decisions.md, 0016.
 """
 
 import msgspec

@@ -1,6 +1,6 @@
 """Which `Stalled` opens a round, which `Offer` is accepted.
 
-Source: design "Stalled verification"; `L2` and `L12` of its list of traps.
+Source: docs/protocol.md, L2, L12.
 """
 
 from replica_manager.core.cell.entries import Stalled

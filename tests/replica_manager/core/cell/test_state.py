@@ -1,6 +1,6 @@
 """The replicated cell state is a function of the agreed order, and all of it travels in a snapshot.
 
-Source: design "The replicated cell state"; `S6` of its list of traps.
+Source: docs/protocol.md, S6.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""Who gives its state for a repair.  Source: design "Repair"; `M12` of its list of traps."""
+"""Who gives its state for a repair.  Source: docs/protocol.md, M12."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What one domain was handed, has confirmed and has on its disk.  Source: design "One feed per domain"."""
+"""What one domain was handed, has confirmed and has on its disk."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Stable updates that wait for sleepers.  Source: design "Passive replicas"."""
+"""Stable updates that wait for sleepers."""
 
 from hypothesis import given
 from hypothesis import strategies as st

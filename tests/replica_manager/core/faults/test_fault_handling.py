@@ -1,7 +1,6 @@
 """What one server does when votes do not end: stalls, rounds, offers, convictions, and the way back to normal.
 
-Source: SPARE §4.4.2, §4.4.3, §4.4.5; design "Stalled verification", "More rounds, and more than f faults", "Back to
-normal".
+Source: SPARE §4.4.2, §4.4.3, §4.4.5.
 """
 
 import pytest

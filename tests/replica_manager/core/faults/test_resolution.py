@@ -1,6 +1,6 @@
 """One server's part in deciding about requests that stay open.
 
-Source: design "More rounds, and more than f faults" (`L13` of its list of traps).
+Source: docs/protocol.md, L13.
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""How long a vote may stay out.  Source: design "Noticing"; `M1` of its list of traps."""
+"""How long a vote may stay out.  Source: docs/protocol.md, M1."""
 
 from hypothesis import given
 from hypothesis import strategies as st

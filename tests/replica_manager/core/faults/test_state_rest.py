@@ -1,4 +1,4 @@
-"""How long a blocking service's domains may take for their states.  Source: design "Resilient"."""
+"""How long a blocking service's domains may take for their states."""
 
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.faults.state_rest import StateRest

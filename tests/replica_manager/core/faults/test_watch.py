@@ -1,6 +1,6 @@
 """What a server knows alone of its own domains.
 
-Source: design "Noticing", "Passive replicas", "More rounds, and more than f faults"; `M1`, `M7` of its list of traps.
+Source: docs/protocol.md, M1, M7.
 """
 
 from dataclasses import replace

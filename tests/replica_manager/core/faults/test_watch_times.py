@@ -1,6 +1,6 @@
 """How long a domain may owe an answer, to the millisecond, and what restarts the time.
 
-Source: design "Noticing", "Passive replicas", "More rounds, and more than f faults"; `M1` of its list of traps.
+Source: docs/protocol.md, M1.
 """
 
 import pytest

@@ -1,7 +1,4 @@
-"""A server that vanishes while its repair is under way keeps no other repair out.
-
-Source: design "Repair", "Server crash, leave, join".
-"""
+"""A server that vanishes while its repair is under way keeps no other repair out."""
 
 import pytest
 

@@ -1,6 +1,6 @@
 """How one server comes back together with all others.
 
-Source: design "Cell restart" (`L4` of its list of traps).
+Source: docs/protocol.md, L4.
 """
 
 import pytest

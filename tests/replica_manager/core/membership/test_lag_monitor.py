@@ -1,6 +1,6 @@
 """Which live server is too far behind, and when the others can go on without it.
 
-Source: design 8.1 ("a server more than `max_lag` behind is declared crashed"; `L12`, `S2` of its list of traps).
+Source: docs/protocol.md, L12, S2.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """When a fresh domain is booted, and what it is put to.
 
-Source: design "Repair"; `L9` of its list of traps.
+Source: docs/protocol.md, L9.
 """
 
 import pytest

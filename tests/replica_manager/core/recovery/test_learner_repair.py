@@ -1,6 +1,6 @@
 """Fresh domains with which a server joins its cell again.
 
-Source: design "Server crash, leave, join"; `L9` of its list of traps.
+Source: docs/protocol.md, L9.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """Fresh domains of a proactive recovery, on one server.
 
-Source: design "Proactive recovery"; SPARE §4.5; `L10` of its list of traps.
+Source: SPARE §4.5; docs/protocol.md, L10.
 """
 
 from exec_wrapper.protocol.wire import Pong

@@ -1,6 +1,6 @@
 """When a recovery begins, and what one server orders in it and when.
 
-Source: SPARE §4.5; design "Triggers", "Choice and evolution", "Lightweight".
+Source: SPARE §4.5.
 """
 
 import pytest

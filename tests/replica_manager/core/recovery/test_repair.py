@@ -2,7 +2,7 @@
 
 Whole cells in `tests/scenarios/test_repairs.py` show that it ends well; here are the steps and their times.
 
-Source: design "Repair"; SPARE §4.5; `L10` of its list of traps.
+Source: SPARE §4.5; docs/protocol.md, L10.
 """
 
 import pytest

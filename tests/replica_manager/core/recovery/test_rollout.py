@@ -1,6 +1,6 @@
 """One server's part in a roll-out: what it counts, orders, and orders again.
 
-Whole cells in `tests/scenarios/test_roll_outs.py` show that it ends well.  Source: design "Choice and evolution".
+Whole cells in `tests/scenarios/test_roll_outs.py` show that it ends well.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """What every domain's state was at the last checkpoints, and what is no state at all.
 
-Source: design "Proactive recovery" (`L11` of its list of traps).
+Source: docs/protocol.md, L11.
 """
 
 from hashlib import sha256

@@ -1,7 +1,4 @@
-"""The steps of an export on its own server, and their times.  Whole cells: `tests/scenarios/test_exports.py`.
-
-Source: design "Lightweight", steps 2 and 3.
-"""
+"""The steps of an export on its own server, and their times.  Whole cells: `tests/scenarios/test_exports.py`."""
 
 import pytest
 

@@ -1,6 +1,6 @@
 """A fresh domain gets exactly the voted parts, in order and no faster than it takes them in.
 
-Source: design "Lightweight", step 3; "Wrapper protocol"; `L11` of its list of traps.
+Source: docs/protocol.md, L11.
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""States are voted on like replies, part by part.  Source: design "Resilient"; `L10`, `L11` of its list of traps."""
+"""States are voted on like replies, part by part.  Source: docs/protocol.md, L10, L11."""
 
 import random
 

@@ -1,6 +1,6 @@
 """Values between servers: who is asked, who sends unasked, and when.
 
-Source: design "Execution and voting" (`M10` of its list of traps).
+Source: docs/protocol.md, M10.
 """
 
 import msgspec

@@ -1,7 +1,4 @@
-"""Every outcome of a count, and the bounds between them.
-
-Source: design "Execution and voting".
-"""
+"""Every outcome of a count, and the bounds between them."""
 
 from hashlib import sha256
 

@@ -1,6 +1,6 @@
 """From votes to the stable prefix, number by number.
 
-Source: SPARE §4.3.2; design "Execution and voting", "More rounds, and more than f faults", "What may be dropped".
+Source: SPARE §4.3.2.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """A log is cut at a written cell state, and only as far as every disk that it could have to feed.
 
-Source: design "Log and checkpoints" (`L4` of its list of traps).
+Source: docs/protocol.md, L4.
 """
 
 from agreement.changes import Entry

@@ -1,6 +1,6 @@
 """Without its complete memory a server takes part as somebody new, or not at all.
 
-Source: design "Agreement stage", Identity (`S4` of its list of traps).
+Source: docs/protocol.md, S4.
 """
 
 import random

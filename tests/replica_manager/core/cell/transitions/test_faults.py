@@ -1,6 +1,6 @@
 """What entries about faults do, and which of them are void.
 
-Source: design "Fault handling", "The replicated cell state" (`L2`, `L5`, `L13` of its list of traps).
+Source: docs/protocol.md, L2, L5, L13.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """What entries of a proactive recovery do, and which of them are void.
 
-Source: SPARE §4.5; design "Proactive recovery", "Choice and evolution" (`L6`, `L10` of its list of traps).
+Source: SPARE §4.5; docs/protocol.md, L6, L10.
 """
 
 import pytest

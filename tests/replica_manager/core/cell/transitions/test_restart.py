@@ -1,6 +1,6 @@
 """What a restart of the cell does to everything that was under way, and how it ends.
 
-Source: design "Cell restart" (`L4` of its list of traps).
+Source: docs/protocol.md, L4.
 """
 
 import pytest

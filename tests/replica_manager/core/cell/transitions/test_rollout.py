@@ -1,6 +1,6 @@
 """What entries about images do, and which of them are void.  Whole cells: `tests/scenarios/test_roll_outs.py`.
 
-Source: SPARE §4.5.4; design "Choice and evolution" (`M5` of its list of traps).
+Source: SPARE §4.5.4; docs/protocol.md, M5.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """What entries about states of domains do: checkpoints, exports, repairs, and the domains that are filled by them.
 
-Source: design "Repair", "Proactive recovery", "Lightweight"; `M12` of its list of traps.
+Source: docs/protocol.md, M12.
 """
 
 import pytest
