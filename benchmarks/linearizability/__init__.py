@@ -1,13 +1,11 @@
-"""Linearizability: whether what clients saw of a service can have been one execution, one request at a time.
+"""A linearizability checker: could a single server that executes one request at a time have produced these replies?
 
-In:     histories: what was asked, when, what was answered and when; recorded live or by the simulator.
-Out:    `Linearizable`, `NotLinearizable` with evidence, or `Unknown`, which no caller may take for success.
-Owns:   the checker, the models of the services it knows, the file format of histories, a load that records them.
-Never:  knows anything of the cell that is checked but its clients' view; nothing here is told the agreed order.
-Source: design "Simulation and checkers"; Wing and Gong, "Testing and Verifying Concurrent Objects" (1993); Lowe,
-        "Testing for Linearizability" (2017); Horn and Kroening, "Faster Linearizability Checking via
-        P-Compositionality" (2015).
+In:     a history: each request and reply with its time, recorded against a live cell or by the simulator.
+Out:    `Linearizable`, `NotLinearizable` with evidence, or `Unknown`. Callers must treat `Unknown` as a failure.
+Owns:   the checker, the model of the key-value service, the history file format, and a load that records histories.
+Never:  uses anything but the clients' view of the cell. In particular, the checker does not know the agreed order.
+Source: Wing and Gong, "Testing and Verifying Concurrent Objects" (1993); Lowe, "Testing for Linearizability" (2017);
+        Horn and Kroening, "Faster Linearizability Checking via P-Compositionality" (2015).
 
-It lives with the measurements, not with the tests: load and checker are for real cells under faults, which
-measurements run too; tests may import measurements, never the other way round; and these packages are type-checked.
+The package is not in `tests/` because `spare chaos` uses it too, and benchmarks must not import tests.
 """

@@ -1,6 +1,7 @@
-"""Judges a recorded history of the key-value service: `python -m benchmarks.linearizability FILE`.
+"""Check a recorded history of the key-value service: `python -m benchmarks.linearizability FILE`.
 
-Exit code 0 if it is linearizable, 1 if it is not or if that stays unknown, 2 if the file is no history.
+The exit code is 0 if the history is linearizable, 1 if it is not or the search reached its limit, and 2 if the file is
+unreadable or is not a valid history.
 """
 
 import argparse
@@ -13,10 +14,12 @@ from benchmarks.linearizability.recorded import HistoryError, read_history
 
 
 def main() -> int:
-    """Run; return the exit code."""
+    """Check the history named on the command line and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.linearizability", description=__doc__)
     parser.add_argument("history", type=Path)
-    parser.add_argument("--positions-max", type=int, default=POSITIONS_MAX, help="bound of the search, per key")
+    parser.add_argument(
+        "--positions-max", type=int, default=POSITIONS_MAX, help="maximum number of positions to search per key"
+    )
     options = parser.parse_args()
     try:
         verdict = check(read_history(options.history), KeyValueModel(), options.positions_max)

@@ -1,14 +1,18 @@
-"""The search for an order of a history's operations that explains every reply.
+"""The search for a sequential order of a history's operations that explains every reply.
 
-A history is linearizable if each operation can be given one moment between its sending and its reply at which it
-takes effect alone.  Wing and Gong try, at every step, each operation that no other has to precede; Lowe remembers the
-positions (operations done, state) that were tried before; keys are searched apart, since a history is linearizable
-exactly if that of every key is.
+A history is linearizable if each operation can be assigned one instant, between its request and its reply, at which it
+takes effect atomically. The search combines three techniques:
 
-A read that fits the present state is taken at once and nothing else is tried: a later moment could serve it no better.
+- At each step it tries every operation that no remaining operation has to precede (Wing and Gong).
+- It visits each position only once (Lowe). A position is the set of operations done so far and the resulting state.
+- It checks each key separately, because a history is linearizable if and only if the history of every key is.
 
-The search is exponential in the number of operations of one key that are under way together: keep to ten clients a
-key.  Operations without a reply stay under way to the end; a handful do no harm, dozens on one key exhaust the bound.
+If a read matches the current state, the search takes it at once and tries no alternative. This loses no solution: a
+read does not change the state, so any valid order stays valid when the read is moved forward to this step.
+
+The cost is exponential in the number of concurrent operations on one key, so use at most ten clients per key. An
+operation without a reply stays concurrent with all later ones. A few of those are harmless, but dozens on one key make
+the search reach its limit.
 """
 
 from collections import defaultdict
@@ -20,62 +24,64 @@ from benchmarks.linearizability.model import Model, Refusal, State
 from benchmarks.linearizability.operation import Operation
 
 POSITIONS_MAX = 300_000
-"""Positions that are searched per key before giving up: some ten seconds and some hundred megabytes."""
+"""The default search limit per key. Reaching it takes about ten seconds and a few hundred megabytes."""
 SHOWN_MAX = 12
-"""Operations of each kind in an explanation."""
+"""How many operations an explanation lists from the end of the longest order, and how many of the stuck ones."""
 
 
 @dataclass(frozen=True)
 class Linearizable:
-    """There is such an order."""
+    """A sequential order explains every reply."""
 
     is_proven: ClassVar[bool] = True
     operation_count: int
     position_count: int
-    """Positions that were searched, all keys together."""
+    """The number of positions searched, summed over all keys."""
 
     def explain(self) -> str:
-        """Return one sentence."""
+        """Return a one-line summary."""
         return f"linearizable: {self.operation_count} operations, {self.position_count} positions searched"
 
 
 @dataclass(frozen=True)
 class NotLinearizable:
-    """There is none: the cell broke its promise."""
+    """No sequential order explains the replies for `key`: the cell violated linearizability."""
 
     is_proven: ClassVar[bool] = False
     key: bytes
     operation_count: int
-    """Operations on the key."""
+    """The number of operations on the key."""
     longest: tuple[Operation, ...]
-    """The beginning of an order that explains more replies than any other."""
+    """The partial order that explains the most replies."""
     state: object
-    """The key's state after it."""
+    """The state of the key after `longest`."""
     stuck: tuple[Operation, ...]
-    """Answered operations of which one had to come next, and none can: the contradiction is among their replies."""
+    """The answered operations that could come next in time. None of them can, so their replies show the
+    contradiction.
+    """
     descriptions: tuple[str, ...]
-    """The end of `longest`, the state and `stuck` in words, a line each."""
+    """Lines of text that describe the end of `longest`, `state` and `stuck`."""
 
     def explain(self) -> str:
-        """Return what contradicts what, in several lines."""
+        """Return a description of the contradiction, in several lines."""
         return "\n  ".join([f"not linearizable: key {self.key!r}", *self.descriptions])
 
 
 @dataclass(frozen=True)
 class Unknown:
-    """The bound was reached; counts as failed."""
+    """The search reached its limit for `key`. Callers must treat this as a failure."""
 
     is_proven: ClassVar[bool] = False
     key: bytes
     operation_count: int
-    """Operations on the key."""
+    """The number of operations on the key."""
     positions_max: int
 
     def explain(self) -> str:
-        """Return one sentence with a hint."""
+        """Return a one-line summary with the next step."""
         return (
-            f"unknown: no answer for key {self.key!r} with {self.operation_count} operations after "
-            f"{self.positions_max} positions; record with fewer clients per key, or raise the bound"
+            f"unknown: the search for key {self.key!r} with {self.operation_count} operations stopped at its "
+            f"limit of {self.positions_max} positions; record with fewer clients per key, or raise --positions-max"
         )
 
 
@@ -83,18 +89,19 @@ Verdict = Linearizable | NotLinearizable | Unknown
 
 
 def check(operations: Iterable[Operation], model: Model[State], positions_max: int = POSITIONS_MAX) -> Verdict:
-    """Judge a history.
+    """Check whether a history is linearizable.
 
     Args:
-        operations: in any order; an operation is before another only if its reply came before the other was sent.
-        model: the service.
-        positions_max: bound of the search, per key.
+        operations: in any order. An operation precedes another only if its reply arrived before the other was sent.
+        model: the model of the service.
+        positions_max: the search limit per key.
 
     Returns:
-        `NotLinearizable` if one key is not, else `Unknown` if the bound was reached for one, else `Linearizable`.
+        `NotLinearizable` if any key is not linearizable, otherwise `Unknown` if the search reached its limit for any
+        key, otherwise `Linearizable`.
 
     Raises:
-        ValueError: a request that the model cannot judge.
+        ValueError: the model does not support one of the requests.
     """
     by_key: defaultdict[bytes, list[Operation]] = defaultdict(list)
     for operation in operations:
@@ -114,7 +121,7 @@ def check(operations: Iterable[Operation], model: Model[State], positions_max: i
 
 
 def check_key(key: bytes, operations: Sequence[Operation], model: Model[State], positions_max: int) -> Verdict:
-    """Judge the operations on one key."""
+    """Check the operations on one key."""
     search = _Search(operations, model)
     while search.stack:
         if len(search.came_from) > positions_max:
@@ -125,14 +132,14 @@ def check_key(key: bytes, operations: Sequence[Operation], model: Model[State], 
 
 
 class _Position(NamedTuple, Generic[State]):
-    """How far an order has come."""
+    """A node of the search: the operations that have been ordered so far, and the state after them."""
 
     first: int
-    """Index of the first answered operation that is not in it."""
+    """The index of the first answered operation that is not ordered yet."""
     beyond: int
-    """Which answered operations from `first` on are in it, as bits; bit 0 is 0."""
+    """A bit mask of the ordered answered operations, counted from `first`. Bit 0 is therefore always clear."""
     pending: int
-    """Which pending operations are in it, as bits."""
+    """A bit mask of the ordered pending operations."""
     state: State
 
 
@@ -140,7 +147,7 @@ _Step = tuple[_Position[State], Operation]
 
 
 class _Search(Generic[State]):
-    """Depth first, without recursion; every position once."""
+    """An iterative depth-first search that visits each position once."""
 
     def __init__(self, operations: Sequence[Operation], model: Model[State]) -> None:
         by_invocation = sorted(operations, key=lambda operation: operation.invoked_ns)
@@ -154,7 +161,7 @@ class _Search(Generic[State]):
         self._farthest, self._farthest_count = start, -1
 
     def advance(self) -> bool:
-        """Go one position on; return whether every answered operation is explained."""
+        """Expand one position. Return whether it explains every answered operation."""
         position = self.stack.pop()
         if position.first == len(self._answered):
             return True
@@ -171,7 +178,10 @@ class _Search(Generic[State]):
             self._farthest, self._farthest_count = position, count
 
     def _next(self, position: _Position[State]) -> tuple[list[int], int]:
-        """Return which answered operations no other must precede, and the earliest reply among the open ones."""
+        """Return the indexes of the answered operations that may come next, and the earliest reply not yet explained.
+
+        An operation may come next only if it was sent no later than that reply arrived.
+        """
         answered = self._answered
         candidates: list[int] = []
         earliest_ns: int | None = None
@@ -182,13 +192,13 @@ class _Search(Generic[State]):
             if not position.beyond >> (index - position.first) & 1:
                 candidates.append(index)
                 replied_ns = operation.replied_ns
-                assert replied_ns is not None, "pending operations are kept apart"
+                assert replied_ns is not None, "the list of answered operations contains a pending one"
                 earliest_ns = replied_ns if earliest_ns is None else min(earliest_ns, replied_ns)
         assert earliest_ns is not None, "a finished position has no successors"
         return [index for index in candidates if answered[index].invoked_ns <= earliest_ns], earliest_ns
 
     def _successors(self, position: _Position[State]) -> list[_Step[State]]:
-        """Return the positions after one more operation, the most promising last."""
+        """Return the positions that are one operation further, with the most promising one last."""
         candidates, earliest_ns = self._next(position)
         found: list[_Step[State]] = []
         for index in candidates:
@@ -200,7 +210,8 @@ class _Search(Generic[State]):
             if self._model.is_read(operation):
                 return [step]
             found.append(step)
-        # Who was answered first probably took effect first; a pending operation perhaps never did.
+        # The operation that was answered first probably took effect first. A pending one may never have taken effect,
+        # so pending operations are tried last.
         found.sort(key=lambda step: -(step[1].replied_ns or 0))
         return [*self._with_pending(position, earliest_ns), *found]
 
@@ -216,20 +227,20 @@ class _Search(Generic[State]):
 
     def _with_answered(self, position: _Position[State], index: int, state: State) -> _Position[State]:
         done = position.beyond | 1 << (index - position.first)
-        # The trailing ones of `done` are finished for good: short numbers make cheap positions.
+        # Shift the trailing ones of `done` into `first`. This keeps the mask small and the position cheap to store.
         finished = (~done & (done + 1)).bit_length() - 1
         return _Position(position.first + finished, done >> finished, position.pending, state)
 
     # -- evidence ----------------------------------------------------------------------------------------------
 
     def contradiction(self, key: bytes) -> NotLinearizable:
-        """Return the longest explanation, and what could not follow it."""
+        """Return the longest partial order that was found, and the operations that could not follow it."""
         position = self._farthest
         longest = tuple(self._path(position))
         stuck = tuple(self._answered[index] for index in self._next(position)[0])
         count = len(self._answered) + len(self._pending)
         lines = [
-            f"an order explains {self._farthest_count} of {len(self._answered)} replies and no more; it ends with",
+            f"the best order explains {self._farthest_count} of {len(self._answered)} replies; it ends with",
             *(f"  {self._line(operation)}" for operation in longest[-SHOWN_MAX:]),
             f"and leaves {_shortened(position.state)}, which cannot be followed by any of",
             *(f"  {self._line(operation)}" for operation in stuck[:SHOWN_MAX]),

@@ -1,11 +1,12 @@
-"""A load of gets, sets, appends and echoes over the framed protocol that records what every client saw.
+"""A load generator that sends gets, sets, appends and echoes over the framed protocol and records the history.
 
-Run as `python -m benchmarks.linearizability.load HOST:PORT… --history FILE`; judge the file with
-`python -m benchmarks.linearizability FILE`.
+Run it with `python -m benchmarks.linearizability.load HOST:PORT… --history FILE`, and check the file with `python -m
+benchmarks.linearizability FILE`.
 
-A client has one request under way.  If its connection is lost, or the server is silent for too long, it sends the same
-request (client id, number, payload) to the next server, so that it is executed at most once whatever happened to the
-first.  A request whose outcome stays unknown stays pending in the history, and the client goes on under a new id.
+Each client has one request in flight. If the connection is lost or the server does not answer in time, the client sends
+the same request (client id, number, payload) to the next server. The cell executes it at most once, whatever happened
+to the first attempt. If the outcome stays unknown, the request remains pending in the history and the client continues
+under a new id.
 """
 
 import argparse
@@ -28,42 +29,42 @@ from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
 
 CLIENTS_PER_KEY_MAX = 10
-"""The checker's search is exponential in them."""
+"""The checker's search is exponential in the number of clients that share a key."""
 PAUSE_S = 0.05
-"""Between tries at a cell that refuses, or cannot be reached."""
-_TROUBLE = (OSError, ConnectionLost, CellUnavailable, TimeoutError)
+"""The delay before a retry when the cell is unavailable or unreachable."""
+_CONNECTION_ERRORS = (OSError, ConnectionLost, CellUnavailable, TimeoutError)
 
 
 @dataclass(frozen=True)
 class RecordingSettings:
-    """What to send, where to, and for how long."""
+    """The servers, the clients and the duration of a load."""
 
     addresses: Sequence[tuple[str, int]]
-    """Client ports, one per server."""
+    """The client address of each server."""
     clients: int = 10
     keys: int = 20
     """Invariant: a key has at most `CLIENTS_PER_KEY_MAX` clients."""
     session_s: float = 10.0
     requests_max: int = 0
-    """In all; 0: no limit but the time."""
+    """The limit on requests from all clients together. With 0, only `session_s` ends the load."""
     silence_s: float = 5.0
-    """A server that has not answered for so long is left for the next one."""
+    """How long a client waits for a server before it switches to the next one."""
     unknown_after_s: float = 60.0
-    """A request that nobody has answered for so long stays pending."""
+    """How long a client retries a request. If the outcome is still unknown then, the request stays pending."""
     pause_s: float = 0.0
-    """Between two requests of a client."""
+    """The delay between two requests of a client."""
     seed: int = 0
     key_prefix: bytes = b""
-    """Keys that nobody has written before: a history begins with the empty service."""
+    """Must make the keys new to the service, because the checker assumes that every key starts without a value."""
 
     def __post_init__(self) -> None:
-        """Keep the invariant.
+        """Check the settings.
 
         Raises:
-            ValueError: too many clients per key, or none to talk to.
+            ValueError: there is no address or no client, or too many clients would share a key.
         """
         if not self.addresses or self.clients < 1:
-            raise ValueError("a load needs an address and a client")
+            raise ValueError("a load needs at least one address and one client")
         if self.groups > self.keys:
             raise ValueError(
                 f"{self.clients} clients need at least {self.groups} keys, not {self.keys}: "
@@ -72,7 +73,7 @@ class RecordingSettings:
 
     @property
     def groups(self) -> int:
-        """Clients in tens, each with keys of its own."""
+        """The number of client groups. Each group has at most `CLIENTS_PER_KEY_MAX` clients and its own keys."""
         return -(-self.clients // CLIENTS_PER_KEY_MAX)
 
     def keys_of(self, client: int) -> list[bytes]:
@@ -81,22 +82,23 @@ class RecordingSettings:
         return [self.key_prefix + b"k%d" % number for number in range(group, self.keys, self.groups)]
 
 
-class _Fate(enum.Enum):
-    """What became of a request without a reply."""
+class _NoReply(enum.Enum):
+    """The outcome of a request that got no reply."""
 
-    REFUSED = "surely not executed, though it was sent"
-    UNKNOWN = "executed or not"
+    REFUSED = "sent, but certainly not executed"
+    UNKNOWN = "may or may not have been executed"
 
 
 class RecordingLoad:
-    """One session."""
+    """One session of the load, with all its clients."""
 
     def __init__(self, settings: RecordingSettings, history: HistoryWriter) -> None:
-        """Prepare."""
         self.settings = settings
         self.history = history
         self.counts: Counter[str] = Counter()
-        """`sent`, `answered`, `refused`, `unknown`; `repeated`: sendings after the first; `moved`: server left."""
+        """Requests by state (`sent`, `answered`, `refused`, `unknown`), retries (`repeated`) and failovers
+        (`moved`).
+        """
         self._is_over = False
 
     async def run(self) -> Counter[str]:
@@ -109,22 +111,22 @@ class RecordingLoad:
         finally:
             timer.cancel()
             for client in clients:
-                client.hang_up()
+                client.disconnect()
         return self.counts
 
     def stop(self) -> None:
-        """Send no new requests; those under way end first."""
+        """Stop sending new requests. Requests in flight still finish."""
         self._is_over = True
 
     @property
     def is_over(self) -> bool:
-        """Whether no new request is to be sent."""
+        """Whether the load was stopped or has reached `requests_max`."""
         limit = self.settings.requests_max
         return self._is_over or (limit > 0 and self.counts["sent"] >= limit)
 
 
 class _Client:
-    """One client, and whichever server it talks to."""
+    """One client, connected to one server at a time."""
 
     def __init__(self, load: RecordingLoad, index: int) -> None:
         self._load = load
@@ -134,25 +136,25 @@ class _Client:
         self._keys = load.settings.keys_of(index)
         self._server = index % len(load.settings.addresses)
         self._connection: FramedClient | None = None
-        self._lives = 0
+        self._identity_count = 0
         self._serial = 0
 
     async def run(self) -> None:
-        """Live, and live again whenever an outcome stays unknown."""
+        """Send requests until the session ends. Open a new client id after each request that got no reply."""
         while not self._load.is_over:
             try:
-                identity = await self._enter()
-            except _TROUBLE:
-                await self._move()
+                identity = await self._open_identity()
+            except _CONNECTION_ERRORS:
+                await self._switch_server()
                 continue
-            self._lives += 1
-            await self._live(identity)
+            self._identity_count += 1
+            await self._send_requests(identity)
 
-    async def _enter(self) -> ClientId:
+    async def _open_identity(self) -> ClientId:
         connection = await self._connect()
         return await asyncio.wait_for(connection.open_client(), self._settings.silence_s)
 
-    async def _live(self, identity: ClientId) -> None:
+    async def _send_requests(self, identity: ClientId) -> None:
         number = 0
         while not self._load.is_over:
             number += 1
@@ -161,7 +163,7 @@ class _Client:
             await asyncio.sleep(self._settings.pause_s)
 
     def _draw(self) -> bytes:
-        """Return a request; no value is written twice."""
+        """Return a random request. No value is written twice."""
         self._serial += 1
         key = self._random.choice(self._keys)
         value = b"%d.%d;" % (self._index, self._serial)
@@ -173,9 +175,9 @@ class _Client:
         return encode_append(key, value) if kind < 0.95 else encode_echo(value)
 
     async def _request(self, identity: ClientId, number: int, payload: bytes) -> bool:
-        """Have one request answered and record it; return whether the identity may be used further."""
+        """Send and record one request. Return whether it was answered; otherwise the client id must not be reused."""
         load = self._load
-        recorded = load.history.sent(f"{self._index}.{self._lives}", payload, time.monotonic_ns())
+        recorded = load.history.sent(f"{self._index}.{self._identity_count}", payload, time.monotonic_ns())
         load.counts["sent"] += 1
         answer = await self._ask(identity, number, payload)
         match answer:
@@ -183,46 +185,49 @@ class _Client:
                 load.history.replied(recorded, answer, time.monotonic_ns())
                 load.counts["answered"] += 1
                 return True
-            case _Fate.REFUSED:
+            case _NoReply.REFUSED:
                 load.history.refused(recorded, time.monotonic_ns())
                 load.counts["refused"] += 1
-            case _Fate.UNKNOWN:
+            case _NoReply.UNKNOWN:
                 load.counts["unknown"] += 1
         return False
 
-    async def _ask(self, identity: ClientId, number: int, payload: bytes) -> bytes | _Fate:
-        """Send until somebody answers, the same everywhere."""
+    async def _ask(self, identity: ClientId, number: int, payload: bytes) -> bytes | _NoReply:
+        """Send the same request, switching servers if necessary, until it has an outcome or `unknown_after_s`
+        passes.
+        """
         deadline = time.monotonic() + self._settings.unknown_after_s
         is_surely_not_executed = True
         while time.monotonic() < deadline:
             try:
                 connection = await self._connect()
-            except _TROUBLE:
-                await self._move()
+            except _CONNECTION_ERRORS:
+                await self._switch_server()
                 continue
             try:
                 answer = connection.request(identity, number, payload)
                 outcome, reply = await asyncio.wait_for(answer, self._settings.silence_s)
-            except _TROUBLE:
+            except _CONNECTION_ERRORS:
                 is_surely_not_executed = False
                 self._load.counts["repeated"] += 1
-                await self._move()
+                await self._switch_server()
                 continue
             if outcome is Outcome.ANSWERED:
                 return reply
             if outcome is not Outcome.UNAVAILABLE:
-                return self._fate(outcome, is_surely_not_executed)
+                return self._classify(outcome, is_surely_not_executed)
             self._load.counts["repeated"] += 1
             await asyncio.sleep(PAUSE_S)
-        return _Fate.REFUSED if is_surely_not_executed else _Fate.UNKNOWN
+        return _NoReply.REFUSED if is_surely_not_executed else _NoReply.UNKNOWN
 
-    def _fate(self, outcome: Outcome, is_surely_not_executed: bool) -> _Fate:
-        """What an outcome means if every earlier submission of the request was refused, or if not.
+    def _classify(self, outcome: Outcome, is_surely_not_executed: bool) -> _NoReply:
+        """Classify an outcome that has no reply.
 
-        Neither `SUPERSEDED` nor `REPLY_LOST` says that nothing was executed.
+        The request counts as refused only if this attempt and all earlier ones were refused. `SUPERSEDED` and
+        `REPLY_LOST` are not refusals: the request may have been executed.
         """
         is_refusal = outcome in (Outcome.UNKNOWN_CLIENT, Outcome.TOO_LARGE, Outcome.SKIPPED)
-        return _Fate.REFUSED if is_refusal and is_surely_not_executed else _Fate.UNKNOWN
+        return _NoReply.REFUSED if is_refusal and is_surely_not_executed else _NoReply.UNKNOWN
 
     # -- connections -------------------------------------------------------------------------------------------
 
@@ -232,15 +237,15 @@ class _Client:
             self._connection = await asyncio.wait_for(FramedClient.connect(host, port), self._settings.silence_s)
         return self._connection
 
-    async def _move(self) -> None:
-        """Go to the next server."""
-        self.hang_up()
+    async def _switch_server(self) -> None:
+        """Disconnect and switch to the next server."""
+        self.disconnect()
         self._server = (self._server + 1) % len(self._settings.addresses)
         self._load.counts["moved"] += 1
         await asyncio.sleep(PAUSE_S)
 
-    def hang_up(self) -> None:
-        """End the connection, if there is one."""
+    def disconnect(self) -> None:
+        """Close the connection, if there is one."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
@@ -257,7 +262,7 @@ async def record(settings: RecordingSettings, path: Path) -> Counter[str]:
 
 
 async def _record_until_interrupted(settings: RecordingSettings, path: Path) -> Counter[str]:
-    """As `record`; the first SIGINT lets requests under way end, the second one does not."""
+    """Like `record`, but handle SIGINT: the first signal lets requests in flight finish, and the second aborts."""
     loop = asyncio.get_running_loop()
     with HistoryWriter(path) as history:
         load = RecordingLoad(settings, history)
@@ -273,16 +278,17 @@ async def _record_until_interrupted(settings: RecordingSettings, path: Path) -> 
 def main() -> int:
     """Run from the command line; return an exit code."""
     parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.linearizability.load", description="Load a key-value cell and record the history."
+        prog="python -m benchmarks.linearizability.load",
+        description="Send requests to a key-value cell and record the history.",
     )
-    parser.add_argument("addresses", nargs="+", help="HOST:PORT of every server's client port")
-    parser.add_argument("--history", type=Path, required=True, help="the file to write")
+    parser.add_argument("addresses", nargs="+", help="client address of each server, as HOST:PORT")
+    parser.add_argument("--history", type=Path, required=True, help="history file to write")
     parser.add_argument("--clients", type=int, default=10)
-    parser.add_argument("--keys", type=int, default=20, help="a key is shared by at most ten clients")
+    parser.add_argument("--keys", type=int, default=20, help="number of keys; at most ten clients share one")
     parser.add_argument("--session-s", type=float, default=10.0)
-    parser.add_argument("--pause-s", type=float, default=0.0, help="between two requests of a client")
+    parser.add_argument("--pause-s", type=float, default=0.0, help="delay between two requests of a client")
     parser.add_argument("--requests-max", type=int, default=0)
-    parser.add_argument("--seed", type=int, default=0, help="the same requests per client again")
+    parser.add_argument("--seed", type=int, default=0, help="the same seed gives each client the same requests")
     options = parser.parse_args()
     try:
         settings = RecordingSettings(

@@ -1,7 +1,7 @@
-"""What the checker has to know of a service, and the key-value service in these terms.
+"""The interface through which the checker knows a service, and its implementation for the key-value service.
 
-Source: `exec_wrapper/examples/key_value_commands.py` for the language; the rules are written down here a second time,
-independently of the service's code: a checker that asked the service would believe its mistakes.
+The requests are defined in `exec_wrapper/examples/key_value_commands.py`. Their semantics are deliberately implemented
+here a second time: a checker that called the service's code would share its bugs.
 """
 
 import enum
@@ -15,46 +15,46 @@ State = TypeVar("State")
 
 
 class Refusal(enum.Enum):
-    """The only value that is no state."""
+    """What `Model.step` returns instead of a state when it rejects an operation."""
 
     IMPOSSIBLE = "impossible"
-    """In this state the request is not answered so."""
+    """The service cannot give this reply in this state."""
 
 
 class Model(Protocol[State]):
-    """A service whose state falls apart into keys; a request touches one.
+    """The sequential specification of a service in which each request touches exactly one key.
 
-    States are hashable and compare by value.
+    States must be hashable and compare by value.
     """
 
     @property
     def initial(self) -> State:
-        """The state of a key that nobody has touched."""
+        """The state of a key that has never been written."""
         ...
 
     def key_of(self, payload: bytes) -> bytes:
         """Return the key that a request touches.
 
         Raises:
-            ValueError: it touches several, or is no request of this service.
+            ValueError: the request touches several keys, or is not a request of this service.
         """
         ...
 
     def is_read(self, operation: Operation) -> bool:
-        """Whether the operation, as it was answered, leaves every state as it is."""
+        """Return whether the operation, given its reply, never changes the state."""
         ...
 
     def step(self, state: State, operation: Operation) -> State | Refusal:
-        """Return the state after the operation; any outcome will do for a pending one."""
+        """Return the state after the operation, or `Refusal` if its reply is impossible. Never refuse a pending one."""
         ...
 
     def describe(self, operation: Operation) -> str:
-        """Return request and reply for people."""
+        """Return a readable description of the request and its reply."""
         ...
 
 
 Value = bytes | None
-"""The value of a key; `None`: it has none."""
+"""The value of a key, or `None` if the key does not exist."""
 
 STAMP_BYTES = 16
 LENGTH_BYTES = 8
@@ -75,13 +75,13 @@ _STATUSES = {
     commands.TOO_LARGE: "too large",
 }
 ECHO_KEY = b"\x00echo"
-"""Echoes touch nothing; they are checked as if they all touched a key of their own that never changes."""
+"""An echo touches no key. All echoes are checked under this key, whose value never changes."""
 
 
 class KeyValueModel:
-    """The key-value service: get, set, delete, append, compare-and-set, echo and stamp.
+    """The model of the key-value service: get, set, delete, append, compare-and-set, echo and stamp.
 
-    Not scans, which touch many keys: a history with scans cannot be checked key by key.
+    Scans are not supported. They touch many keys, so a history with scans cannot be checked key by key.
     """
 
     initial: Value = None
@@ -90,11 +90,11 @@ class KeyValueModel:
         """Return the key of a request."""
         kind, fields = payload[:1], decode_fields(payload, 1)
         if kind not in _NAMES or not fields:
-            raise ValueError(f"a request that touches no single key cannot be checked: {payload[:32]!r}")
+            raise ValueError(f"cannot check a request that does not touch exactly one key: {payload[:32]!r}")
         return ECHO_KEY if kind == commands.ECHO else fields[0]
 
     def is_read(self, operation: Operation) -> bool:
-        """Gets, echoes, and writes that said that they changed nothing."""
+        """Return true for gets, echoes, and writes whose reply reports that they changed nothing."""
         if operation.payload[:1] in (commands.GET, commands.ECHO):
             return True
         return operation.reply is not None and operation.reply[:1] != commands.OK
@@ -108,7 +108,7 @@ class KeyValueModel:
         return after
 
     def describe(self, operation: Operation) -> str:
-        """Return request and reply in words."""
+        """Return a readable description of the request and its reply."""
         kind, fields = operation.payload[:1], decode_fields(operation.payload, 1)
         asked = " ".join([_NAMES.get(kind, repr(kind)), *(_text(field) for field in fields)])
         if operation.reply is None:
@@ -116,13 +116,13 @@ class KeyValueModel:
         try:
             reply = decode_reply(operation.reply)
         except ValueError:
-            return f"{asked} → no reply of this service: {operation.reply[:64]!r}"
+            return f"{asked} → malformed reply: {operation.reply[:64]!r}"
         answer = [_STATUSES.get(reply.status, repr(reply.status)), *(_text(field) for field in reply.fields)]
         return f"{asked} → {' '.join(answer)}"
 
 
 def _execute(kind: bytes, state: Value, key: bytes, arguments: list[bytes], reply: bytes | None) -> tuple[bytes, Value]:
-    """Return the reply and the value after one request."""
+    """Return the expected reply to one request, and the value of the key afterwards."""
     match kind, arguments:
         case commands.ECHO, []:
             return commands.OK + encode_field(key), state
@@ -152,13 +152,15 @@ def _put(key: bytes, state: Value, value: bytes, reply: bytes) -> tuple[bytes, V
 
 
 def _stamp(reply: bytes | None) -> tuple[bytes, Value]:
-    """Whatever time and randomness were agreed on: the reply says it, and alone it can.
+    """Execute a stamp. It stores the agreed time and random bytes, which the model can learn only from the reply.
 
     Raises:
-        ValueError: the stamp is pending: its value would be a guess.
+        ValueError: the stamp has no reply, so the stored value is unknown.
     """
     if reply is None:
-        raise ValueError("a pending stamp cannot be checked: nobody knows what it may have stored")
+        raise ValueError(
+            "cannot check a pending stamp: without its reply, the value that it may have stored is unknown"
+        )
     value = reply[-STAMP_BYTES:]
     return commands.OK + encode_field(value), value
 

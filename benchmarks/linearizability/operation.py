@@ -5,26 +5,26 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """A request from its first sending to its reply.
+    """A request, from the time it was first sent until its reply.
 
-    Invariant: `replied_ns` is `None` exactly if `reply` is, and otherwise not before `invoked_ns`.
+    Invariant: `replied_ns` is `None` if and only if `reply` is `None`. Otherwise it is at least `invoked_ns`.
     """
 
     client: str
-    """Who asked; only for people who read evidence."""
+    """The name of the client. It is used only in explanations."""
     payload: bytes
     invoked_ns: int
-    """When it was first sent, on the one clock of the history."""
+    """When the request was first sent. All times of a history come from the same clock."""
     replied_ns: int | None = None
-    """When the reply came.  `None`: pending; the request may have taken effect at any time since, or never."""
+    """When the reply arrived. `None` means pending: the request may have taken effect at any later time, or never."""
     reply: bytes | None = None
 
     def __post_init__(self) -> None:
-        """Keep the invariant."""
-        assert (self.replied_ns is None) == (self.reply is None), "a reply has a time, and only a reply"
-        assert self.replied_ns is None or self.replied_ns >= self.invoked_ns, "answered before it was asked"
+        """Check the invariant."""
+        assert (self.replied_ns is None) == (self.reply is None), "reply and replied_ns must be set together"
+        assert self.replied_ns is None or self.replied_ns >= self.invoked_ns, "the reply is earlier than the request"
 
     @property
     def is_pending(self) -> bool:
-        """Whether nobody knows what became of it."""
+        """Whether the request has no reply, so that its outcome is unknown."""
         return self.replied_ns is None

@@ -1,21 +1,23 @@
-"""Histories in files: JSON lines, written while things happen, readable after any interruption.
+"""The history file format: JSON lines that are written as events occur and stay readable after an interruption.
 
-The first line names the format, every other line is an event:
+The first line identifies the format. Every other line is an event:
 
     {"format": "spare-history", "version": 1, "service": "key-value", "clock": "monotonic", "unit": "ns"}
     {"event": "sent", "id": 7, "client": "3.1", "at": 81230144, "payload": "S\\u0000\\u0000\\u0000\\u0002k1…"}
     {"event": "replied", "id": 7, "at": 81911002, "reply": "\\u0000"}
     {"event": "refused", "id": 7, "at": 81911002}
 
-- `id`: numbers the requests of the file from 1; `client`: who asked, for people.
-- `at`: nanoseconds of one monotonic clock.  Histories of different machines cannot be joined.
-- `payload`, `reply`: bytes, each written as the character of that number, so that texts in them can be searched for.
-- `sent` is written before the request is sent for the first time; repetitions are not written.
-- `replied`: the reply came.  `refused`: it was surely never executed, and is not in the history.
-- A request with neither is pending: it may have taken effect or not.
+- `id` numbers the requests in the file from 1. `client` names the sender and is used only in explanations.
+- `at` is in nanoseconds on one monotonic clock, so histories from different machines cannot be merged.
+- `payload` and `reply` are bytes decoded as Latin-1, so that text in them can be found with grep.
+- `sent` is written before the request is first sent. Retries are not recorded.
+- `replied` means that the reply arrived.
+- `refused` means that the request was certainly never executed. The reader drops it from the history.
+- A request with neither `replied` nor `refused` is pending: it may or may not have taken effect.
 
-Each line is written at once.  A last line without an end was being written when the writer died: it is left out, which
-makes no wrong history, since a request is sent only after its line, and a reply left out makes the request pending.
+Lines are not buffered. If the writer is killed in the middle of a line, the reader ignores that line. The history is
+still correct: a request is sent only after its `sent` line is complete, and a missing reply only makes the request
+pending.
 """
 
 from collections.abc import Iterator
@@ -31,7 +33,7 @@ _BYTES_AS_TEXT = "latin-1"
 
 
 class HistoryError(Exception):
-    """Raised when a file is no history: the message has its name, the line and a hint."""
+    """Raised when a file is not a valid history. The message names the file, the line and the likely cause."""
 
 
 class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -45,7 +47,7 @@ class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Event(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="event"):
-    """What every event has."""
+    """The fields that all events have."""
 
     id: int
     at: int
@@ -59,13 +61,13 @@ class Sent(_Event, frozen=True, tag="sent"):
 
 
 class Replied(_Event, frozen=True, tag="replied"):
-    """Its reply came."""
+    """The reply to a request arrived."""
 
     reply: str
 
 
 class Refused(_Event, frozen=True, tag="refused"):
-    """It was surely not executed and never will be."""
+    """A request was certainly not executed and never will be."""
 
 
 Event = Sent | Replied | Refused
@@ -76,7 +78,7 @@ _event_decoder: msgspec.json.Decoder[Event] = msgspec.json.Decoder(Event)
 
 
 class HistoryWriter:
-    """Writes one history; a context manager.  Times are arguments: the clock is the caller's.
+    """A context manager that writes one history. The caller reads the clock and passes the times.
 
     Example:
         with HistoryWriter(Path("history.jsonl")) as history:
@@ -85,10 +87,10 @@ class HistoryWriter:
     """
 
     def __init__(self, path: Path) -> None:
-        """Begin a file, in place of one that may be there.
+        """Create the file, replacing any existing one, and write the header.
 
         Raises:
-            OSError: it cannot be written.
+            OSError: the file cannot be written.
         """
         path.parent.mkdir(parents=True, exist_ok=True)
         self._file = path.open("wb", buffering=0)
@@ -96,53 +98,54 @@ class HistoryWriter:
         self._write(Header())
 
     def sent(self, client: str, payload: bytes, at_ns: int) -> int:
-        """Note a request before it is sent; return its number."""
+        """Record a request and return its id. Call this before sending the request."""
         self._count += 1
         self._write(Sent(self._count, at_ns, client, payload.decode(_BYTES_AS_TEXT)))
         return self._count
 
     def replied(self, request: int, reply: bytes, at_ns: int) -> None:
-        """Note its reply."""
+        """Record the reply to a request."""
         self._write(Replied(request, at_ns, reply.decode(_BYTES_AS_TEXT)))
 
     def refused(self, request: int, at_ns: int) -> None:
-        """Note that it was not executed and will not be."""
+        """Record that a request was not executed and never will be."""
         self._write(Refused(request, at_ns))
 
     def _write(self, line: Header | Event) -> None:
         data = _encoder.encode(line) + b"\n"
         written = self._file.write(data)
         if written != len(data):
-            raise OSError(f"{self._file.name}: the disk took {written} of {len(data)} bytes")
+            raise OSError(
+                f"{self._file.name}: only {written} of {len(data)} bytes were written; check the free disk space"
+            )
 
     def close(self) -> None:
-        """End."""
+        """Close the file."""
         self._file.close()
 
     def __enter__(self) -> "HistoryWriter":
-        """Return itself."""
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Close."""
         self.close()
 
 
 def read_history(path: Path) -> list[Operation]:
-    """Return the operations of a file, in the order in which they were sent.
+    """Return the operations in a history file, in the order in which they were sent.
 
     Raises:
-        HistoryError: it is no history, or contradicts itself.
-        OSError: it cannot be read.
+        HistoryError: the file is not a history, or its events are inconsistent.
+        OSError: the file cannot be read.
     """
     lines = enumerate(_complete_lines(path), 1)
     try:
         _header_decoder.decode(next(lines, (0, b""))[1])
     except msgspec.DecodeError as error:
         raise HistoryError(
-            f"{path} does not begin like a history: {error}; was it recorded by this program?"
+            f"{path} does not start with a history header: {error}; record one with `python -m "
+            "benchmarks.linearizability.load`"
         ) from error
     operations: dict[int, Operation] = {}
     for number, line in lines:
@@ -180,5 +183,5 @@ def _take(operations: dict[int, Operation], event: Event) -> None:
 
 def _open(event: Event, present: Operation | None) -> Operation:
     if present is None or not present.is_pending:
-        raise ValueError(f"request {event.id} is not under way")
+        raise ValueError(f"request {event.id} is not in flight")
     return present

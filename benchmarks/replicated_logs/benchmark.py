@@ -1,9 +1,10 @@
-"""Runs the sessions of a plan side by side and writes the report.
+"""Runs the sessions of a plan and writes the report.
 
-In a round all systems of one durability run at the same time, one of them under load: three idle members need one to
-four hundredths of a processor (etcd's most), and starting clusters anew for every session would take most of the time.
-Every round has new clusters with empty logs.  Before a session everything that earlier ones left unwritten is written
-(`sync(2)`).
+Within a round, all systems with the same durability run at the same time, and one at a time is under load. Restarting
+the clusters for each session would take most of the run, and three idle members use only 1% to 4% of a processor (etcd
+uses the most).
+
+Each round starts new clusters with empty logs. Before each session, `sync(2)` flushes the writes of earlier ones.
 """
 
 import os
@@ -29,22 +30,22 @@ from benchmarks.replicated_logs.rows import REFERENCE, ratio_rows, system_rows
 from benchmarks.replicated_logs.systems import SYSTEMS, Durability, RunningLog, SystemName
 
 ROUNDS_WANTED = 7
-"""With fewer the interval of a median is hardly more than the range of the values."""
+"""With fewer rounds, the confidence interval of a median is little more than the range of the values."""
 START_GUESS_S = 10.0
-"""For starting and ending the clusters of a round and durability."""
+"""The estimated time to start and stop the clusters for one round and durability."""
 LOAD_SLACK_S = 90.0
-"""Beyond warm-up and session; a load has a limit for requests of its own."""
+"""How long the load process may run beyond its warm-up and session. It has its own, shorter request timeout."""
 SESSION_ATTEMPTS = 3
-"""Then a system is taken for broken."""
+"""After this many failed attempts at one session, the benchmark fails."""
 
 
 @dataclass(frozen=True)
 class LogSettings:
-    """What to measure; equal settings go on where an earlier run was interrupted."""
+    """The options of `spare bench agreement`. A run with the same settings resumes an interrupted one."""
 
     directory: Path
     systems: tuple[SystemName, ...] = ()
-    """Those asked for by name; empty: all that are here."""
+    """The systems that the user named. Empty means all that are installed."""
     durabilities: tuple[Durability, ...] = ("sync", "none")
     outstanding: tuple[int, ...] = (1, 16, 128)
     payload_bytes: tuple[int, ...] = (64, 1024, 16_384)
@@ -55,18 +56,18 @@ class LogSettings:
 
 @dataclass(frozen=True)
 class Selection:
-    """What can be measured here."""
+    """The systems that can be measured on this machine, by durability."""
 
     systems: Mapping[Durability, tuple[SystemName, ...]]
     left_out: Sequence[Mapping[str, str]]
-    """`system`, `durability`, `reason`, `hint`."""
+    """One row per omitted system and durability, with the keys `system`, `durability`, `reason` and `hint`."""
 
 
 def select(settings: LogSettings) -> Selection:
-    """Find out what is installed.
+    """Determine which systems are installed and support each durability.
 
     Raises:
-        SystemMissing: one that was asked for is not, or nothing is to compare with.
+        SystemMissing: a system that the user named is not installed, or there is nothing to compare SPARE with.
     """
     chosen: dict[Durability, tuple[SystemName, ...]] = {}
     left_out: list[dict[str, str]] = []
@@ -78,40 +79,40 @@ def select(settings: LogSettings) -> Selection:
                 found.append(name)
                 continue
             if absence.hint and settings.systems:
-                raise SystemMissing(f"{name} cannot be measured: {absence.sentence}", absence.hint)
-            left_out.append(
-                {"system": name, "durability": durability, "reason": absence.sentence, "hint": absence.hint}
-            )
+                raise SystemMissing(f"{name} cannot be measured: {absence.reason}", absence.hint)
+            left_out.append({"system": name, "durability": durability, "reason": absence.reason, "hint": absence.hint})
         chosen[durability] = tuple(found)
     if not settings.systems and all(set(found) == {REFERENCE} for found in chosen.values()):
         hints = "; ".join(dict.fromkeys(row["hint"] for row in left_out if row["hint"]))
-        raise SystemMissing("nothing is installed that SPARE could be compared with", hints)
+        raise SystemMissing("no system to compare SPARE with is installed", hints)
     return Selection({d: found for d, found in chosen.items() if found}, left_out)
 
 
 def run_log_benchmark(settings: LogSettings, report: Report) -> dict[str, Any]:
-    """Measure what is left to be measured; write and return the report.
+    """Measure the sessions that the journal lacks, then write and return the report.
 
     Raises:
         SystemMissing: see `select`.
-        NotOnDisk: the directory would make syncs free.
-        DirectoryInUse, JournalDamaged, SourcesChanged: earlier samples cannot be gone on with.
-        MemberFailed, LoadFailed: a system failed; what was measured before is kept.
+        NotOnDisk: the directory is not on a disk, so syncs would cost nothing.
+        DirectoryInUse, JournalDamaged, SourcesChanged: the journal cannot be used.
+        MemberFailed, LoadFailed: a system failed. The samples taken so far are kept.
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
     require_real_disk(settings.directory)
     selection = select(settings)
     for row in selection.left_out:
         hint = f" ({row['hint']})" if row["hint"] else ""
-        report(f"left out with durability {row['durability']}: {row['system']}: {row['reason']}{hint}")
+        report(f"skipping {row['system']} with durability {row['durability']}: {row['reason']}{hint}")
     if settings.rounds < ROUNDS_WANTED:
-        report(f"with {settings.rounds} rounds instead of {ROUNDS_WANTED} the intervals mean little")
+        report(
+            f"with only {settings.rounds} rounds the confidence intervals are unreliable; use at least {ROUNDS_WANTED}"
+        )
     plan = Plan.of(settings.rounds, settings.outstanding, settings.payload_bytes, selection.systems)
     before = environment()
     key = _key(settings, selection)
     with Journal(settings.directory, {**key, "commit": before["commit"]}, commit_now=commit) as journal:
         if journal.set_aside is not None:
-            report(f"samples of other settings or another commit are not mixed with these: {journal.set_aside}")
+            report(f"moved the samples from other settings or another commit to {journal.set_aside}")
         samples = complete_samples(plan, (Sample(**sample) for sample in journal.samples.values()))
         _Measurement(settings, plan, journal, samples, report).run()
     document = {
@@ -138,7 +139,7 @@ def _key(settings: LogSettings, selection: Selection) -> dict[str, Any]:
 
 
 class _Measurement:
-    """What is going on."""
+    """The remaining sessions of one run, and its progress."""
 
     def __init__(
         self, settings: LogSettings, plan: Plan, journal: Journal, samples: list[Sample], report: Report
@@ -150,9 +151,9 @@ class _Measurement:
         self._began_s = time.monotonic()
 
     def run(self) -> None:
-        """Measure everything that is left, round by round."""
+        """Measure the remaining sessions, round by round."""
         if self._done_before:
-            self._report(f"{self._done_before} of {self._total} sessions are there from an earlier run")
+            self._report(f"resuming: {self._done_before} of {self._total} sessions were measured in an earlier run")
         for (number, durability), group in groupby(self._left, key=lambda c: (c.round, c.durability)):
             comparisons = list(group)
             self._report(f"round {number + 1}, {durability}: starting {', '.join(sorted(comparisons[0].systems))}")
@@ -184,17 +185,18 @@ class _Measurement:
         guess_s = self._settings.warm_up_s + self._settings.session_s + START_GUESS_S
         left_s = seconds_left(self._total - done, taken, time.monotonic() - self._began_s, guess_s)
         self._report(
-            f"{done}/{self._total} {comparison.durability}, {sample.payload_bytes} bytes, {sample.outstanding} under "
-            f"way, {system}: {sample.throughput_rps:.0f}/s, p50 {sample.p50_ms:.2f} ms; {left_s / 60:.0f} min left"
+            f"{done}/{self._total} {comparison.durability}, {sample.payload_bytes} bytes, {sample.outstanding} in "
+            f"flight, {system}: {sample.throughput_rps:.0f}/s, p50 {sample.p50_ms:.2f} ms; {left_s / 60:.0f} min "
+            "left"
         )
 
     def _undisturbed_session(self, comparison: Comparison, system: SystemName, running: RunningLog) -> Sample:
-        """Measure a session; a busy machine can make members elect another leader, which refuses what is under way."""
+        """Measure a session, with retries: on a busy machine, a leader election can fail the requests in flight."""
         for discarded in range(SESSION_ATTEMPTS - 1):
             try:
                 return _session(self._settings, comparison, system, running)._replace(discarded=discarded)
             except LoadFailed as error:
-                self._report(f"a session of {system} is measured again: {error}")
+                self._report(f"retrying a session of {system}: {error}")
         return _session(self._settings, comparison, system, running)._replace(discarded=SESSION_ATTEMPTS - 1)
 
 
@@ -237,5 +239,5 @@ def _load(settings: LogSettings, comparison: Comparison, running: RunningLog) ->
     try:
         return run_load(command, settings.warm_up_s + settings.session_s + LOAD_SLACK_S)
     except LoadFailed:
-        running.processes.check()  # a member that has exited is the more useful error
+        running.processes.check()  # If a member has exited, that is the more useful error.
         raise

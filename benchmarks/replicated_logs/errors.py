@@ -1,25 +1,22 @@
-"""What can go wrong in the measurement; each message is a sentence for whoever typed the command."""
+"""The errors of `spare bench agreement`. The command prints the message and the hint."""
 
 
 class LogBenchmarkError(Exception):
-    """Root of these errors."""
+    """The base class of this package's errors."""
 
     hint = ""
 
 
 class SystemMissing(LogBenchmarkError):
-    """Raised when a system was asked for by name, or all to compare with, that is not installed here.
+    """Raised when a system that the user named is not installed, or when no system to compare with is installed."""
 
-    Whose fault: nobody's; what to install is the hint.
-    """
-
-    def __init__(self, sentence: str, hint: str) -> None:
-        """`hint` says what to install."""
-        super().__init__(sentence)
+    def __init__(self, message: str, hint: str) -> None:
+        """`hint` is the command that installs the missing system."""
+        super().__init__(message)
         self.hint = hint
 
 
 class MemberFailed(LogBenchmarkError):
-    """Raised when members of a system do not start, or end: an operating error, or a mistake of theirs."""
+    """Raised when a member exits or no leader is elected in time. The cause is the machine or a bug in the member."""
 
-    hint = "its log says why"
+    hint = "see the member's log for the cause"

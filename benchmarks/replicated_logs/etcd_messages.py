@@ -1,7 +1,8 @@
-"""The one request that etcd is sent, in protobuf.  Pure.
+"""The protobuf encoding of the only request that the benchmark sends to etcd. Does no I/O.
 
-Written by hand, because generated code would need etcd's definition files and a compiler for two fields of bytes.
-Source: etcd 3.4, `rpc.proto`: `message PutRequest { bytes key = 1; bytes value = 2; … }`; protobuf's encoding manual.
+Generated code would require etcd's `.proto` files and a compiler, for a message with two byte fields.
+
+Source: etcd 3.4, `rpc.proto`: `message PutRequest { bytes key = 1; bytes value = 2; … }`; protobuf's encoding guide.
 """
 
 PUT = "/etcdserverpb.KV/Put"

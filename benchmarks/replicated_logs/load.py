@@ -1,11 +1,13 @@
-"""A closed loop: so many requests are under way, each is replaced by the next when it is acknowledged.
+"""A closed-loop load: a fixed number of requests is in flight, and each acknowledgement triggers the next request.
 
-Run as `python -m benchmarks.replicated_logs.load`; prints one JSON document.  One connection for all: HTTP/2 and the
-members' protocol both carry many requests at once.
+Run it with `python -m benchmarks.replicated_logs.load`. It prints one JSON document. All requests share one connection,
+because both HTTP/2 and `member_protocol` multiplex requests.
 
-etcd is spoken to in gRPC by grpcio.  Its JSON gateway would need no library, but is a proxy inside of etcd: measured
-here with 128 requests of 1 KiB under way it took 175 instead of 75 µs CPU per request, which is not etcd's agreement.
-What the clients themselves need is in the result, because all share the processors.
+The etcd client uses gRPC through grpcio. etcd's JSON gateway would need no library, but it is a proxy inside etcd. With
+128 requests of 1 KiB in flight, it raises the CPU time per request from 75 to 175 µs, which would distort the
+comparison.
+
+The result includes the CPU time of the clients, because they share the processors with the members.
 """
 
 import argparse
@@ -26,26 +28,26 @@ REQUEST_TIMEOUT_S = 60.0
 
 
 class LogClient(Protocol):
-    """A connection to the leading member."""
+    """A connection to the leader."""
 
     async def append(self, slot: int, payload: bytes) -> None:
-        """Have `payload` agreed; `slot` is which of the requests under way this is.
+        """Append `payload` to the log and wait for the acknowledgement. `slot` identifies the request in flight.
 
         Raises:
-            LoadFailed: it was refused, or the connection broke.
+            LoadFailed: the request was refused, or the connection was lost.
         """
         ...
 
     async def close(self) -> None:
-        """End it."""
+        """Close the connection."""
         ...
 
 
 class MemberClient(asyncio.Protocol):
-    """Speaks `member_protocol`."""
+    """A `LogClient` for SPARE and PySyncObj, using `member_protocol`."""
 
     def __init__(self) -> None:
-        """Not connected yet."""
+        """Create an unconnected client. Use `connect` to get a connected one."""
         self._reader = MessageReader()
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
         self._requests: list[bytes] = []
@@ -53,22 +55,21 @@ class MemberClient(asyncio.Protocol):
 
     @classmethod
     async def connect(cls, host: str, port: int) -> Self:
-        """Connect."""
+        """Return a client that is connected to a member."""
         _, client = await asyncio.get_running_loop().create_connection(cls, host, port)
         return client
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The member is there."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's own type is none of asyncio's
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport does not subclass asyncio's.
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """Nothing that is under way will be acknowledged."""
+        """Fail all requests in flight."""
         for future in self._waiting.values():
             if not future.done():
-                future.set_exception(LoadFailed("the member ended the connection"))
+                future.set_exception(LoadFailed("the member closed the connection"))
 
     def data_received(self, data: bytes) -> None:
-        """Take acknowledgements."""
+        """Complete the requests whose replies have arrived."""
         for number, body in self._reader.feed(data):
             self._waiting.pop(number).set_result(body)
 
@@ -91,10 +92,10 @@ class MemberClient(asyncio.Protocol):
 
 
 class EtcdClient:
-    """Puts values by gRPC, each slot under a key of its own."""
+    """A `LogClient` that sends puts to etcd over gRPC. Each slot writes its own key."""
 
     def __init__(self, host: str, port: int) -> None:
-        """Connects at the first request."""
+        """Create the channel, which connects on the first request."""
         import grpc.aio
 
         self._channel = grpc.aio.insecure_channel(f"{host}:{port}")
@@ -114,7 +115,7 @@ class EtcdClient:
 
 
 async def run_load(options: argparse.Namespace) -> dict[str, Any]:
-    """Connect, run, leave."""
+    """Run the warm-up and the session, and return the measurements."""
     host, _, port = options.address.rpartition(":")
     is_etcd = options.protocol == "etcd"
     client: LogClient = EtcdClient(host, int(port)) if is_etcd else await MemberClient.connect(host, int(port))
@@ -124,7 +125,7 @@ async def run_load(options: argparse.Namespace) -> dict[str, Any]:
         whole_s = options.warm_up_s + options.session_s + REQUEST_TIMEOUT_S
         figures = await asyncio.wait_for(loop.measure(slots, options.warm_up_s, options.session_s), whole_s)
         if not figures["requests"]:
-            raise LoadFailed("no request was acknowledged in the whole session")
+            raise LoadFailed("no request was acknowledged during the session")
         cpu_us = figures.pop("client_cpu_us_per_request")
         return {**figures, "client_cpu_us": cpu_us}
     finally:
@@ -135,7 +136,7 @@ def main() -> None:
     """Run from the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("protocol", choices=("member", "etcd"))
-    parser.add_argument("address", help="HOST:PORT of the member that leads")
+    parser.add_argument("address", help="address of the leader, as HOST:PORT")
     parser.add_argument("--outstanding", type=int, required=True)
     parser.add_argument("--payload-bytes", type=int, required=True)
     parser.add_argument("--warm-up-s", type=float, required=True)

@@ -1,6 +1,6 @@
-"""Where clients connect to a member of SPARE or of PySyncObj: the same code in front of both.
+"""The client listener that the SPARE and PySyncObj members share, so that both pay the same cost for it.
 
-What arrives in one iteration of the event loop is acknowledged with as few writes as its agreement allows.
+All replies that become ready in one iteration of the event loop are sent in one write.
 """
 
 import asyncio
@@ -14,33 +14,33 @@ Acknowledge = Callable[[bool], None]
 
 
 class LogMember(Protocol):
-    """A member of a replicated log, as its front sees it."""
+    """The interface through which the listener uses a member of a replicated log."""
 
     def append(self, payload: bytes, acknowledge: Acknowledge) -> None:
-        """Have `payload` agreed; then, in the event loop, call `acknowledge` with whether it is."""
+        """Propose `payload`. Later, call `acknowledge` in the event loop: with true if it was agreed, else with
+        false.
+        """
         ...
 
     def status(self) -> dict[str, Any]:
-        """Return `is_leader`, and `counters`: sums since the start."""
+        """Return `is_leader`, and `counters` with the totals since the member started."""
         ...
 
 
 class ClientConnection(asyncio.Protocol):
-    """One client."""
+    """The member's side of one client connection."""
 
     def __init__(self, member: LogMember) -> None:
-        """Serve `member` to it."""
         self._member = member
         self._reader = MessageReader()
         self._replies: list[bytes] = []
         self._loop = asyncio.get_running_loop()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The client is there."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's own type is none of asyncio's
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport does not subclass asyncio's.
 
     def data_received(self, data: bytes) -> None:
-        """Take its requests."""
+        """Answer status requests, and pass all other requests to the member."""
         for number, body in self._reader.feed(data):
             if number == STATUS:
                 self._reply(encode(STATUS, json.dumps(self._member.status()).encode()))
@@ -62,5 +62,5 @@ class ClientConnection(asyncio.Protocol):
 
 
 async def serve(member: LogMember, port: int) -> asyncio.Server:
-    """Listen on `port` of loopback."""
+    """Listen for clients on `port` of the loopback interface."""
     return await asyncio.get_running_loop().create_server(lambda: ClientConnection(member), "127.0.0.1", port)

@@ -1,8 +1,8 @@
-"""What the clients say to a member of SPARE or of PySyncObj: as little as possible, and the same to both.
+"""The minimal client protocol of the SPARE and PySyncObj members. Does no I/O.
 
-A message is `length (4 bytes, of what follows) ‖ number (4 bytes) ‖ body`.  A request's body is its payload, a reply
-repeats the number with an empty body, or with `REFUSED`.  The number `STATUS` asks for the member's status instead: a
-JSON object.  Pure.
+A message is `length (4 bytes) ‖ number (4 bytes) ‖ body`, where the length counts the number and the body. The body of
+a request is its payload. The reply has the same number, and its body is empty or `REFUSED`. A request with the number
+`STATUS` returns the member's status as a JSON object.
 """
 
 import struct
@@ -12,7 +12,7 @@ REFUSED = b"!"
 _HEADER = struct.Struct(">II")
 _LENGTH = struct.Struct(">I")
 MESSAGE_BYTES_MAX = 1024 * 1024
-"""More is no message of ours."""
+"""A greater length means that the stream is corrupt or uses another protocol."""
 
 
 def encode(number: int, body: bytes = b"") -> bytes:
@@ -21,24 +21,23 @@ def encode(number: int, body: bytes = b"") -> bytes:
 
 
 class MessageReader:
-    """Cuts a stream of bytes into messages."""
+    """Splits a byte stream into messages."""
 
     def __init__(self) -> None:
-        """Nothing was received yet."""
         self._rest = b""
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
-        """Return the messages `(number, body)` that are complete now.
+        """Add received bytes, and return each message that is now complete as `(number, body)`.
 
         Raises:
-            ValueError: a length that no message has.
+            ValueError: a length is below 4 or above `MESSAGE_BYTES_MAX`.
         """
         data = self._rest + data if self._rest else data
         messages, start, end = [], 0, len(data)
         while end - start >= 4:
             (length,) = _LENGTH.unpack_from(data, start)
             if not 4 <= length <= MESSAGE_BYTES_MAX:
-                raise ValueError(f"a message of {length} bytes")
+                raise ValueError(f"invalid message length: {length} bytes")
             if end - start < 4 + length:
                 break
             (number,) = _LENGTH.unpack_from(data, start + 4)

@@ -1,8 +1,8 @@
-"""What is measured in which order, and what of it is left after an interruption.  Pure.
+"""The order of the sessions, and which of them remain after an interruption. Does no I/O.
 
-A *comparison* is one point at which systems are measured one right behind the other; the ratio of its samples is what
-counts, so one that was interrupted is measured again as a whole.  Within a round every point has one comparison; who
-comes first in it changes from one to the next.
+A *comparison* measures all systems back to back under the same load. Only the ratios within a comparison are
+meaningful, so an interrupted comparison is repeated in full. Each round has one comparison per load and durability, and
+the system that goes first rotates.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -12,15 +12,15 @@ from benchmarks.replicated_logs.systems import Durability, SystemName
 
 
 class Point(NamedTuple):
-    """The load."""
+    """The parameters of one load."""
 
     outstanding: int
-    """Requests under way."""
+    """The number of requests in flight."""
     payload_bytes: int
 
 
 class Sample(NamedTuple):
-    """What one session gave; the fields below the first five are per session."""
+    """One session. The first five fields identify it, and the others are its results."""
 
     round: int
     durability: Durability
@@ -32,32 +32,32 @@ class Sample(NamedTuple):
     p50_ms: float
     p99_ms: float
     client_cpu_us: float
-    """Per request, as all figures below."""
+    """The CPU time of the clients per request."""
     members_cpu_us: float
-    """All three members."""
+    """The CPU time of all three members per request."""
     syncs: float | None
-    """All three members; None: the system does not count."""
+    """Syncs of all three members per request, or `None` if the system has no counters. Likewise `peer_bytes`."""
     peer_bytes: float | None
     load_average: float
-    """When it began, over the last minute."""
+    """The one-minute load average at the start of the session."""
     steal_percent: float
-    """Of the processors' time, during the session."""
+    """The share of CPU time that the hypervisor withheld from this machine during the session."""
     discarded: int = 0
-    """Sessions before this one that an election ended, and that are not counted."""
+    """How many attempts at this session failed and were discarded, usually because of a leader election."""
 
     @property
     def point(self) -> Point:
-        """The load that it was taken with."""
+        """The load of the session."""
         return Point(self.outstanding, self.payload_bytes)
 
     @property
     def key(self) -> str:
-        """What the journal knows it by."""
+        """The key of the sample in the journal."""
         return f"{self.durability}/{self.system}/{self.outstanding}x{self.payload_bytes}/round-{self.round}"
 
 
 class Comparison(NamedTuple):
-    """Sessions in their order."""
+    """One session per system under the same load, in the order of `systems`."""
 
     round: int
     durability: Durability
@@ -66,7 +66,7 @@ class Comparison(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """All that is to be measured."""
+    """All sessions of a run."""
 
     rounds: int
     points: tuple[Point, ...]
@@ -80,7 +80,7 @@ class Plan(NamedTuple):
         payload_bytes: Sequence[int],
         systems: Mapping[Durability, tuple[SystemName, ...]],
     ) -> Self:
-        """Every number of requests with every payload."""
+        """Return a plan that combines each number of requests in flight with each payload size."""
         return cls(rounds, tuple(Point(count, size) for size in payload_bytes for count in outstanding), systems)
 
     def comparisons(self) -> Iterator[Comparison]:
@@ -92,12 +92,12 @@ class Plan(NamedTuple):
                     yield Comparison(number, durability, point, systems[turn:] + systems[:turn])
 
     def session_count(self) -> int:
-        """Return how many sessions the whole has."""
+        """Return the total number of sessions."""
         return sum(len(comparison.systems) for comparison in self.comparisons())
 
 
 def complete_samples(plan: Plan, samples: Iterable[Sample]) -> list[Sample]:
-    """Return those that belong to complete comparisons of the plan, in the plan's order."""
+    """Return the samples that belong to complete comparisons, in the order of the plan."""
     known = {(s.round, s.durability, s.point, s.system): s for s in samples}
     kept = []
     for round_, durability, point, systems in plan.comparisons():
@@ -114,5 +114,5 @@ def left_to_do(plan: Plan, samples: Iterable[Sample]) -> list[Comparison]:
 
 
 def seconds_left(sessions_left: int, sessions_done: int, elapsed_s: float, guess_s: float) -> float:
-    """Return how long the rest will take: by what this run took so far, or by a guess per session before that."""
+    """Estimate the remaining time from the mean session so far, or from `guess_s` if no session has finished."""
     return sessions_left * (elapsed_s / sessions_done if sessions_done else guess_s)

@@ -1,4 +1,4 @@
-"""Figures of the report, as a paper would print them: readable in black and white, one column per payload size."""
+"""The plots of the report, with one column per payload size. They stay readable when printed in black and white."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,8 +13,8 @@ STYLES: Mapping[str, Mapping[str, Any]] = {
 }
 ROWS = (("throughput_rps", "throughput (requests/s)"), ("p50_ms", "median latency (ms)"))
 MARGIN = 1.6
-"""By which factor the axes go beyond what is drawn."""
-TITLES = {"sync": "synced before acknowledged", "none": "not synced"}
+"""The factor by which the axes extend beyond the data."""
+TITLES = {"sync": "synced before acknowledgement", "none": "not synced"}
 PAPER: Any = {
     "font.family": "serif",
     "font.size": 8,
@@ -48,7 +48,7 @@ def _plot(rows: Sequence[Mapping[str, Any]], title: str, stem: Path) -> list[Pat
         layout="constrained",
     )  # fmt: skip
     for line, (figure_name, label) in enumerate(ROWS):
-        # Said and not found by the library: a range that it finds for a single value has no height now and then.
+        # Set the limits explicitly: for a single value, matplotlib sometimes chooses a range of zero height.
         bottom, top = min(row[figure_name]["low"] for row in rows), max(row[figure_name]["high"] for row in rows)
         panels[line][0].set(yscale="log", ylim=(bottom / MARGIN, top * MARGIN))
         for axes, size in zip(panels[line], sizes, strict=True):
@@ -56,7 +56,7 @@ def _plot(rows: Sequence[Mapping[str, Any]], title: str, stem: Path) -> list[Pat
             if line == 0:
                 axes.set_title(_size_text(size), fontsize=8)
             if line == len(ROWS) - 1:
-                axes.set_xlabel("requests under way")
+                axes.set_xlabel("requests in flight")
         panels[line][0].set_ylabel(label)
     figure.suptitle(title, fontsize=8, fontstyle="italic")
     handles, labels = panels[0][0].get_legend_handles_labels()

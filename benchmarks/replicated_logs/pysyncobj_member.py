@@ -1,15 +1,16 @@
-"""One member of a PySyncObj cluster as a process.
+"""A process that runs one member of a PySyncObj cluster. `systems` starts it, and SIGTERM stops it.
 
-The object keeps nothing: applying an entry does no work, as in `spare_member`.  Its thread is PySyncObj's own
-(`autoTick`, as its manual shows), clients are served by the event loop beside it.
+As in `spare_member`, applying an entry does no work. PySyncObj runs in its own thread (`autoTick`, as in its manual),
+and an event loop in the main thread serves the clients.
 
-`appendEntriesUseBatch = False`: with its default, `True`, an entry waits for the next heartbeat, up to 0.1 s, and a
-closed loop of n requests then ends at some 10 n/s whatever the machine can do.  Its manual names the setting for this.
-Everything else is as it comes.  A journal file makes entries outlive a process; PySyncObj writes it through a memory
-map and never syncs it (`FileJournal.flush` exists, nothing calls it before the end), so a power cut may take them.
+`appendEntriesUseBatch` is `False`, the setting that the manual names for low latency. With the default, an entry waits
+up to 0.1 s for the next heartbeat, which limits n requests in flight to about 10·n per second on any machine.
+
+A journal file lets entries survive a restart of the process. PySyncObj writes it through a memory map and does not sync
+it (`FileJournal.flush` is not called before shutdown), so a power failure can lose entries. All other settings are the
+defaults.
+
 Source: PySyncObj 0.3.17, `journal.py`, `config.py`.
-
-Run by `systems`; ends with SIGTERM.
 """
 
 import argparse
@@ -30,19 +31,19 @@ class Log(SyncObj):  # type: ignore[misc]
 
     @replicated  # type: ignore[untyped-decorator]
     def append(self, payload: bytes) -> None:
-        """Take an entry."""
+        """Apply an entry by discarding it."""
 
 
 class PySyncObjMember:
-    """The cluster's member in this process."""
+    """A `LogMember` backed by PySyncObj."""
 
     def __init__(self, own: str, others: list[str], journal: Path) -> None:
-        """Start it."""
+        """Start the member and its thread."""
         self._loop = asyncio.get_running_loop()
         self._log = Log(own, others, conf=SyncObjConf(journalFile=str(journal), appendEntriesUseBatch=False))
 
     def append(self, payload: bytes, acknowledge: Acknowledge) -> None:
-        """See `LogMember`; the callback runs in PySyncObj's thread when the entry was applied here."""
+        """See `LogMember`. PySyncObj calls the callback in its own thread once this member has applied the entry."""
         self._log.append(
             payload,
             callback=lambda _, reason: self._loop.call_soon_threadsafe(acknowledge, reason == FAIL_REASON.SUCCESS),
@@ -68,12 +69,12 @@ async def run_member(options: argparse.Namespace) -> None:
 def main() -> None:
     """Run from the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("own", help="HOST:PORT among the members")
+    parser.add_argument("own", help="peer address of this member, as HOST:PORT")
     parser.add_argument("others", nargs="+", help="HOST:PORT")
     parser.add_argument("--directory", type=Path, required=True)
-    parser.add_argument("--port", type=int, required=True, help="for clients")
+    parser.add_argument("--port", type=int, required=True, help="port for clients")
     event_loop.run(run_member(parser.parse_args()))
-    # Its thread ends with the main thread only at its next tick, and has nothing to save.
+    # PySyncObj's thread would notice the exit only at its next tick, and it has nothing to save.
     os._exit(0)
 
 

@@ -1,4 +1,4 @@
-"""From samples to what the report says: one row per system and point, ratios of SPARE to each other system.  Pure."""
+"""Turns samples into report rows: each system's results per load, and SPARE's ratios to the others. Does no I/O."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -10,12 +10,12 @@ from benchmarks.replicated_logs.systems import Durability, SystemName
 REFERENCE: SystemName = "spare"
 FIGURES = ("throughput_rps", "p50_ms", "p99_ms", "members_cpu_us", "client_cpu_us", "syncs", "peer_bytes")
 COMPARED = ("throughput_rps", "p50_ms", "members_cpu_us")
-"""What ratios are taken of."""
+"""The measurements for which ratios are reported."""
 Groups = Mapping[tuple[Durability, SystemName, Point], Sequence[Sample]]
 
 
 def group(samples: Iterable[Sample]) -> Groups:
-    """Return the samples of each system at each point, by round."""
+    """Group the samples by durability, system and load. Each group is sorted by round."""
     groups: dict[tuple[Durability, SystemName, Point], list[Sample]] = {}
     for sample in sorted(samples, key=lambda s: s.round):
         groups.setdefault((sample.durability, sample.system, sample.point), []).append(sample)
@@ -23,7 +23,7 @@ def group(samples: Iterable[Sample]) -> Groups:
 
 
 def system_rows(plan: Plan, samples: Iterable[Sample]) -> list[dict[str, Any]]:
-    """Return medians and intervals over the rounds."""
+    """Return one row per system and load, with the medians over the rounds and their confidence intervals."""
     groups = group(samples)
     rows = []
     for durability, systems in plan.systems.items():
@@ -36,7 +36,7 @@ def system_rows(plan: Plan, samples: Iterable[Sample]) -> list[dict[str, Any]]:
 
 
 def ratio_rows(plan: Plan, samples: Iterable[Sample]) -> list[dict[str, Any]]:
-    """Return SPARE's figures over each other system's, round by round, with the median and its interval."""
+    """Return the ratios of SPARE to each other system: per round, and as a median with its confidence interval."""
     groups = group(samples)
     rows = []
     for durability, systems in plan.systems.items():
@@ -70,7 +70,7 @@ def _ratios(ours: Sequence[Sample], theirs: Sequence[Sample]) -> dict[str, Any]:
 
 
 def rounded(interval: Interval) -> dict[str, float]:
-    """Return it as the report has it."""
+    """Return an interval in the format of the report."""
     return {name: round(value, 4) for name, value in zip(("median", "low", "high"), interval, strict=True)}
 
 
@@ -80,7 +80,7 @@ def interval_text(found: Mapping[str, float], digits: int = 2) -> str:
 
 
 def table_rows(document: Mapping[str, Any]) -> list[list[str]]:
-    """Return the lines of the table that the command prints: figures of a system, and SPARE's ratio to it."""
+    """Return the rows of the printed table: each system's results, and SPARE's ratios to that system."""
     ratios = {
         (row["durability"], row["outstanding"], row["payload_bytes"], row["versus"]): row for row in document["ratios"]
     }
@@ -110,7 +110,7 @@ def table_rows(document: Mapping[str, Any]) -> list[list[str]]:
 TABLE_COLUMNS = (
     "durability",
     "bytes",
-    "under way",
+    "in flight",
     "system",
     "req/s",
     "p50 ms",
@@ -119,7 +119,7 @@ TABLE_COLUMNS = (
     "clients µs",
     "syncs",
     "discarded",
-    "rate, spare / it",
-    "p50, spare / it",
+    "req/s, spare / system",
+    "p50, spare / system",
 )
 NUMBER_COLUMNS = tuple(column for column in TABLE_COLUMNS if column not in ("durability", "system"))

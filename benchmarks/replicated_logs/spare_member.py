@@ -1,8 +1,7 @@
-"""One member of SPARE's agreement stage as a process: everything that orders, nothing that executes.
+"""A process that runs one member of SPARE's agreement stage. `systems` starts it, and SIGTERM stops it.
 
-Core, driver, log on disk and links with mutual TLS are those of a replica manager.  What a manager does with an entry
-is left out; the log is cut as a manager cuts it, with a small record in place of the state of the cell.
-Run by `systems`; ends with SIGTERM.
+It uses the same Paxos core, driver, on-disk log and mutual TLS links as a replica manager, but does not execute the
+entries. It truncates the log as a manager does, with a small record as the checkpoint instead of the cell state.
 """
 
 import argparse
@@ -35,7 +34,7 @@ from replica_manager.system.loop_failures import end_on_failure
 
 CELL = "bench"
 CHECKPOINT_ENTRIES = 20_000
-"""Between two cuts of the log, as `[limits] log_entries_max`."""
+"""The number of entries between two log truncations, like `[limits] log_entries_max`."""
 CHECKPOINT_KEY = b"b/checkpoint"
 
 
@@ -43,7 +42,7 @@ class SpareMember:
     """A server or a witness."""
 
     def __init__(self, options: argparse.Namespace, ended: "asyncio.Future[str]") -> None:
-        """Open the log; `open` begins to talk."""
+        """Open the log. The member communicates only after its transport is opened."""
         members = [member_of(word.partition("=")[0]) for word in options.members]
         addresses = {member_of(word.partition("=")[0]): _address(word) for word in options.members}
         self.own = own = member_of(options.own)
@@ -75,7 +74,7 @@ class SpareMember:
             )
 
     def append(self, payload: bytes, acknowledge: Acknowledge) -> None:
-        """See `LogMember`; this server's own delivery acknowledges."""
+        """See `LogMember`. The request is acknowledged when this server delivers its entry."""
         assert isinstance(self.driver, AgreementDriver)
         self._awaited[self.driver.propose(payload)] = acknowledge
 
@@ -88,12 +87,12 @@ class SpareMember:
         }
 
     def end(self) -> None:
-        """Let `run_member` return."""
+        """Make `run_member` return."""
         if not self._ended.done():
             self._ended.set_result("signal")
 
     async def close(self) -> None:
-        """Stop talking and writing."""
+        """Close the driver, the peer connections and the log."""
         self.driver.close()
         await self.channel.transport.close()
         self.storage.close()
@@ -164,7 +163,7 @@ def main() -> None:
     parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--keys", type=Path, required=True)
     parser.add_argument("--durability", choices=("sync", "none"), required=True)
-    parser.add_argument("--port", type=int, default=0, help="for clients; servers only")
+    parser.add_argument("--port", type=int, default=0, help="port for clients (servers only)")
     event_loop.run(run_member(parser.parse_args()))
 
 

@@ -1,11 +1,13 @@
-"""The replicated logs that are compared: whether they are here, how they are started, what they count.
+"""The replicated logs that are compared: how to detect and start each one, and how to read its counters.
 
-What differs beyond the agreement, and stands in every report as `notes`:
+All have three members on loopback and tolerate one crash. Clients connect to the leader without TLS. The systems differ
+in more than their agreement protocol, and every report lists the differences under `notes`:
 
-* all: three members on loopback, of which one may crash; clients talk to the one that leads, without TLS.
-* SPARE: two servers and a witness, mutual TLS 1.3.  While both servers answer, both must have voted; the witness idles.
-* etcd: majority of three, TLS between members; a put also goes into its key-value store, synced ten times a second.
-* PySyncObj: majority of three, no TLS, pickles; its journal is never synced.
+- SPARE has two servers and a witness, with mutual TLS 1.3. While both servers respond, both must vote and the witness
+  is idle.
+- etcd needs a majority and uses TLS between members. A put also goes into its key-value store, which is synced ten
+  times per second.
+- PySyncObj needs a majority, sends pickles without TLS, and never syncs its journal.
 """
 
 import json
@@ -30,67 +32,68 @@ from benchmarks.replicated_logs.member_protocol import STATUS, MessageReader, en
 from benchmarks.replicated_logs.spare_member import CELL
 from replica_manager.admin.pki import keys
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.system.release import install_command
 
 Durability = Literal["sync", "none"]
 SystemName = Literal["spare", "etcd", "pysyncobj"]
 ASK_TIMEOUT_S = 5.0
-EXTRA_HINT = "pip install 'spare-replication[agreement-bench]'"
+EXTRA_HINT = install_command("agreement-bench")
 
 
 @dataclass(frozen=True)
 class Absence:
-    """Why a system, or one of its durabilities, is left out."""
+    """The reason why a system cannot be measured with a given durability."""
 
-    sentence: str
+    reason: str
     hint: str = ""
-    """What to install; empty if nothing helps."""
+    """The command that installs the missing software. Empty if installing something would not help."""
 
 
 @dataclass
 class RunningLog:
-    """Three members at work."""
+    """A running cluster of three members."""
 
     processes: MemberProcesses
     protocol: Literal["member", "etcd"]
-    """What its clients speak, see `load`."""
+    """The client protocol; see `load`."""
     find_leader: Callable[[], str] = field(repr=False)
-    """Returns `host:port` of the member that leads now; waits for an election."""
+    """Returns the `host:port` of the current leader, and waits for an election if necessary."""
     counters: Callable[[], dict[str, float]] = field(repr=False)
-    """`syncs` and `peer_bytes` since the start, sums over the members; empty if it does not count."""
+    """Returns the totals of `syncs` and `peer_bytes` over all members. Empty if the system has no counters."""
 
 
 class LogSystem(Protocol):
-    """One of the systems."""
+    """A replicated log that the benchmark can measure."""
 
     name: SystemName
     notes: str
-    """What a reader of its figures must know."""
+    """The differences that a reader must know to interpret its results."""
 
     def absence(self, durability: Durability) -> Absence | None:
-        """Say why it cannot be measured with this durability here; None if it can."""
+        """Return why the system cannot be measured with this durability on this machine, or `None` if it can."""
         ...
 
     def version(self) -> str:
-        """Return which one is installed."""
+        """Return the installed version."""
         ...
 
     def run(self, directory: Path, durability: Durability) -> AbstractContextManager[RunningLog]:
-        """Run a new cluster in an empty directory; it leads when the block begins, and is gone behind it.
+        """Run a new cluster in an empty directory. It has a leader when the block starts, and stops when it ends.
 
         Raises:
-            MemberFailed: it does not start.
+            MemberFailed: the cluster does not start.
         """
         ...
 
 
 class Spare:
-    """The agreement stage of this project."""
+    """SPARE's agreement stage."""
 
     name: SystemName = "spare"
     notes = "two servers and an idle witness, mutual TLS 1.3 between them; delivered entries are dropped"
 
     def absence(self, durability: Durability) -> Absence | None:
-        """It is always here."""
+        """Return `None`: SPARE is always available."""
         return None
 
     def version(self) -> str:
@@ -114,7 +117,7 @@ class Spare:
 
 
 class PySyncObj:
-    """The Raft library of that name from PyPI."""
+    """The Raft library PySyncObj from PyPI."""
 
     name: SystemName = "pysyncobj"
     notes = "no TLS between members, appendEntriesUseBatch = False, journal in a file that is never synced"
@@ -124,7 +127,7 @@ class PySyncObj:
         if find_spec("pysyncobj") is None:
             return Absence("the package pysyncobj is not installed", EXTRA_HINT)
         if durability == "sync":
-            return Absence("PySyncObj cannot sync its journal before it acknowledges: no setting does that")
+            return Absence("PySyncObj cannot sync its journal before it acknowledges a request")
         return None
 
     def version(self) -> str:
@@ -147,7 +150,7 @@ class PySyncObj:
 
 
 class Etcd:
-    """etcd, as its package installs it."""
+    """The `etcd` binary in PATH."""
 
     name: SystemName = "etcd"
     notes = "TLS between members (--peer-auto-tls), gRPC without TLS to clients; every entry also goes into its store"
@@ -156,11 +159,11 @@ class Etcd:
     def absence(self, durability: Durability) -> Absence | None:
         """See `LogSystem`."""
         if shutil.which("etcd") is None:
-            return Absence("there is no program etcd", "apt-get install etcd-server")
+            return Absence("etcd is not installed", "apt-get install etcd-server")
         if find_spec("grpc") is None:
-            return Absence("the package grpcio, with which etcd is spoken to, is not installed", EXTRA_HINT)
+            return Absence("the package grpcio, which the etcd client needs, is not installed", EXTRA_HINT)
         if durability == "none" and self._FLAG_NO_SYNC not in _output("etcd", "--help"):
-            return Absence(f"etcd {self.version()} always syncs: {self._FLAG_NO_SYNC} came with etcd 3.5")
+            return Absence(f"etcd {self.version()} always syncs: {self._FLAG_NO_SYNC} requires etcd 3.5")
         return None
 
     def version(self) -> str:
@@ -198,7 +201,7 @@ class Etcd:
             "peer-auto-tls": "true",
             "logger": "zap",
             "log-level": "warn",
-            # Every put is a revision that its store keeps: with the default of 2 GiB a long run would be refused.
+            # The store keeps every put as a revision, so a long run would exceed the default quota of 2 GiB.
             "quota-backend-bytes": str(8 * 2**30),
         }
         flags = [f"--{option}={value}" for option, value in options.items()]
@@ -239,7 +242,7 @@ def _status(port: int) -> dict[str, Any]:
             for _, body in reader.feed(data):
                 status: dict[str, Any] = json.loads(body)
                 return status
-    raise ConnectionError(f"the member at port {port} ended the connection")
+    raise ConnectionError(f"the member at port {port} closed the connection")
 
 
 # -- etcd -------------------------------------------------------------------------------------------------------
@@ -255,7 +258,7 @@ def _etcd_leader(clients: list[str]) -> str | None:
 
 
 def _etcd_counters(clients: list[str]) -> dict[str, float]:
-    """Syncs of the log and of the store.  Source: etcd 3.4, "Metrics"."""
+    """Return the syncs of log and store, and the bytes sent to peers. Source: etcd 3.4, "Metrics"."""
     found = _sums(_etcd_metrics(url) for url in clients)
     syncs = (
         found["etcd_disk_wal_fsync_duration_seconds_count"] + found["etcd_disk_backend_commit_duration_seconds_count"]

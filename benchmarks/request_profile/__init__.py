@@ -1,10 +1,10 @@
-"""`spare bench profile`: where the CPU time of a request goes, component by component.
+"""`spare bench profile`: the CPU time of a request, broken down by process and component.
 
-In:     a cell of child processes with the null service or the auction site, clients in a closed loop.
-Out:    `report.json`: CPU time per request of every process and of every component of the sampled ones; flame graphs.
-Owns:   how a sampled stack is given to a component (`components`), what sampling costs (sessions without it beside).
-Never:  calls a share of samples a time without saying that it is one: py-spy samples threads that run or could run.
+In:     a service (the null service or the auction site), the number of closed-loop clients, and the sampling rate.
+Out:    flame graphs, and `report.json` with the CPU time per request of each process and of each sampled component.
+Owns:   a cell of child processes, the mapping from stacks to components, and the measurement of sampling overhead.
+Never:  presents a share of samples as measured CPU time. py-spy also samples threads that wait for a processor.
 Source: the manual of py-spy 0.4.
 
-Pure: `components`, `service_components`, `rows`.
+`components`, `service_components` and `rows` do no I/O.
 """

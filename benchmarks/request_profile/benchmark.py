@@ -1,12 +1,13 @@
-"""Sessions with and without sampling in turn, on one cell; the report.
+"""Alternates sessions with and without sampling on one cell, and writes the report.
 
-Shares come from sessions in which py-spy samples processes, CPU times from those beside them in which it does not:
-so what sampling costs is in the report, and in no figure.  Flame graphs are of a session of their own.
+The component shares come from the sessions that py-spy samples, and the CPU times from the sessions without sampling.
+The sampling overhead is therefore reported, but does not inflate the CPU times. The flame graphs come from one more
+session.
 
-py-spy stops a process while it takes a sample.  Without that (`--nonblocking`) it gets hold of little but long system
-calls: frames that change while it reads are lost.  With C frames (`--native`) it stops it for much longer.  Where it is
-late all the same, because the machine has other work, it takes samples right after each other, of threads that it has
-just woken itself: the report then has a warning.
+py-spy pauses a process for each sample. With `--nonblocking` it would capture little except long system calls, because
+it discards stacks that change while it reads them. With `--native` it would pause the process for much longer. On a
+busy machine py-spy can still fall behind. It then takes samples back to back, of threads that it has just woken itself,
+and the report contains a warning.
 """
 
 import os
@@ -28,27 +29,30 @@ from benchmarks.harness.run_directory import alone_in
 from benchmarks.request_profile.components import parse, shares
 from benchmarks.request_profile.profiled_cell import ProfiledCell, Target, profiled_cell
 from benchmarks.request_profile.rows import component_rows, slowdown
+from replica_manager.system.release import install_command
 
 END_TIMEOUT_S = 120.0
 SLOWDOWN_MAX = 0.25
-"""Beyond this the cell that was sampled is not the one whose CPU times stand beside."""
+"""If sampling lowers the throughput by more than this, the shares no longer describe the unsampled cell."""
 
 
 class ProfilerMissing(Exception):
-    """Raised when there is no py-spy: the operator's environment."""
+    """Raised when py-spy is not installed."""
 
-    hint = "pip install 'spare-replication[profile]'"
+    hint = install_command("profile")
 
 
 class ProfilerFailed(Exception):
-    """Raised when py-spy cannot look into a process, or ends without a result: mostly a want of rights."""
+    """Raised when py-spy cannot attach to a process or exits without output. The usual cause is a missing
+    permission.
+    """
 
-    hint = "it needs root, or CAP_SYS_PTRACE: see ptrace(2) and /proc/sys/kernel/yama/ptrace_scope"
+    hint = "run as root or with CAP_SYS_PTRACE; see ptrace(2) and /proc/sys/kernel/yama/ptrace_scope"
 
 
 @dataclass(frozen=True)
 class ProfileSettings:
-    """How long and how often."""
+    """The options of `spare bench profile`."""
 
     directory: Path
     service: ServiceName = "key-value"
@@ -66,26 +70,27 @@ class _Sessions:
     cpu_us: dict[str, list[float]] = field(default_factory=dict)
     shares: dict[str, list[dict[str, float]]] = field(default_factory=dict)
     late: int = 0
-    """Complaints of py-spy that it is late."""
+    """How often py-spy reported that it was behind in sampling."""
 
 
 def profiler() -> str:
     """Return the path of py-spy.
 
     Raises:
-        ProfilerMissing: there is none beside this Python, or in PATH.
+        ProfilerMissing: py-spy is neither in the directory of this Python nor in PATH.
     """
     found = shutil.which("py-spy", path=os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")]))
     if found is None:
-        raise ProfilerMissing("there is no program py-spy")
+        raise ProfilerMissing("py-spy is not installed")
     return found
 
 
 def run_profile(settings: ProfileSettings, report: Report) -> dict[str, Any]:
-    """Measure; write and return the report.
+    """Run all sessions, then write and return the report.
 
     Raises:
-        ProfilerMissing, ProfilerFailed: see there.
+        ProfilerMissing: py-spy is not installed.
+        ProfilerFailed: py-spy cannot sample a process.
         ControlError: the cell does not start.
     """
     program = profiler()
@@ -129,10 +134,11 @@ def _warnings(sessions: _Sessions) -> list[str]:
     found = []
     if sessions.late:
         found.append(
-            f"py-spy was late {sessions.late} times: the shares are rough; a lower --rate-hz or an idle machine"
+            f"py-spy fell behind {sessions.late} times, so the shares are imprecise; lower --rate-hz or use an "
+            "idle machine"
         )
     if slowdown(sessions.plain_rps, sessions.profiled_rps) > SLOWDOWN_MAX:
-        found.append("sampling slowed the cell down by more than a quarter: the shares are those of a slower cell")
+        found.append("sampling slowed the cell by more than 25%, so the shares may be distorted; lower --rate-hz")
     return found
 
 
@@ -147,9 +153,9 @@ def _profiled(
     settings: ProfileSettings, cell: ProfiledCell, program: str, targets: Mapping[str, Target], sessions: _Sessions
 ) -> None:
     files = {name: settings.directory / f"{name.replace(' ', '-')}.stacks" for name in targets}
-    with _sampling(settings, program, targets, files, "raw") as complaints:
+    with _sampling(settings, program, targets, files, "raw") as outputs:
         sessions.profiled_rps.append(cell.session(settings.session_s).throughput_rps)
-    sessions.late += sum(text.count("behind in sampling") for text in complaints)
+    sessions.late += sum(text.count("behind in sampling") for text in outputs)
     for name, file in files.items():
         sessions.shares.setdefault(name, []).append(shares(parse(file.read_text()), targets[name].classify))
 
@@ -162,23 +168,23 @@ def _sampling(
     files: Mapping[str, Path],
     form: Literal["raw", "flamegraph"],
 ) -> Iterator[list[str]]:
-    """Sample the targets while the block runs; each gets its file.  What py-spy said is in the list afterwards."""
-    said: list[str] = []
+    """Sample each target into its file while the block runs. Afterwards the yielded list has py-spy's stderr output."""
+    outputs: list[str] = []
     command = [program, "record", "--format", form, "--rate", str(settings.rate_hz)]
     processes: dict[str, subprocess.Popen[str]] = {}
     try:
         for name, target in targets.items():
             files[name].unlink(missing_ok=True)
-            words = [*command, "--full-filenames", "--pid", str(target.pid), "--output", str(files[name])]
-            processes[name] = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
-        yield said
+            arguments = [*command, "--full-filenames", "--pid", str(target.pid), "--output", str(files[name])]
+            processes[name] = subprocess.Popen(arguments, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+        yield outputs
         for process in processes.values():
-            process.send_signal(signal.SIGINT)  # it writes its file then
+            process.send_signal(signal.SIGINT)  # py-spy writes its file on SIGINT.
         for name, process in processes.items():
-            _, complaints = process.communicate(timeout=END_TIMEOUT_S)
-            said.append(complaints)
+            _, stderr = process.communicate(timeout=END_TIMEOUT_S)
+            outputs.append(stderr)
             if process.returncode or not files[name].exists() or not files[name].stat().st_size:
-                raise ProfilerFailed(f"py-spy cannot sample {name}: {complaints.strip().rpartition(chr(10))[2]}")
+                raise ProfilerFailed(f"py-spy cannot sample {name}: {stderr.strip().rpartition(chr(10))[2]}")
     finally:
         for process in processes.values():
             if process.poll() is None:

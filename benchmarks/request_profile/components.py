@@ -1,13 +1,13 @@
-"""Which component of a manager a sampled stack belongs to.  Pure.
+"""Maps a sampled stack of a replica manager to a component. Does no I/O.
 
-A stack belongs to the component of its innermost frame in the product: a library or a system call counts for who
-calls it.  Two things are asked for wherever they are called from: TLS (a frame in `ssl`), and encoding (a
-module that does nothing else).  What runs below no product frame but the one that runs the event loop is the event loop
-with its sockets.
+A stack belongs to the component of its innermost SPARE frame, so time in a library or system call is charged to the
+caller. TLS (any frame in `ssl`) and encoding (modules that only encode) are separate components, regardless of the
+caller. If the innermost SPARE frame is the one that runs the event loop, the stack is charged to the event loop and its
+sockets.
 
-A sample is taken of threads that run, or could if a processor were free; a thread that waits is asleep.  It may have
-gone to sleep since the kernel was asked: such a stack is known by the call that it waits in, as far as that is
-Python's, and counts for nobody.
+py-spy samples threads that are running or waiting for a processor, and skips blocked threads. However, a thread can
+block between py-spy's check and the sample. Such a stack is discarded if its innermost frame is listed in `WAITS`.
+Waits outside Python code cannot be recognized.
 """
 
 import re
@@ -47,7 +47,7 @@ PLACES: Sequence[tuple[str, str]] = (
     ("replica_manager/server/replica.py", "manager's shell"),
     ("replica_manager/", "manager's core"),
 )
-"""Beginnings of paths, the first that fits counts."""
+"""Path prefixes and their components. The first match wins. The component names identify rows in `report.json`."""
 COMPONENTS = tuple(dict.fromkeys([*(component for _, component in PLACES), TLS, OTHER]))
 WAITS = (
     ("EpollSelector.select", "/selectors.py"),
@@ -55,19 +55,19 @@ WAITS = (
     ("_worker", "/concurrent/futures/thread.py"),
     ("StorageWorker._take_waiting", "/storage_worker.py"),
 )
-"""Innermost frames in which Python waits: function, end of the file's name."""
+"""The innermost frames of a blocked thread, as function name and file name suffix."""
 _FRAME = re.compile(r"(?P<function>.*) \((?P<file>.*?)(?::\d+)?\)")
 
 
 class Frame(NamedTuple):
-    """A function and the source file that it is in."""
+    """A function and its source file."""
 
     function: str
     file: str
 
 
 Classify = Callable[[Sequence[Frame]], str]
-"""Names the component of a stack."""
+"""A function that returns the component of a stack."""
 
 
 class Sampled(NamedTuple):
@@ -79,10 +79,10 @@ class Sampled(NamedTuple):
 
 
 def parse(text: str) -> list[Sampled]:
-    """Read py-spy's raw format: `frame;frame;… count` per line, a frame being `function (file:line)`.
+    """Parse py-spy's raw format. Each line is `frame;frame;… count`, and each frame is `function (file:line)`.
 
     Raises:
-        ValueError: a line is something else.
+        ValueError: a line does not end with a count.
     """
     found = []
     for line in text.splitlines():
@@ -93,13 +93,13 @@ def parse(text: str) -> list[Sampled]:
 
 
 def is_waiting(frames: Sequence[Frame]) -> bool:
-    """Whether the thread waits."""
+    """Return whether the stack is that of a blocked thread."""
     function, file = frames[-1]
     return any(function == waiting and file.endswith(end) for waiting, end in WAITS)
 
 
 def component_of(frames: Sequence[Frame], root: str) -> str:
-    """Return the component of a stack; `root` is the directory of the checkout, with a slash at its end."""
+    """Return the component of a stack. `root` is the directory that contains SPARE's packages, with a final slash."""
     if any(frame.file.endswith("/ssl.py") for frame in frames):
         return TLS
     for frame in reversed(frames):
@@ -112,7 +112,7 @@ def component_of(frames: Sequence[Frame], root: str) -> str:
 
 
 def shares(samples: Iterable[Sampled], classify: Classify) -> dict[str, float]:
-    """Return the share of every component in the samples that do not wait, the largest first."""
+    """Return each component's share of the samples, largest first. Samples of blocked threads are ignored."""
     counts: Counter[str] = Counter()
     for frames, times in samples:
         if frames and not is_waiting(frames):

@@ -1,4 +1,4 @@
-"""The cell that is profiled: its clients, the CPU time of its processes, and which of them are sampled."""
+"""The profiled cell: its load, the CPU time of its processes, and the processes to sample."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,7 +24,7 @@ from benchmarks.request_profile.components import Classify, component_of
 from benchmarks.request_profile.service_components import service_component_of
 
 STALL_START_MS = 15_000
-"""A domain that py-spy holds up is not to be suspected and replaced."""
+"""A long stall timeout, so that the cell does not suspect and replace a domain that py-spy slows down."""
 
 
 class Target(NamedTuple):
@@ -35,24 +35,27 @@ class Target(NamedTuple):
 
 
 class Session(NamedTuple):
-    """One load without think time."""
+    """The result of one session of closed-loop load without think time."""
 
     throughput_rps: float
     cpu_us: Sums
-    """Per request, by process: `manager 0`, `s0.g1 database`."""
+    """CPU time per request, by process name, such as `manager 0` or `s0.g1 database`."""
 
 
 class ProfiledCell:
-    """A running cell of child processes, f = 1."""
+    """A running cell of child processes with f = 1."""
 
     def __init__(self, system: System, clients: int) -> None:
-        """Send it the requests of so many clients."""
+        """Wrap a running system. Each session uses `clients` clients."""
         self._system = system
         self._load = Load(clients, 0.0)
         self._seeds = count()
 
     def targets(self) -> dict[str, Target]:
-        """Return both managers and, of the auction site, the Python of one active domain; named as in `Session`."""
+        """Return the processes to sample, named as in `Session`.
+
+        These are both managers and, for the auction site, the wrapper and application server of one active domain.
+        """
         parts, of_manager = self._system.components(), partial(component_of, root=f"{PROJECT}/")
         found = {part.name: Target(part.pid, of_manager) for part in parts if part.role == "manager"}
         if self._system.key.service == "rubis":
@@ -62,10 +65,10 @@ class ProfiledCell:
         return found
 
     def session(self, duration_s: float) -> Session:
-        """Let the clients work.
+        """Run the load for `duration_s` and measure the CPU time per request.
 
         Raises:
-            LoadFailed: they were not all served.
+            LoadFailed: a request failed, or none was completed.
         """
         before, seed = self._cpu_s(), next(self._seeds)
         sample = measure(self._system, LoadWork(self._system.key, self._load, duration_s, seed), QUICK, seed)
@@ -84,10 +87,10 @@ class ProfiledCell:
 
 @contextmanager
 def profiled_cell(service: ServiceName, clients: int, directory: Path, report: Report) -> Iterator[ProfiledCell]:
-    """Run a cell below `directory`; it is gone afterwards.
+    """Run a cell under `directory`, and remove it when the block ends.
 
     Raises:
-        ControlError, NotInTime, MissingProgram: it does not start.
+        ControlError, NotInTime, MissingProgram: the cell does not start.
     """
     key = reference_key(adjusted(QUICK, service=service), "spare")
     place = Place(directory, directory, has_networks=False, stall_start_ms=STALL_START_MS)
@@ -99,7 +102,7 @@ def profiled_cell(service: ServiceName, clients: int, directory: Path, report: R
 
 
 def _worker_of(wrapper: int) -> int:
-    """Return the process that draws the pages: gunicorn's first one, a child of the wrapper, only watches it."""
+    """Return the pid of the gunicorn worker. The wrapper's direct child is the master, which serves no requests."""
     processes = look_at_processes()
     servers = (pid for pid in family_of(wrapper, processes) if kind_of(pid, wrapper) == APPLICATION_SERVER)
     return next(pid for pid in servers if processes[pid].parent != wrapper)

@@ -1,4 +1,4 @@
-"""From sessions to the table.  Pure."""
+"""Turns the results of the sessions into report rows and the printed summary. Does no I/O."""
 
 import statistics
 from collections.abc import Mapping, Sequence
@@ -6,11 +6,11 @@ from typing import Any
 
 
 def component_rows(shares: Sequence[Mapping[str, float]], cpu_us: Sequence[float]) -> list[dict[str, Any]]:
-    """Return one row per component of a process, the largest first.
+    """Return one row per component of a process, largest first.
 
     Args:
-        shares: of every profiled session, by component.
-        cpu_us: CPU time of the process per request, of every session that was not profiled.
+        shares: the share of each component, for each sampled session.
+        cpu_us: the CPU time of the process per request, for each session without sampling.
     """
     whole_us = statistics.median(cpu_us)
     names = {name for session in shares for name in session}
@@ -27,21 +27,21 @@ def component_rows(shares: Sequence[Mapping[str, float]], cpu_us: Sequence[float
 
 
 def slowdown(plain_rps: Sequence[float], profiled_rps: Sequence[float]) -> float:
-    """Return by what share the rate falls when the managers are sampled, as the median over pairs of sessions."""
+    """Return the fraction of throughput that sampling costs, as the median over pairs of sessions."""
     pairs = zip(plain_rps, profiled_rps, strict=True)
     return round(statistics.median(1 - profiled / plain for plain, profiled in pairs), 4)
 
 
 def summary_lines(document: Mapping[str, Any]) -> list[str]:
-    """Return what the command prints."""
+    """Return the lines that the command prints."""
     lines = [
         f"{document['clients']} clients, {document['throughput_rps']:.0f} requests/s",
-        f"{document['sampling_slowdown']:.1%} less while processes are sampled",
+        f"{document['sampling_slowdown']:.1%} lower throughput with sampling",
         *(f"warning: {warning}" for warning in document["warnings"]),
         "CPU time per request, without sampling:",
     ]
     lines += [f"  {name:<26}{us:>8.1f} µs" for name, us in document["cpu_us_per_request"].items()]
     for name, rows in document["components"].items():
-        lines.append(f"{name}, by component (share of samples, that share of its CPU time):")
+        lines.append(f"{name}, by component (share of samples, estimated CPU time per request):")
         lines += [f"  {row['component']:<20}{row['share']:>7.1%}{row['cpu_us_per_request']:>8.1f} µs" for row in rows]
     return lines

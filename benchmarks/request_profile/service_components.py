@@ -1,7 +1,8 @@
-"""Which component of the auction site, or of its wrapper, a sampled stack belongs to.  Pure.
+"""Maps a sampled stack of the auction site or its wrapper to a component. Does no I/O.
 
-Unlike a manager the site is mostly libraries, so they count for themselves: the innermost frame of a known place
-decides.  Only the update manager is given all that it calls, for that is what SPARE adds to the application.
+Unlike a manager, the site consists mostly of libraries, so each library is a component: the innermost frame that
+matches `PLACES` decides. The exception is the update manager. It is charged for everything that it calls, because that
+is the work that SPARE adds to the application.
 """
 
 from collections.abc import Sequence
@@ -23,7 +24,7 @@ PLACES: Sequence[tuple[str, str]] = (
     ("/rubis_adapter/", "adapter"),
     ("/exec_wrapper/", "wrapper protocol"),
 )
-"""Parts of paths, the first that fits counts."""
+"""Path substrings and their components. The first match wins."""
 
 
 def service_component_of(frames: Sequence[Frame]) -> str:

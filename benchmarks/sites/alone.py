@@ -1,6 +1,7 @@
-"""Runs in an instance of a service's image: the service alone, without shim and capture, for comparison.
+"""Starts a service without the shim and without change capture, as the baseline for `overhead`.
 
-A database is loaded from an ordinary dump, so that it has no capture triggers, and MariaDB writes no binary log.
+This script runs inside an instance of the service's image. Each database is loaded from an ordinary dump, so it has no
+capture triggers, and MariaDB writes no binary log.
 """
 
 import signal

@@ -17,7 +17,7 @@ _CHUNK_OVERHEAD_BYTES: Final = 12
 
 @dataclass(frozen=True)
 class Article:
-    """One page in two revisions.  Its words occur in no other article, so a search or a stale page shows."""
+    """One page in two revisions. Its words are unique, so a wrong search result or a stale page is detected."""
 
     title: str
     """One capitalized word, which is a valid page name in every service."""
@@ -37,7 +37,7 @@ class Article:
 
 
 def _png(source: random.Random, size_bytes: int) -> bytes:
-    """Return a color gradient, padded with a private chunk of random bytes.  Source: RFC 2083."""
+    """Return a color gradient, padded with a private chunk of random bytes. Source: RFC 2083."""
     width, height = PICTURE_SIZE
     blue = source.randrange(256)
     rows = b"".join(b"\0" + bytes((255 * y // height, 200 - 120 * y // height, blue)) * width for y in range(height))

@@ -23,7 +23,7 @@ _COOKIE_DELETED: Final = re.compile(r"max-age=0\b", re.IGNORECASE)
 
 
 class FlowFailed(Exception):
-    """Raised when a reply is missing or is not what the user expects.  The message names the request."""
+    """Raised when a reply is missing or is not what the user expects. The message names the request."""
 
 
 class Upload(NamedTuple):
@@ -74,19 +74,21 @@ class Page:
     def failure(self, reason: str) -> FlowFailed:
         """Return an error that names the request and quotes the start of the visible text."""
         visible = re.sub(r"(?s)<(script|style)\b.*?</\1>|<[^>]*>", " ", self.text[:200_000])
-        return FlowFailed(f"{self.method} {self.url}: {reason}; it reads {' '.join(visible.split())[:300]!r}")
+        return FlowFailed(
+            f"{self.method} {self.url}: {reason}; the page starts with {' '.join(visible.split())[:300]!r}"
+        )
 
 
 class Client:
-    """One user's browser.  It follows redirects, and every page must end with status 200 or 201."""
+    """One user's browser. It follows redirects, and every page must end with status 200 or 201."""
 
     def __init__(self, send: Send, origin: str = "http://localhost") -> None:
-        """Make a client without cookies.  `origin` is the scheme, host and port that the user typed."""
+        """Make a client without cookies. `origin` is the scheme, host and port that the user typed."""
         self._send = send
         self._origin = origin
         self._cookies: dict[str, str] = {}
         self.step = ""
-        """What the user is doing, such as `log in`.  Flows set it; reports group requests by it."""
+        """What the user is doing, such as `log in`. Flows set it; reports group requests by it."""
 
     def get(self, url: str) -> Page:
         """Load a page."""
@@ -113,7 +115,7 @@ class Client:
         """Send a request and follow its redirects.
 
         Raises:
-            FlowFailed: there is no reply, its status is an error, or it leads to another site.
+            FlowFailed: there is no reply, the final status is not 200 or 201, or the URL is on another site.
         """
         page = self._exchange(method, urljoin(self._origin, url), body, headers or {})
         for _ in range(REDIRECTS_MAX):
@@ -127,7 +129,7 @@ class Client:
     def _exchange(self, method: str, url: str, body: bytes, headers: Mapping[str, str]) -> Page:
         parts = urlsplit(url)
         if f"{parts.scheme}://{parts.netloc}" != self._origin:
-            raise FlowFailed(f"{method} {url}: the site at {self._origin} leads to another address")
+            raise FlowFailed(f"{method} {url}: the site at {self._origin} links or redirects to another address")
         fields = {"Host": parts.netloc, "User-Agent": "spare-demo", "Accept": "*/*", **headers}
         if self._cookies:
             fields["Cookie"] = "; ".join(f"{name}={value}" for name, value in self._cookies.items())
@@ -196,7 +198,7 @@ class _Recorder(io.RawIOBase):
 
 
 class _StreamSocket(NamedTuple):
-    """What `HTTPResponse` uses of a socket."""
+    """The part of the socket interface that `HTTPResponse` uses."""
 
     stream: io.BufferedIOBase
 

@@ -10,10 +10,12 @@ from replica_manager.cli.image import ProgressLine
 
 TITLES: Final = {"wordpress": "WordPress", "mediawiki": "MediaWiki", "dokuwiki": "DokuWiki", "django": "Django"}
 CLIENTS: Final = 4
-"""One worker executes the requests of a site, each in about 0.1 s, or in seconds on an emulated machine."""
+"""Few clients suffice: one worker executes all requests, each in about 0.1 s, or in seconds on an emulated machine."""
 PASSWORD_SECRET: Final = "admin_password"  # noqa: S105 - the name of the file
 
-HYPERVISOR_KEYS: Final = "cpu_weight_background = 1.0  # or a boot waits for all other work on this machine\n"
+HYPERVISOR_KEYS: Final = (
+    "cpu_weight_background = 1.0  # otherwise a booting domain waits for all other work on this machine\n"
+)
 CELL_SECTIONS: Final = """
 [limits]
 request_bytes_max = 16_777_216
@@ -27,14 +29,14 @@ stall_max_ms = 120_000
 
 
 def build_example(service: str, images: Path, report: Callable[[str], None]) -> str:
-    """Build the example's image unless the catalog `images` has it; return its full name.
+    """Build the example's image unless the catalog `images` has it. Return the image id.
 
     Raises:
-        ImageError: it cannot be built.
+        ImageError: the image cannot be built.
     """
     catalog = Catalog(images)
     site = open_site(service, catalog)
-    report(f"image {service}: building what is missing")
+    report(f"image {service}: building it, unless the catalog has it")
     image_id = site.build(catalog, ProgressLine().show).image_id
     report(f"image {image_id}; the password of the user admin is in {site.secrets_directory / PASSWORD_SECRET}")
     return image_id
@@ -46,7 +48,7 @@ def administrator_password(service: str, images: Path) -> str:
 
 
 def checks(document: dict[str, Any]) -> dict[str, bool]:
-    """Return, for each possible problem of a session, whether it is absent."""
+    """Map the message for each possible problem of a session to whether that check passed."""
     users, uploads = document["settings"]["clients"], document["large_uploads"]
     return {f"only {uploads} of {users} users completed their first visit": uploads == users}
 

@@ -1,4 +1,4 @@
-"""What a user does on each example service.  Every reply is checked for its content."""
+"""What a user does on each example service. Every reply is checked for its content."""
 
 import json
 from collections.abc import Callable, Mapping
@@ -12,7 +12,7 @@ STEPS: Final = ("log in", "create", "edit", "upload", "search", "read")
 
 
 class Flow(Protocol):
-    """One user's steps on one service, in the order of `STEPS`.  Each raises `FlowFailed` on a wrong reply."""
+    """One user's steps on one service, in the order of `STEPS`. Each raises `FlowFailed` on a wrong reply."""
 
     def log_in(self, password: str) -> None:
         """Log in as the administrator."""
@@ -42,15 +42,15 @@ def run_flow(
     upload_bytes: int = UPLOAD_BYTES,
     origin: str = "http://localhost",
 ) -> Article:
-    """Run all steps once, as a new user; return what the user wrote.
+    """Run all steps once as a new user, and return the article that the user wrote.
 
     Args:
         service: a key of `FLOWS`.
-        send: reaches the service; `client.send_to` makes one for an address.
-        password: of the administrator.
-        seed: names the article, so each run against one site needs its own.
+        send: sends a request to the service. `client.send_to` creates one for an address.
+        password: the administrator's password.
+        seed: determines the article's title, so each run against the same site needs a different seed.
         upload_bytes: the size of the uploaded file.
-        origin: the address that the user typed; it gives the `Host` header.
+        origin: the address that the user typed, which determines the `Host` header.
 
     Raises:
         FlowFailed: a reply is missing or wrong.

@@ -1,10 +1,12 @@
-"""What shim and capture cost: each example service alone beside the same image under the generic adapter.
+"""The latency cost of the shim and change capture: each example service alone, and under the generic adapter.
 
-Two users run the same flow, one on each instance, and take turns request by request; the first turn alternates.  Each
-request therefore has a partner that ran next to it in time, and the figure is the median of the pairs' ratios.
+Two users run the same flow, one on each instance of the same image. They alternate request by request, and also
+alternate which of them goes first. The two requests of a pair therefore run at almost the same time, and the result is
+the median of the pairs' ratios.
 
-The adapter replies when the worker is idle and the changes are captured.  Alone, a service may reply before it has
-finished, so its time is given twice: until its reply, and until it could begin the next request.
+The adapter replies only when the worker is idle and the changes are captured. Without the adapter, a service may reply
+before it has finished. Two times are therefore reported for it: until the reply, and until it is ready for the next
+request.
 """
 
 import queue
@@ -35,7 +37,7 @@ from replica_manager.admin.services.wrapper_client import WrapperClient
 RATIO_MAX: Final = 1.15
 WARM_UP_ROUNDS: Final = 1
 PAUSE_S: Final = 0.05
-"""Before each request, on both sides: latency is measured, and work that follows a reply belongs to no request."""
+"""The delay before each request on both instances, so that work left from one request does not slow the next."""
 _BYTES_MAX: Final = 1 << 30
 _ALONE_SCRIPT: Final = "/opt/spare/alone.py"
 
@@ -141,7 +143,7 @@ def _after_pause(send: TimedSend, request: bytes) -> Timed:
 
 
 class _User:
-    """A flow in a thread of its own, which hands over each request and waits for the reply."""
+    """A flow that runs in its own thread. It passes each request to the caller and waits for the reply."""
 
     def __init__(self, pool: ThreadPoolExecutor, site: Site, seed: str, upload_bytes: int) -> None:
         self.replies: queue.SimpleQueue[bytes] = queue.SimpleQueue()
@@ -153,7 +155,7 @@ class _User:
         self._flow.add_done_callback(lambda _: self._requests.put(None))
 
     def next_request(self) -> bytes | None:
-        """Return None when the flow has ended; raise its error if it has failed."""
+        """Return the next request, or `None` when the flow has ended. If the flow failed, raise its error."""
         request = self._requests.get()
         if request is None:
             self._flow.result()
@@ -196,7 +198,7 @@ def _sending_alone(instance: Instance, description: Description) -> TimedSend:
         reply = exchange(address, request, deadline_s, _BYTES_MAX)
         replied_s = time.perf_counter()
         probed_s = await_idle(deadline_s)
-        # The probe's own time, measured on the idle worker, is not the service's.
+        # Subtract the duration of the probe itself, measured by probing the idle worker again.
         idle_s = max(replied_s, probed_s - (await_idle(deadline_s) - probed_s))
         return Timed(canonical_reply(reply, request.method, 0, _BYTES_MAX), replied_s - start_s, idle_s - start_s)
 

@@ -1,4 +1,4 @@
-"""Several users at once, each in a thread, who repeat the flow of a service until the session ends."""
+"""Concurrent users, one per thread, that repeat the flow of a service until the session ends."""
 
 import random
 import threading
@@ -25,18 +25,18 @@ _PAUSE_AFTER_FAILURE_S: Final = 1.0
 
 @dataclass(frozen=True)
 class UserSettings:
-    """One session."""
+    """The settings of one session."""
 
     service: str
     addresses: tuple[tuple[str, int], ...]
-    """User `i` uses address `i` modulo their number."""
+    """User `i` connects to `addresses[i % len(addresses)]`."""
     clients: int
     session_s: float
-    """No visit begins after this time.  Each user begins one, and finishes every visit."""
+    """No further visit starts after this time. Each user makes at least one visit and finishes the current one."""
     think_time_scale: float
     seed: int
     timeout_s: float = 600.0
-    """For one request, including its wait behind the requests of the other users on an emulated machine."""
+    """The timeout of one request. On an emulated machine, it includes a long wait behind the other users' requests."""
 
 
 class _Stopped(Exception):
@@ -44,7 +44,7 @@ class _Stopped(Exception):
 
 
 class _Tally:
-    """What the users have seen.  Every method holds the lock."""
+    """The counters and latencies of all users. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -95,11 +95,11 @@ class _Tally:
             }
 
 
-def run_users(settings: UserSettings, password: str, hear: Callable[[Progress], None]) -> dict[str, Any]:
+def run_users(settings: UserSettings, password: str, on_progress: Callable[[Progress], None]) -> dict[str, Any]:
     """Run a session and return its report, with the keys of the RUBiS emulator's report where they apply.
 
-    The users' threads inherit the caller's network namespace.  `hear` is called once a second; if it raises, the users
-    stop before their next request.
+    The users' threads inherit the caller's network namespace. `on_progress` is called once per second; if it raises,
+    the users stop before their next request.
     """
     tally, stop, began_s = _Tally(), threading.Event(), time.monotonic()
     users = [_User(number, settings, password, tally, stop) for number in range(settings.clients)]
@@ -110,7 +110,7 @@ def run_users(settings: UserSettings, password: str, hear: Callable[[Progress], 
         while running := [thread for thread in threads if thread.is_alive()]:
             elapsed_s, requests = time.monotonic() - began_s, tally.count("requests")
             counts = (len(running), requests, tally.count("failed"), requests / max(1.0, elapsed_s))
-            hear(Progress(Phase.RUNTIME_SESSION, elapsed_s, max(elapsed_s, settings.session_s), *counts))
+            on_progress(Progress(Phase.RUNTIME_SESSION, elapsed_s, max(elapsed_s, settings.session_s), *counts))
             running[0].join(1.0)
     finally:
         stop.set()

@@ -62,7 +62,7 @@ def test_all_three_systems_are_measured_and_an_interrupted_run_goes_on(tmp_path:
     (tmp_path / "samples.jsonl").write_text("".join(lines[:-1]))
     again = run(tmp_path, "--rounds", "1")
     assert again.exit_code == 0, again.output
-    assert f"{len(measured) - 2} of {len(measured)} sessions are there from an earlier run" in again.output
+    assert f"{len(measured) - 2} of {len(measured)} sessions were measured in an earlier run" in again.output
     whole = json.loads((tmp_path / "report.json").read_text())["samples"]
     assert whole[: len(measured) - 2] == report["samples"][: len(measured) - 2]
     assert len(whole) == len(measured)
@@ -82,7 +82,7 @@ def test_a_session_that_an_election_disturbed_is_measured_again(
     monkeypatch.setattr(benchmark, "_load", disturbed_once)
     done = run(tmp_path, "--rounds", "1", "--system", "pysyncobj", "--durability", "none")
     assert done.exit_code == 0, done.output
-    assert "measured again: the member refused a request" in done.output
+    assert "retrying a session of pysyncobj: the member refused a request" in done.output
     assert len(json.loads((tmp_path / "report.json").read_text())["samples"]) == 1
 
 
@@ -90,7 +90,7 @@ def test_what_is_missing_is_said_with_what_to_install(tmp_path: Path, monkeypatc
     monkeypatch.setenv("PATH", "/nonexistent")
     done = run(tmp_path, "--system", "etcd")
     assert done.exit_code == 1
-    assert "etcd cannot be measured: there is no program etcd\nhint: apt-get install etcd-server" in done.output
+    assert "etcd cannot be measured: etcd is not installed\nhint: apt-get install etcd-server" in done.output
     assert not (tmp_path / "report.json").exists()
 
 

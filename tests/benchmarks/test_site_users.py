@@ -35,11 +35,11 @@ def test_a_site_that_answers_everything_with_200_fails_the_flow(service: str) ->
 @pytest.mark.parametrize(
     ("answer", "message"),
     [
-        (reply("<p>Out of order</p>", 502), "status 502; it reads 'Out of order'"),
+        (reply("<p>Out of order</p>", 502), "status 502; the page starts with 'Out of order'"),
         (reply("whole")[:-1], "no complete reply"),
         (b"", "no complete reply"),
         (reply("", 302, "Location: /"), "status 302"),
-        (reply("", 302, "Location: https://localhost/"), "leads to another address"),
+        (reply("", 302, "Location: https://localhost/"), "links or redirects to another address"),
     ],
 )
 def test_a_bad_reply_is_a_failure(answer: bytes, message: str) -> None:

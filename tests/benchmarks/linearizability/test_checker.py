@@ -166,7 +166,7 @@ def test_keys_are_judged_apart_and_one_violation_is_enough() -> None:
 
 def test_a_request_that_touches_many_keys_is_refused_instead_of_ignored() -> None:
     """Silence about what was not checked would be a lie."""
-    with pytest.raises(ValueError, match="no single key"):
+    with pytest.raises(ValueError, match="not touch exactly one key"):
         check([asked("c", encode_scan(b"", 10), 0, 5, OK)], MODEL)
 
 
@@ -179,7 +179,7 @@ def test_a_search_beyond_its_bound_is_unknown_and_counts_as_failed() -> None:
     verdict = check([*blind, asked("r", GET, 2000, 2010, value(b"x"))], MODEL, positions_max=500)
     assert isinstance(verdict, Unknown)
     assert not verdict.is_proven
-    assert "raise the bound" in verdict.explain()
+    assert "raise --positions-max" in verdict.explain()
 
 
 def test_a_violation_is_reported_even_if_another_key_is_unknown() -> None:

@@ -62,15 +62,15 @@ def test_a_writer_that_dies_anywhere_leaves_a_history(
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "does not begin like a history"),
-        ('{"format":"other","version":1}\n', "does not begin like a history"),
-        (HEADER.replace('"version":1', '"version":2'), "does not begin like a history"),
+        ("", "does not start with a history header"),
+        ('{"format":"other","version":1}\n', "does not start with a history header"),
+        (HEADER.replace('"version":1', '"version":2'), "does not start with a history header"),
         (HEADER + "garbage\n", "line 2.*damaged"),
         (HEADER + SENT.replace('"at":5,', ""), "line 2"),
         (HEADER + SENT + SENT, "line 3: request 1 is sent twice"),
-        (HEADER + '{"event":"refused","id":1,"at":5}\n', "line 2: request 1 is not under way"),
+        (HEADER + '{"event":"refused","id":1,"at":5}\n', "line 2: request 1 is not in flight"),
         (HEADER + SENT + '{"event":"replied","id":1,"at":4,"reply":""}\n', "answered before it is sent"),
-        (HEADER + SENT + 2 * '{"event":"replied","id":1,"at":6,"reply":""}\n', "line 4: request 1 is not under way"),
+        (HEADER + SENT + 2 * '{"event":"replied","id":1,"at":6,"reply":""}\n', "line 4: request 1 is not in flight"),
         (HEADER + SENT.replace('"x"', '"\\u20ac"'), "line 2"),
     ],
 )
