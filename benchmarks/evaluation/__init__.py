@@ -1,14 +1,17 @@
-"""The evaluation of the thesis, reproduced on this machine by one command: `spare bench run`.
+"""`spare bench run`: reproduces the evaluation of the thesis on this machine.
 
-In:     a profile: modes, loads, data set, batch sizes, numbers of faults, rounds.
-Out:    `samples.jsonl`, one line per measured point; `results.json`, what was to be reached and what was; tables,
-        pictures.
-Owns:   the order of measurements (systems of all modes are up together and take turns, so that drift hits them
-        alike), what is measured again and what is given up, counting what processes use, ratios, intervals.
-Never:  judges a figure by fewer rounds than `figure.ROUNDS_MIN`; keeps a number that it has not measured; measures
-        what another module here does: it calls `benchmarks.faults` and `benchmarks.recovery`.
-Source: SPARE §4.11; design "Baselines", "Numbers to reach".
+In:     a profile: modes, loads, data sets, batch sizes, values of `f`, and rounds.
+Out:    `samples.jsonl` with one line per measured point, `results.json` with results and targets, tables and plots.
+Owns:   the order of measurements, retries, resource accounting, ratios and confidence intervals. The systems of all
+        modes run at the same time and take turns under load, so that drift of the machine affects them equally.
+Never:  judges a figure from fewer than `figure.ROUNDS_MIN` rounds; reports a number that it has not measured;
+        duplicates `benchmarks.faults` or `benchmarks.recovery`, which it calls instead.
+Source: SPARE §4.11; docs/performance.md.
 
-From the inside out: `profile` → `matrix` (which points, in which order) → `measurement` (what is not in the journal
-yet) with a `bench` (`systems`, `load_run`, `meter`, `parts`) → `figures` → `tables`, `plots`; `run` has it all.
+A *system* is a cell in one mode, or the unreplicated service. A *point* is one measurement, and a *sample* is its
+result. A *stage* is a sequence of points that share running systems. A *figure* is a number computed from samples.
+
+`run` connects the steps: `profile` → `matrix` (the points and their order) → `measurement` (the points that the journal
+lacks) → `figures` → `tables` and `plots`. `measurement` takes each sample through `bench`, which uses `systems`,
+`load_run`, `growth_run`, `update_cost`, `meter` and `parts`.
 """

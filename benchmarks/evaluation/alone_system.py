@@ -1,4 +1,4 @@
-"""The service without replication, in a network namespace of its own if that may be made."""
+"""The unreplicated service as a measured system. It gets its own network namespace if the run has root."""
 
 import os
 import signal
@@ -28,7 +28,7 @@ LOG = "service.log"
 
 @dataclass(frozen=True)
 class AloneSystem:
-    """A running one.  Implements `System`."""
+    """A running unreplicated service. Implements `System`."""
 
     key: SystemKey
     process: subprocess.Popen[str]
@@ -61,15 +61,15 @@ class AloneSystem:
     def wait_until_ready(self) -> None:
         """See `System`."""
         if self.process.poll() is not None:
-            raise NotInTime("the service alone has ended")
+            raise NotInTime("the unreplicated service has exited")
 
 
 @contextmanager
 def running_alone(key: SystemKey, service: Service, directory: Path, *, has_networks: bool) -> Iterator[AloneSystem]:
-    """Run the service anew; end it afterwards.
+    """Start a fresh instance of the service, and stop it when the block ends.
 
     Raises:
-        NotInTime: it does not start.
+        NotInTime: the service does not start.
     """
     namespace = _namespace_of(directory) if has_networks else ""
     process: subprocess.Popen[str] | None = None
@@ -81,7 +81,7 @@ def running_alone(key: SystemKey, service: Service, directory: Path, *, has_netw
         assert process.stdout is not None
         port = process.stdout.readline().strip()
         if not port.isdigit():
-            raise NotInTime(f"the service alone did not start: {last_words(directory / LOG)}")
+            raise NotInTime(f"the unreplicated service did not start: {last_words(directory / LOG)}")
         yield AloneSystem(key, process, Address("127.0.0.1", int(port)), namespace)
     finally:
         if process is not None:
@@ -91,7 +91,7 @@ def running_alone(key: SystemKey, service: Service, directory: Path, *, has_netw
 
 
 def remove_alone(directory: Path) -> None:
-    """Remove what a killed run of the service has left in the kernel; its processes end with the pipe that it held."""
+    """Delete the network namespace that a killed run left. The service itself exits when its stdin is closed."""
     namespaces.delete(_namespace_of(directory))
 
 

@@ -1,4 +1,4 @@
-"""What the points of a stage are measured with: its systems, or two replicas, or the benchmarks of faults."""
+"""Starts what a stage needs, and dispatches each of its points to the module that measures it."""
 
 import zlib
 from collections.abc import Iterator
@@ -38,10 +38,10 @@ WARM_UP_LOAD = Load(16, 0.0)
 
 
 class StageBench:
-    """Running systems of one stage.  Implements `Bench`."""
+    """The running systems of one stage. Implements `Bench`."""
 
     def __init__(self, profile: Profile, place: Place, report: Report) -> None:
-        """Nothing runs yet; see `open_bench`."""
+        """Create a bench without systems. `open_bench` starts them."""
         self._profile = profile
         self._place = place
         self._report = report
@@ -54,8 +54,9 @@ class StageBench:
         match point.work:
             case LoadWork() as work:
                 for system in self.systems.values():
-                    system.wait_until_ready()  # what one repairs is not to slow another one down
-                # All systems get the same requests in a round, and none of them the same ones twice.
+                    system.wait_until_ready()  # A repair in one system must not slow down the measured one.
+                # The seed omits the system's name: all systems get the same requests in a round, and each load and
+                # round gets different ones.
                 seed = zlib.crc32(point.key.partition("/")[2].encode())
                 return msgspec.to_builtins(measure(self.systems[work.system], work, self._profile, seed))
             case GrowthWork() as work:
@@ -67,22 +68,22 @@ class StageBench:
                     self._filled.add(work.system)
                 return msgspec.to_builtins(measure_recovery(system, work.round, self._report))
             case UpdateWork() as work:
-                assert self.updates is not None, "two replicas run in this stage"
+                assert self.updates is not None, "open_bench starts two replicas for an update stage"
                 return self.updates.round(work.batch, work.batches)
             case LatencyWork() | CrashWork() | RecoveryWork() as work:
                 directory = self._place.directory / point.key.replace("/", "-")
                 sample = measure_part(work, self._profile, directory, self._place.images, self._report)
-                # Its report is the sample.
+                # The sample contains the whole report, so the directory is no longer needed.
                 remove_system(directory)
                 return sample
 
     def warm_up(self, key: SystemKey) -> None:
-        """Saturate an auction site for a session that does not count: its caches are empty when it starts.
+        """Fill the caches of a fresh auction site with one saturating session, which is not recorded.
 
         Raises:
-            LoadFailed: requests failed, which does count.
+            LoadFailed: requests failed. Failures count even during the warm-up.
         """
-        self._report(f"warming {key.key} up")
+        self._report(f"warming up {key.key}")
         work = LoadWork(key, WARM_UP_LOAD, self._profile.session_s, round=0)
         if failed := measure(self.systems[key], work, self._profile, seed=0).failed_requests:
             raise LoadFailed(f"{failed} requests failed while {key.key} warmed up")
@@ -95,19 +96,19 @@ class StageBench:
 
 @contextmanager
 def open_bench(stage: Stage, profile: Profile, place: Place, report: Report) -> Iterator[StageBench]:
-    """Run what the points of a stage need; it is gone afterwards.
+    """Start the systems that the points of a stage need, and remove them when the block ends.
 
     Args:
-        stage: with one point at least.
-        profile: for what all points have in common.
-        place: where systems run, and on what.
-        report: takes progress lines.
+        stage: must have at least one point.
+        profile: the settings that all points share.
+        place: where and how the systems run.
+        report: receives progress lines.
 
     Raises:
-        ControlError, NotInTime, ServiceFailed: a system does not start; it may do so the next time.
-        ImageError, NetworkError, MissingProgram: nor then.
+        ControlError, NotInTime, ServiceFailed: a system did not start. A retry may succeed.
+        ImageError, NetworkError, MissingProgram: a system cannot start on this machine.
     """
-    # An attempt that failed may have left something that could not be taken down.
+    # A failed attempt may have left a system that it could not remove.
     remove_all_systems(place.directory)
     first, databases = stage.points[0].work, databases_of(place.directory)
     with ExitStack() as stack:

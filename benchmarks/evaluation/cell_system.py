@@ -1,4 +1,4 @@
-"""Cells of every mode as systems that are measured."""
+"""A cell of any mode as a measured system."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,21 +17,21 @@ from replica_manager.records.processes import ProcessRecord
 
 ResultT = TypeVar("ResultT")
 READY_TIMEOUT_S = 600.0
-"""Somebody may have been suspected under load: a fresh domain with the small data set was seen to take six minutes."""
+"""Allows for replacing a domain that was suspected under load, which can take six minutes with the small data set."""
 _CARD_SUFFIX = "-card"
 
 
 class CellSystem:
-    """A cell of any mode.  Implements `System`."""
+    """A cell of any mode. Implements `System`."""
 
     def __init__(self, key: SystemKey, cell: MeasuredCell) -> None:
-        """Look at a running cell."""
+        """Wrap a running cell."""
         self.key = key
         self._cell = cell
 
     @property
     def cell(self) -> MeasuredCell:
-        """The cell itself, for what only cells can do."""
+        """The underlying cell, for operations that `System` does not offer."""
         return self._cell
 
     @property
@@ -47,7 +47,7 @@ class CellSystem:
         """See `System`."""
         found = [_member(record) for record in self._cell.records()]
         for name, row in sorted(self._cell.rows().items()):
-            # Without a process it has just ended, or is about to boot.
+            # A domain without a process has just exited or is about to boot.
             with suppress(LookupError):
                 if row["role"] != "retired":
                     pid = self._cell.domain_process(name).pid
@@ -55,7 +55,7 @@ class CellSystem:
         return found
 
     def carried(self) -> Bytes:
-        """See `System`.  On 127.0.0.1 a card tells nothing; there it is what managers say that they sent."""
+        """See `System`. Loopback counters mix all traffic, so on loopback this returns the managers' own counters."""
         if self._cell.config.cell.network == "loopback":
             sent = {f"manager {s['server']}": int(s["counters"]["peer_bytes_sent"]) for s in self._cell.statuses()}
             return Bytes(None, sent)
@@ -91,7 +91,7 @@ def _member(record: ProcessRecord) -> Component:
 
 
 def _cards(record: ProcessRecord) -> dict[str, Traffic]:
-    """The counters of the cables into a member's namespace: bridges count what passes through them once more."""
+    """Return the counters of the veth interfaces into a member's namespace. Bridges would count the bytes twice."""
     found = traffic_beside(record.identity.pid)
     wanted = (PUBLIC, PRIVATE) if record.kind == "witness" else (PUBLIC + _CARD_SUFFIX, PRIVATE + _CARD_SUFFIX)
     return {name: both for name, both in found.items() if name in wanted}

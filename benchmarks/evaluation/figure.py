@@ -1,4 +1,4 @@
-"""One figure: a value with its interval, what was to be reached, whether it is.  Pure."""
+"""A figure: one result with its confidence interval, its target, and the verdict. Does no I/O."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -7,68 +7,68 @@ from typing import Final, NamedTuple
 from benchmarks.harness.statistics import Interval, median_interval, ratio_interval
 
 ROUNDS_MIN: Final = 7
-"""With fewer a figure is told and not judged."""
+"""A figure from fewer rounds is reported without a verdict."""
 NO_SAMPLES: Final = "there are no samples"
 
 
 class Goal(NamedTuple):
-    """What is to be reached."""
+    """The target of a figure."""
 
     bound: float
     is_upper: bool
-    """Whether it is the most that is allowed, or the least that is wanted."""
+    """Whether `bound` is a maximum. Otherwise it is a minimum."""
 
     @property
     def words(self) -> str:
-        """As tables have it."""
+        """The target as text, such as `<= 1.03`."""
         return f"{'<=' if self.is_upper else '>='} {self.bound:g}"
 
     def is_reached_by(self, value: float) -> bool:
-        """Whether `value` is on the right side."""
+        """Return whether `value` meets the target."""
         return value <= self.bound if self.is_upper else value >= self.bound
 
 
 @dataclass(frozen=True)
 class Figure:
-    """One line of `results.json`."""
+    """One entry of `results.json`. Scripts look it up by the name in `figure`, so keep the names stable."""
 
     figure: str
     value: float | None
-    """None: it was not measured."""
+    """`None` if the figure was not measured."""
     low: float | None
     high: float | None
-    """Bootstrap interval of 95 %."""
+    """`low` and `high` are the bounds of the 95% confidence interval."""
     goal: str | None
     reached: bool | None
-    """None: there is no goal, or `note` says why."""
+    """`None` if there is no target, or no verdict for the reason in `note`."""
     rounds: int
     thesis: str
-    """What the thesis has, in its own setting."""
+    """The corresponding result in the thesis, measured in its own setup."""
     note: str = ""
-    """Why there is a goal and no verdict."""
+    """Why a figure with a target has no verdict."""
 
 
 def at_most(bound: float) -> Goal:
-    """Return a goal."""
+    """Return a target with an upper bound."""
     return Goal(bound, is_upper=True)
 
 
 def at_least(bound: float) -> Goal:
-    """Return a goal."""
+    """Return a target with a lower bound."""
     return Goal(bound, is_upper=False)
 
 
 def figure_of(
     name: str, values: Sequence[float], goal: Goal | None = None, thesis: str = "", absence: str = NO_SAMPLES
 ) -> Iterator[Figure]:
-    """Return the figure of one value per round; without values only what was to be reached, if anything.
+    """Yield the median of `values` as a figure. Without values, yield a placeholder only if there is a target.
 
     Args:
-        name: what it is, with its unit.
+        name: the name of the figure, with its unit.
         values: one per round.
-        goal: what is to be reached.
-        thesis: what the thesis has.
-        absence: why there are no values, if there are none.
+        goal: the target, if any.
+        thesis: the corresponding result in the thesis.
+        absence: the reason to report if there are no values.
     """
     if values:
         yield _judged(name, median_interval(values), len(values), goal, thesis)
@@ -83,14 +83,16 @@ def bursty_figure_of(
     thesis: str = "",
     absence: str = NO_SAMPLES,
 ) -> Iterator[Figure]:
-    """Return the figure of what comes in bursts, as refreshes and flushes do: the ratio of the sums over all rounds.
+    """Yield the ratio of two sums over all rounds as a figure.
+
+    Use this for costs that come in bursts, such as refreshes and disk flushes, which a median of rounds would miss.
 
     Args:
-        name: what it is.
-        pairs: above and below, per round.
-        goal: what is to be reached.
-        thesis: what the thesis has.
-        absence: why there is nothing below, if there is nothing.
+        name: the name of the figure.
+        pairs: the numerator and denominator of each round.
+        goal: the target, if any.
+        thesis: the corresponding result in the thesis.
+        absence: the reason to report if the denominators add up to zero.
     """
     if sum(below for _, below in pairs):
         yield _judged(name, ratio_interval(pairs), len(pairs), goal, thesis)
@@ -99,7 +101,7 @@ def bursty_figure_of(
 
 
 def _missing(name: str, goal: Goal | None, thesis: str, absence: str) -> Iterator[Figure]:
-    """What was to be reached must not vanish because nobody could see it."""
+    """Yield a placeholder, so that a target stays in the results even if it could not be measured."""
     if goal is not None:
         yield Figure(name, None, None, None, goal.words, None, 0, thesis, f"not measured: {absence}")
 

@@ -1,4 +1,4 @@
-"""From the samples of a journal to figures.  Pure.  Source: design "Numbers to reach"."""
+"""Computes all figures from the samples of a journal. Does no I/O."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -19,13 +19,11 @@ from benchmarks.evaluation.samples import FAILURE, RUN, LoadSample, load_sample
 
 
 def figures(profile: Profile, samples: Mapping[str, Any]) -> list[Figure]:
-    """Return everything that the samples of a journal tell; and what they do not tell, if it was to be reached.
-
-    That is asked of the parts of the profile alone.
+    """Return all measured figures, and a placeholder for each unmeasured target in the profile's parts.
 
     Args:
-        profile: what was measured.
-        samples: by the key of their point.
+        profile: the settings of the run.
+        samples: the samples, by the key of their point.
     """
     loads = load_samples(samples)
     updates = [sample for key, sample in samples.items() if key.startswith("updates/")]
@@ -53,7 +51,8 @@ def _of_failures(loads: Sequence[LoadSample], samples: Mapping[str, Any]) -> Ite
     counts += [sample.failed_requests for sample in growth_samples(samples)]
     recoveries = [load[name] for load in recovery_loads(samples) for name in ("half", "saturated") if name in load]
     series = [*crash_runs(samples), *recoveries]
-    # Who waits for the reply of a service that stands still does not send what is due: no request of it fails.
+    # While the service stalls, clients wait and do not send the requests that are due. No request fails then, so unsent
+    # requests count as lost.
     counts += [one["failed_requests"] + one["unsent_requests"] for one in series]
     counts += [int(failure["is_of_clients"]) for key, failure in samples.items() if key.startswith(FAILURE)]
     name, goal, total = "failed or lost requests in any of this", at_most(0), sum(counts)

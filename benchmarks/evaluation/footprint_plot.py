@@ -1,4 +1,4 @@
-"""What every server, and the whole cell, needs for a request, in pictures; needs the extra `bench` (matplotlib)."""
+"""Plots of the resources per request, for each server and for the whole cell. Needs the extra `bench`."""
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -33,18 +33,18 @@ FOOTPRINTS: Sequence[tuple[str, Resource]] = (
 
 
 def mean_per_request(samples: Sequence[LoadSample], used: Callable[[LoadSample], float]) -> float:
-    """Return the mean of what each load used per request.  Pure.
+    """Return the use per request, as the unweighted mean over the loads.
 
-    Loads are not added up: who answers more requests of the cheaper load would look cheaper under every load.
+    Pooling the loads would favor a system that answers more requests under the cheaper load.
     """
     costs = [sum(map(used, group)) / max(1, sum(sample.requests for sample in group)) for group in groups(samples)]
     return sum(costs) / max(1, len(costs))
 
 
 def relative_footprints(samples: Sequence[LoadSample]) -> tuple[Mode, Mapping[Mode, Sequence[Figure | None]]] | None:
-    """Return whom all are compared with, and the figure of every mode and of `FOOTPRINTS`, as tables have it.  Pure.
+    """Return the baseline mode and, for each mode, its use of each resource in `FOOTPRINTS` relative to the baseline.
 
-    None: there is nobody to compare with.
+    The ratios are computed as for the tables. Return `None` if neither `crash` nor `spare` was measured.
     """
     of = {mode: [sample for sample in samples if sample.mode == mode] for mode in modes_in(samples) if mode != "alone"}
     base = next((mode for mode in ("crash", "spare") if mode in of), None)
@@ -57,18 +57,18 @@ def relative_footprints(samples: Sequence[LoadSample]) -> tuple[Mode, Mapping[Mo
 
 
 def draw_servers(samples: Sequence[LoadSample], file: Path) -> None:
-    """Source: SPARE §4.11.4, figure 4.20."""
+    """Plot each server's CPU time, traffic and disk writes per request. Source: SPARE §4.11.4, figure 4.20."""
     with panels(file, 4) as (cpu, network, disk, domains):
         _server_bars(cpu, samples, "cpu", ROLES[:3])
         cpu.set(ylabel="CPU per request [ms]")
         _server_bars(disk, samples, "disk", ROLES[:3])
         disk.set(ylabel="disk writes per request [KiB]")
-        # The agreement's logs, the same in every mode, hide what domains write.
+        # The agreement logs, which all modes write, dwarf the writes of the domains, so those get their own panel.
         _server_bars(domains, samples, "disk", ROLES[1:3])
         domains.set(ylabel="disk writes of domains [KiB]")
         _network_bars(network, samples)
         for axes in (cpu, network, domains):
-            # The key-value store writes nothing.
+            # A panel can be empty: the key-value store writes nothing to disk.
             if axes.patches:
                 axes.legend(
                     fontsize=7, ncols=3, loc="lower left", bbox_to_anchor=(0, 1), columnspacing=1, handlelength=1
@@ -92,7 +92,7 @@ def _server_bars(axes: Axes, samples: Sequence[LoadSample], kind: str, roles: Se
 
 
 def _per_request(samples: Sequence[LoadSample], mode: Mode, server: int, role: str, kind: str) -> float:
-    """Return ms of CPU or KiB to disks."""
+    """Return the CPU time in ms per request if `kind` is `cpu`, otherwise the KiB written to disk per request."""
 
     def used(sample: LoadSample) -> float:
         parts = [part for part in sample.components if (part.server, part.role) == (server, role)]
@@ -104,7 +104,7 @@ def _per_request(samples: Sequence[LoadSample], mode: Mode, server: int, role: s
 def _network_bars(axes: Axes, samples: Sequence[LoadSample]) -> None:
     servers = _servers(samples)
     floors = [0.0] * len(servers)
-    # Without networks of its own a server's public one is not told apart; that is not nothing.
+    # Without network namespaces, public traffic is not measured. Omit it instead of plotting it as zero.
     has_public = all(sample.public_bytes is not None for sample in samples)
     for name, color in (("public", "#88ccee"), ("private", "#cc6677"))[0 if has_public else 1 :]:
         heights = [_network_per_request(samples, mode, server, name) for mode, server in servers]
@@ -127,13 +127,13 @@ def _network_per_request(samples: Sequence[LoadSample], mode: Mode, server: int,
 def _server_labels(axes: Axes, servers: Sequence[tuple[Mode, int]], tops: Sequence[float]) -> None:
     labels = [mode if mode == "alone" else f"{NAMES[mode]} {server}" for mode, server in servers]
     axes.set_xticks(range(len(servers)), labels, rotation=45, ha="right")
-    # Not by margins: a part of height 0 on the highest bar would stick to the edge.
+    # Set the limit explicitly: matplotlib adds no margin above a bar whose top segment has zero height.
     axes.set_ylim(0, 1.05 * max(tops, default=0.0) or 1.0)
     axes.grid(visible=False, axis="x")
 
 
 def draw_cell(footprints: tuple[Mode, Mapping[Mode, Sequence[Figure | None]]], file: Path) -> None:
-    """Source: SPARE §4.11.4, figure 4.21."""
+    """Plot the whole cell's use per request, relative to the baseline. Source: SPARE §4.11.4, figure 4.21."""
     base, rows = footprints
     with panels(file, 1, 6.8) as (axes,):
         for number, (mode, found) in enumerate(rows.items()):

@@ -1,10 +1,13 @@
-"""How cost grows: measured points beside what the formula says, and constants of what cannot be derived.  Pure.
+"""Compares the measured growth of costs with formulas. Does no I/O.
 
-Bytes are computed (`growth_model`); CPU time and durations depend on the machine, so their constants are fitted:
+Byte counts are derived in `growth_model`. CPU times and durations depend on the machine, so the constants of their
+formulas are fitted to the samples:
 
-    CPU of managers per request   n·(c0 + c1·f + c2·r + c3·u)   n = f + 1 servers, r bytes of request and as many of
-                                                                reply, u bytes of update
-    recovery                      t0 + t1·S                     S bytes of state; duration, and CPU of managers
+    manager CPU time per request           n·(c0 + c1·f + c2·r + c3·u)
+    recovery duration, manager CPU time    t0 + t1·S
+
+`n = f + 1` is the number of servers, `r` the size of a request and of its reply, `u` the size of an update, and `S` the
+size of the state. Sizes are in bytes.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -32,7 +35,7 @@ MIB: Final = 1 << 20
 
 @dataclass(frozen=True)
 class GrowthPoint:
-    """Per request: what one shape of requests costs."""
+    """The measured and computed costs per request, for one combination of `f`, request size and update size."""
 
     f: int
     payload_bytes: int
@@ -48,15 +51,16 @@ class GrowthPoint:
 
     @property
     def cpu_terms(self) -> list[float]:
-        """What the constants of the CPU time are multiplied with."""
+        """The factors of c0 to c3 in the formula for CPU time."""
         servers = self.f + 1
-        # A request that changes something gets a short reply, but then requests are short too.
+        # `r` stands for both request and reply. A write gets a short reply, but the error is small because the
+        # benchmark's writes are short too.
         return [servers, servers * self.f, servers * self.payload_bytes, servers * self.update_bytes]
 
 
 @dataclass(frozen=True)
 class StatePoint:
-    """What a recovery with one size of state costs."""
+    """The costs of a recovery with one state size."""
 
     state_bytes: int
     duration_s: float
@@ -66,17 +70,17 @@ class StatePoint:
 
     @property
     def terms(self) -> list[float]:
-        """What the constants of durations are multiplied with."""
+        """The factors of t0 and t1."""
         return [1.0, self.state_bytes]
 
 
 def growth_samples(samples: Mapping[str, Any]) -> list[GrowthSample]:
-    """Return the samples of requests."""
+    """Return the growth samples that measure requests."""
     return [msgspec.convert(sample, GrowthSample) for sample in _of_growth(samples) if "state_bytes" not in sample]
 
 
 def state_samples(samples: Mapping[str, Any]) -> list[StateSample]:
-    """Return the samples of recoveries."""
+    """Return the growth samples that measure recoveries."""
     return [msgspec.convert(sample, StateSample) for sample in _of_growth(samples) if "state_bytes" in sample]
 
 
@@ -85,7 +89,7 @@ def _of_growth(samples: Mapping[str, Any]) -> Iterator[Any]:
 
 
 def growth_points(samples: Mapping[str, Any]) -> list[GrowthPoint]:
-    """Return what every shape costs in all rounds together, ascending: a round with few requests counts little."""
+    """Return one point per shape, in ascending order. Rounds are pooled, so each is weighted by its requests."""
     groups: dict[tuple[int, int, int], list[GrowthSample]] = {}
     for sample in growth_samples(samples):
         groups.setdefault(sample.shape, []).append(sample)
@@ -93,7 +97,7 @@ def growth_points(samples: Mapping[str, Any]) -> list[GrowthPoint]:
 
 
 def state_points(samples: Mapping[str, Any]) -> list[StatePoint]:
-    """Return the medians of the rounds of every size, ascending."""
+    """Return one point per state size, in ascending order, with the medians over the rounds."""
     groups: dict[int, list[StateSample]] = {}
     for sample in state_samples(samples):
         groups.setdefault(sample.state_bytes, []).append(sample)
@@ -137,16 +141,16 @@ def _state_point(group: Sequence[StateSample]) -> StatePoint:
     )
 
 
-# -- what is fitted --------------------------------------------------------------------------------------------
+# -- fitted constants ------------------------------------------------------------------------------------------
 
 
 def cpu_constants(points: Sequence[GrowthPoint]) -> list[float]:
-    """Return c0 to c3, in µs; empty: the points do not tell."""
+    """Return c0 to c3 in µs, or an empty list if the points do not determine them."""
     return _fitted([point.cpu_terms for point in points], [point.cpu_us for point in points])
 
 
 def state_constants(points: Sequence[StatePoint], measure: Callable[[StatePoint], float]) -> list[float]:
-    """Return t0 and t1 of a measure; empty: the points do not tell."""
+    """Return t0 and t1 for `measure`, or an empty list if the points do not determine them."""
     return _fitted([point.terms for point in points], [measure(point) for point in points])
 
 
@@ -158,7 +162,7 @@ def _fitted(rows: Sequence[Sequence[float]], values: Sequence[float]) -> list[fl
 
 
 def value_of(constants: Sequence[float], terms: Sequence[float]) -> float:
-    """Return what a fitted formula says."""
+    """Evaluate a fitted formula."""
     return sum(constant * term for constant, term in zip(constants, terms, strict=True))
 
 
@@ -184,7 +188,7 @@ def growth_figures(samples: Mapping[str, Any]) -> Iterator[Figure]:
 
 
 def greatest_error(pairs: Sequence[tuple[float, float]]) -> float:
-    """Return the greatest relative error of `(measured, computed)`."""
+    """Return the greatest relative error among pairs of `(measured, computed)`."""
     return max(abs(computed / measured - 1) for measured, computed in pairs)
 
 
@@ -239,11 +243,11 @@ def _of_states(samples: Mapping[str, Any]) -> Iterator[Figure]:
 
 
 def growth_lines(samples: Mapping[str, Any]) -> Iterator[str]:
-    """Return what was measured beside what the formula says."""
+    """Yield the lines of the tables that compare the measurements with the formulas."""
     points, states = growth_points(samples), state_points(samples)
     if points:
         constants = cpu_constants(points)
-        yield from ("", "how cost grows, per request: measured / formula (CPU: fitted; syncs: at most)")
+        yield from ("", "cost per request: measured / formula (CPU: fitted; syncs: upper bound)")
         yield f"{'f':>2} {'request':>9} {'update':>9} {'req/s':>8} {'CPU us':>15} {'network B':>19} {'log B':>19} syncs"
         for point in points:
             cpu_us = value_of(constants, point.cpu_terms) if constants else 0.0
@@ -255,7 +259,7 @@ def growth_lines(samples: Mapping[str, Any]) -> Iterator[str]:
             )
     if states:
         times = state_constants(states, lambda point: point.duration_s)
-        yield from ("", "a recovery with so much state: measured / formula (duration: fitted; network: at most)")
+        yield from ("", "recovery by state size: measured / formula (duration: fitted; network: upper bound)")
         for one in states:
             duration_s, bound = value_of(times, one.terms) if times else 0.0, one.network_bound / KIB
             yield (

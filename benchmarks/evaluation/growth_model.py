@@ -1,23 +1,29 @@
-"""What a request costs SPARE, as a formula; its constants are lengths that the program's own encoders give.  Pure.
+"""Formulas for the network bytes, log bytes and syncs that a request costs. Does no I/O.
 
-Per request, with `n = f + 1` servers, `r` bytes of request, `s` slots (1 / requests per slot) and `w` frames (a write
-to one peer), both of which depend on timing and are counted:
+The constants are message lengths, obtained from SPARE's own encoders. There are `n = f + 1` servers, and a request has
+`r` bytes. Three values per request depend on timing and are therefore measured: `s` log slots, `w` frames (writes to
+one peer), and `z` seconds.
 
-    entry    e(r) = the request with client, number, time and random bytes, as an entry of a batch
-    network  f·e(r)          `Accept`: the leader sends it to f servers
-           + f/n·e(r)        `Forward`: clients are spread, and those of f servers are not at the leader
-           + n·f·d           votes: every active domain's digest with its number, to f servers
-           + s·(f·a + n·f·p) per slot: heads of `Accept`, and `Accepted`, `Position` and the head of `Votes` of all
-           + w·t             per frame: its length, its array, one TLS record
-           + t'·(f + f/n)·r  one more TLS record for each 16 KiB
-           + z·f·b          heartbeats in the time per request z: the leader's, and the answers of f servers
-    log      n·(e(r) + s·h)  every server writes every slot
-    syncs    at most n·s     every server syncs every slot; those that come while one is under way share the next
+    entry    e(r)                the request with its client, number, time and random bytes, encoded in a batch
+    network  f·e(r)              `Accept`: the leader sends the entry to f servers
+           + f/n·e(r)            `Forward`: clients are spread evenly, so f/n of the requests arrive at a follower
+           + n·f·d               votes: each active domain's digest and sequence number go to f servers
+           + s·(f·a + n·f·p)     per slot: the `Accept` header, and each server's `Accepted`, `Position` and
+                                 `Votes` header
+           + w·t                 per frame: its length, its array header and one TLS record
+           + t'·(f + f/n)·r      one more TLS record for each 16 KiB
+           + z·f·b               the leader's heartbeats to f servers, and their acknowledgements
+    log      n·(e(r) + s·h)      every server writes every slot
+    syncs    at most n·s         every server syncs every slot; slots that arrive during a sync share the next one
 
-Neither updates nor replies are in it: servers tell each other digests of both.  Witnesses get nothing while no server
-is silent.  Left out: reports of progress, one per server and second, and clients' openings.
+The functions below give the constants: d is `vote_bytes`, a `accept_head_bytes`, p `slot_message_bytes`,
+t `frame_bytes`, b `heartbeat_bytes_per_s` and h `slot_record_bytes`. t' is the overhead of a TLS record per 16 KiB.
 
-Source: Lamport, "Paxos Made Simple" (2001), section 2; design "Agreement stage", "Execution and voting".
+The sizes of updates and replies do not appear, because servers exchange only their digests. Witnesses receive nothing
+while all servers respond. The formulas omit progress reports (one per server and second) and the entries that open
+clients.
+
+Source: Lamport, "Paxos Made Simple" (2001), section 2; docs/protocol.md.
 """
 
 from dataclasses import dataclass
@@ -38,11 +44,11 @@ from replica_manager.server.peers.link import LENGTH
 from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 
 TLS_RECORD_BYTES: Final = 22
-"""Head, type and tag of a record.  Source: RFC 8446, section 5.2; AES-GCM and ChaCha20-Poly1305 alike."""
+"""The header, content type and tag of a record, for AES-GCM and ChaCha20-Poly1305. Source: RFC 8446, section 5.2."""
 TLS_RECORD_CONTENT_BYTES: Final = 16_384
-"""Source: RFC 8446, section 5.1."""
+"""The maximum plaintext of a record. Source: RFC 8446, section 5.1."""
 
-# Msgpack's length of a number depends on its size: what a cell has come to after some thousand requests.
+# MessagePack encodes larger numbers in more bytes. These values are typical after a few thousand requests.
 _SEQUENCE: Final = 10_000
 _SLOT: Final = 1_000
 _TIMESTAMP_US: Final = 1_700_000_000_000_000
@@ -53,30 +59,30 @@ _CODEC: Final[PeerCodec[PeerMessage]] = PeerCodec(PeerMessage, FRAME_BYTES_MAX)
 
 
 class Batching(NamedTuple):
-    """What depends on timing, per request."""
+    """The quantities per request that depend on timing."""
 
     slots: float
     frames: float
-    """Writes of all servers to their peers."""
+    """Writes from all servers to their peers."""
     seconds: float = 0.0
-    """1 / requests per second."""
+    """The reciprocal of the throughput."""
 
 
 @dataclass(frozen=True)
 class Shape:
-    """What is asked of which cell."""
+    """The cell size and request size that a cost is computed for."""
 
     f: int
     payload_bytes: int
 
     @property
     def servers(self) -> int:
-        """How many there are."""
+        """The number of servers."""
         return self.f + 1
 
     @property
     def copies(self) -> float:
-        """How often a request crosses the network: to whoever is not the leader, and from them to the leader."""
+        """How often a request crosses the network on average: to each follower, and sometimes to the leader first."""
         return self.f + self.f / self.servers
 
 
@@ -86,7 +92,7 @@ def entry_bytes(payload_bytes: int) -> int:
 
 
 def network_bytes(shape: Shape, batching: Batching) -> float:
-    """Return what servers send each other for a request, TLS included, TCP and what is below it not."""
+    """Return the bytes that servers send each other per request, including TLS but not TCP or lower layers."""
     pairs = shape.servers * shape.f
     more_records = shape.payload_bytes / TLS_RECORD_CONTENT_BYTES * TLS_RECORD_BYTES
     return (
@@ -99,61 +105,62 @@ def network_bytes(shape: Shape, batching: Batching) -> float:
 
 
 def log_bytes(shape: Shape, batching: Batching) -> float:
-    """Return keys and values that all servers write to their logs for a request."""
+    """Return the bytes of keys and values that all servers write to their logs per request."""
     return shape.servers * (entry_bytes(shape.payload_bytes) + batching.slots * slot_record_bytes())
 
 
 def syncs_at_most(shape: Shape, batching: Batching) -> float:
-    """Return how many syncs of logs a request can cost."""
+    """Return the upper bound on log syncs per request."""
     return shape.servers * batching.slots
 
 
 def vote_bytes() -> int:
-    """One more number and its digest in a message."""
+    """Return the bytes that one more sequence number and digest add to a `Votes` message."""
     one, two = (Votes(_DOMAIN, [_SEQUENCE] * count, bytes(count * DIGEST_BYTES)) for count in (10, 11))
     return _length(two) - _length(one)
 
 
 def accept_head_bytes() -> int:
-    """An `Accept` without entries."""
+    """Return the length of an `Accept` without entries."""
     return _length(Accept(1, 1, _BALLOT, 0, _SLOT, _SLOT, encode_batch(Batch())))
 
 
 def slot_message_bytes() -> int:
-    """What a server tells each other one about a slot: its vote for it, its position, the head of its domain's votes.
+    """Return the bytes that a server sends to each peer per slot: `Accepted`, `Position` and a `Votes` header.
 
-    A slot's requests are executed and voted on together.
+    The requests of a slot are executed and voted on together, so they share one `Votes` message.
     """
     votes, position = Votes(_DOMAIN, [], b""), Position(_SEQUENCE, _SEQUENCE)
     return _length(Accepted(1, 1, _BALLOT, _SLOT, _SLOT)) + _length(position) + _length(votes)
 
 
 def frame_bytes() -> int:
-    """What a frame costs beside its messages."""
+    """Return the overhead of a frame, without its messages."""
     message = _CODEC.encode(Position(0, 0))
     return LENGTH.size + len(_CODEC.frames([message])[0]) - len(message) + TLS_RECORD_BYTES
 
 
 def heartbeat_bytes_per_s() -> float:
-    """Heartbeats to one server, and its answers; their frames are counted with the others."""
+    """Return the bytes per second of one follower's heartbeats and acknowledgements, without frame overhead."""
     beat = Heartbeat(1, 1, _BALLOT, _SLOT, _SEQUENCE)
     answer = HeartbeatAck(1, 1, _BALLOT, _SEQUENCE, _SLOT, _SLOT, _SLOT, 1, _SLOT)
     return (_length(beat) + _length(answer)) * 1000 / TimeoutsSection().heartbeat_ms
 
 
 def slot_record_bytes() -> int:
-    """Key and record of a slot without its entries."""
+    """Return the length of a slot's log key and record, without its entries."""
     put = put_slot(1, _SLOT, _BALLOT, _SLOT, encode_batch(Batch()))
     assert isinstance(put, Put)
     return len(put.key) + len(put.value)
 
 
 def recovery_bytes_at_most(f: int, state_bytes: int, part_bytes: int, duration_s: float) -> float:
-    """Return what a lightweight recovery can add to the network: every sleeper's digest of every part, to f servers.
+    """Return an upper bound on the network bytes that a lightweight recovery adds.
 
-    The parts themselves do not cross it: every server fills its next generation from its own sleeper.  Every digest is
-    counted as a message and a frame of its own, which is the most that it can be; and as long as the point is open
-    some digests are told again with every report of progress.
+    Each passive replica's digest of each snapshot part goes to f servers. The parts themselves do not cross the
+    network, because each server loads its next generation from its own passive replica. The bound assumes the worst
+    case of one message and one frame per digest. It also counts the digests that are repeated with each progress report
+    while the snapshot position is open.
     """
     none, one = (
         StateDigests(_DOMAIN, _SEQUENCE, 1, [bytes(DIGEST_BYTES)] * count, is_complete=False, content_digest=b"")

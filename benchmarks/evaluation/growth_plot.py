@@ -1,4 +1,4 @@
-"""How cost grows, in one picture: formula lines and measured points; needs the extra `bench` (matplotlib)."""
+"""The plot of cost growth, with formulas as lines and measurements as points. Needs the extra `bench`."""
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -21,17 +21,17 @@ MIB = 1 << 20
 COMPUTED, FITTED, MEASURED = "#cc6677", "#4477aa", "#117733"
 STYLES: Mapping[str, Mapping[str, Any]] = {
     "computed": {"color": COMPUTED, "lw": 1.2, "label": "formula, computed"},
-    "bound": {"color": COMPUTED, "lw": 1.2, "ls": "--", "label": "formula, at most"},
+    "bound": {"color": COMPUTED, "lw": 1.2, "ls": "--", "label": "formula, upper bound"},
     "fitted": {"color": FITTED, "lw": 1.2, "label": "formula, constants fitted"},
 }
 POINTS = {"color": MEASURED, "marker": "o", "ms": 4, "ls": "", "label": "measured"}
 HEADROOM = 1.05
-"""Or points of a cost that does not grow would be cut by the upper edge."""
+"""Extends the y axis, so that its upper edge does not clip the points of a constant cost."""
 LOG = {"log": {"xscale": "log"}, "both": {"xscale": "log", "yscale": "log"}, "": {}}
 
 
 def draw_growth(samples: Mapping[str, Any], file: Path) -> None:
-    """Write the picture: rows are kinds of cost, columns what they grow with."""
+    """Write the plot. Each row is a kind of cost, and each column is the parameter that varies."""
     points, states = growth_points(samples), state_points(samples)
     figure, panels = pyplot().subplots(4, 4, figsize=(14, 11.5), layout="constrained")
     for column, (title, scale, chosen, place) in enumerate(_series(points)):
@@ -49,7 +49,7 @@ Series = tuple[str, str, Sequence[GrowthPoint], Callable[[GrowthPoint], float]]
 
 
 def _series(points: Sequence[GrowthPoint]) -> list[Series]:
-    """Return of each column its title, its scale, its points, and where they stand."""
+    """Return, for each column, its title, its scale, its points, and a function that gives a point's x value."""
     first = min((point.f for point in points), default=1)
     shared = {point.payload_bytes for point in points if point.f != first}
     plain = [point for point in points if not point.update_bytes]
@@ -91,7 +91,7 @@ def _draw_requests(
     for axes, (label, kind, measured, formula) in zip(panels, rows, strict=True):
         axes.plot(x, [formula(point) for point in points], **STYLES[kind])
         axes.plot(x, [measured(point) for point in points], **POINTS)
-        # Bytes grow with the request over decades; the others by a factor.
+        # Byte counts grow by orders of magnitude with the request size, so only they get a logarithmic y axis.
         axes.set(ylabel=label, **LOG["log" if scale == "both" and kind != "computed" else scale])
         if axes.get_yscale() == "linear":
             axes.set(ylim=(0, HEADROOM * axes.get_ylim()[1]))
@@ -104,7 +104,7 @@ def _draw_requests(
 def _draw_states(panels: Sequence[Axes], states: Sequence[StatePoint]) -> None:
     rows: tuple[tuple[str, str, Callable[[StatePoint], float]], ...] = (
         ("CPU of managers in a recovery [s]", "fitted", lambda point: point.cpu_s),
-        ("private network, a recovery [KiB]", "bound", lambda point: point.network / KIB),
+        ("private network per recovery [KiB]", "bound", lambda point: point.network / KIB),
         ("duration of a recovery [s]", "fitted", lambda point: point.duration_s),
     )
     x = [point.state_bytes / MIB for point in states]
@@ -118,5 +118,5 @@ def _draw_states(panels: Sequence[Axes], states: Sequence[StatePoint]) -> None:
             axes.plot(x, formula, **STYLES[kind])
         axes.plot(x, [measure(point) for point in states], **POINTS)
         axes.set(ylabel=label, ylim=(0, None))
-    panels[len(rows) - 1].set(xlabel="MiB of state (lightweight)")
+    panels[len(rows) - 1].set(xlabel="state size [MiB] (lightweight recovery)")
     panels[-1].set_axis_off()

@@ -1,4 +1,4 @@
-"""One point of how cost grows: requests or updates of a size, or a recovery with a state of a size."""
+"""Measures one point of cost growth: a load with one request and update size, or a recovery with one state size."""
 
 import os
 import time
@@ -15,23 +15,23 @@ from benchmarks.recovery.large_state import fill
 from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 
 VALUE_BYTES = 65_536
-"""Of a state: as few requests as possible."""
+"""The size of the values that make up the state. Large values fill the store with few requests."""
 IDLE_S = 1.0
-"""How long is looked at what servers send each other when nothing happens."""
+"""How long the idle traffic between servers is measured."""
 
 
 def measure_growth(system: CellSystem, work: GrowthWork) -> GrowthSample:
-    """Measure requests.
+    """Run the load of `work`, and count what the managers and witnesses use.
 
     Raises:
         NotInTime: the system does not become ready.
-        LoadFailed: the clients ended without a result.
+        LoadFailed: the load process exited without a result.
     """
     system.wait_until_ready()
     before_load = load_average()
     command = load_command(
         FRAMED,
-        # Not only the leader: most clients of a cell are connected to another server.
+        # Use all servers: in a real cell, many clients are not connected to the leader.
         system.cell.addresses,
         clients=work.clients,
         warm_up_s=GROWTH_RAMP_S,
@@ -41,10 +41,10 @@ def measure_growth(system: CellSystem, work: GrowthWork) -> GrowthSample:
         wait=True,
     )
     limit_s = GROWTH_RAMP_S + work.session_s + MARGIN_S
-    os.sync()  # or this session would pay for what the previous system left unwritten
+    os.sync()  # Otherwise this session would pay for the previous system's unflushed writes.
     with LoadProcess(command, system.among_clients, tells_ready=True, timeout_s=limit_s) as load:
         counted = system.cell.counters()
-        with Meter(managing(system)) as meter:
+        with Meter(managers_and_witnesses(system)) as meter:
             clients = load.run()
         counted = {name: value - counted[name] for name, value in system.cell.counters().items()}
     return GrowthSample(
@@ -68,11 +68,11 @@ def measure_growth(system: CellSystem, work: GrowthWork) -> GrowthSample:
 
 
 def fill_state(system: CellSystem, report: Report) -> None:
-    """Give the key-value store of a system the state that it is to be recovered with.
+    """Write `state_bytes` of values to the system's key-value store, for the recoveries that follow.
 
     Raises:
         NotInTime: the system does not become ready.
-        LoadFailed: a value was not taken.
+        LoadFailed: a write failed.
     """
     system.wait_until_ready()
     report(f"filling {system.key.key}")
@@ -81,17 +81,17 @@ def fill_state(system: CellSystem, report: Report) -> None:
 
 
 def measure_recovery(system: CellSystem, number: int, report: Report) -> StateSample:
-    """Measure a lightweight recovery of a filled system, in which nothing else happens.
+    """Measure one lightweight recovery of an idle system, after `fill_state`. `number` is the round.
 
     Raises:
-        ControlError: it cannot be ordered, or does not end in time.
-        NotInTime: the system does not come to rest.
+        ControlError: the recovery cannot be started, or does not finish in time.
+        NotInTime: the system does not become idle.
     """
     wait_until_at_rest(system.cell)
     before_load = load_average()
     idle_bytes_per_s = _idle_bytes_per_s(system)
     began_s, before_bytes = time.monotonic(), _peer_bytes(system)
-    with Meter(managing(system)) as meter:
+    with Meter(managers_and_witnesses(system)) as meter:
         steps = run_recovery(system.cell, report)
     sent_bytes, passed_s = _peer_bytes(system) - before_bytes, time.monotonic() - began_s
     return StateSample(
@@ -108,14 +108,14 @@ def measure_recovery(system: CellSystem, number: int, report: Report) -> StateSa
     )
 
 
-def managing(system: CellSystem) -> Sequence[Component]:
-    """Return managers and witnesses: what replication adds to services."""
+def managers_and_witnesses(system: CellSystem) -> Sequence[Component]:
+    """Return the managers and witnesses, which are the processes that replication adds to a service."""
     return [part for part in system.components() if part.role in ("manager", "witness")]
 
 
 def _idle_bytes_per_s(system: CellSystem) -> float:
     began_s, before_bytes = time.monotonic(), _peer_bytes(system)
-    # Length of time is what is measured.
+    # This sleep is the measurement window, not a wait for a condition.
     time.sleep(IDLE_S)
     return (_peer_bytes(system) - before_bytes) / (time.monotonic() - began_s)
 

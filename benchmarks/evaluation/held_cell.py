@@ -1,9 +1,8 @@
-"""A cell that is held for another process, which may be of another checkout: it sends the load and counts.
+"""Runs a cell for another process, which sends the load and measures it. That process may be from another checkout.
 
-`python -m benchmarks.evaluation.held_cell MODE SERVICE DIRECTORY` prints a line of JSON when the cell serves:
-where clients
-connect, and its parts; then, for every line that it reads, what its networks have carried so far.  When its input
-ends, so does the cell.
+Run it with `python -m benchmarks.evaluation.held_cell MODE SERVICE DIRECTORY`. When the cell is serving, it prints one
+line of JSON with the client addresses, the clients' network namespace and the components. For each line on stdin, it
+then prints the bytes that each network has carried so far. It stops the cell when stdin is closed.
 """
 
 import argparse
@@ -23,7 +22,7 @@ from replica_manager.config.loader import load
 from replica_manager.system.directories import data_directory
 
 UPDATES_MAX = 100
-"""`U_max`."""
+"""`U_max`, the number of updates per refresh."""
 
 
 def main() -> None:
@@ -37,27 +36,27 @@ def main() -> None:
     key = SystemKey(options.mode, options.service, data_set, 1, UPDATES_MAX if options.mode == "spare" else 0)
     place = Place(options.directory.absolute(), data_directory() / "images", has_networks=may_make_networks())
 
-    def complain(text: str) -> None:
+    def report(text: str) -> None:
         sys.stderr.write(text + "\n")
 
     with (
-        prepared(key.service, data_set or DATA_SET, "subprocess", place.images, complain) as service,
-        running(key, service, place, complain) as system,
+        prepared(key.service, data_set or DATA_SET, "subprocess", place.images, report) as service,
+        running(key, service, place, report) as system,
     ):
         config = load(place.directory / key.key / "cell.toml")
         has_namespaces = config.cell.network == "namespaces"
-        _say(
+        _print_json(
             addresses=[f"{address.host}:{address.port}" for address in system.addresses],
             namespace=namespace_name(config.cell.name, "clients") if has_namespaces else "",
             components=[asdict(component) for component in system.components()],
         )
         for _ in sys.stdin:
             carried = system.carried()
-            _say(public=sum((carried.public or {}).values()), private=sum((carried.private or {}).values()))
+            _print_json(public=sum((carried.public or {}).values()), private=sum((carried.private or {}).values()))
 
 
-def _say(**what: Any) -> None:
-    print_line(json.dumps(what))
+def _print_json(**fields: Any) -> None:
+    print_line(json.dumps(fields))
 
 
 if __name__ == "__main__":

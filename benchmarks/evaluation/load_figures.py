@@ -1,7 +1,7 @@
-"""What two systems used in the same rounds, compared.  Pure.
+"""Figures that compare the throughput and resource use of two systems. Does no I/O.
 
-A ratio is taken within a round and a load, for which both were measured one right after the other; what only one of
-both has is left out.  What comes in bursts is summed up over all rounds first.
+A ratio compares two samples from the same round and load, which were taken back to back. A sample without such a
+partner is ignored. Costs that come in bursts are summed over all rounds before they are divided.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -16,7 +16,7 @@ from benchmarks.evaluation.samples import LoadSample, load_sample
 Measure = Callable[[LoadSample], float | None]
 
 
-class Cell(NamedTuple):
+class RoundLoad(NamedTuple):
     """One load in one round."""
 
     round: int
@@ -24,75 +24,75 @@ class Cell(NamedTuple):
     think_time_scale: float
 
 
-Costs = Mapping[Cell, float]
+Costs = Mapping[RoundLoad, float]
 
 
 def per_request(samples: Iterable[LoadSample], measure: Measure) -> Costs:
-    """Return what each load of each round used per request, where it was measured.
+    """Return the use per request for each load and round in which it was measured.
 
-    Also if domains changed roles meanwhile: a mode that suspects its own domains under load pays for it here.  Tables
-    say how often that was.
+    Sessions in which domains changed roles are included, so a mode that suspects its own domains under load pays for
+    that here. The table's column `disturbed` counts those sessions.
     """
     costs = {}
     for sample in samples:
         value = measure(sample)
         if value is not None and sample.requests:
-            costs[Cell(sample.round, sample.clients, sample.think_time_scale)] = value / sample.requests
+            costs[RoundLoad(sample.round, sample.clients, sample.think_time_scale)] = value / sample.requests
     return costs
 
 
 def paired(above: Costs, below: Costs) -> dict[int, list[tuple[float, float]]]:
-    """Return, by round, what both used under the same load."""
+    """Return, for each round, the pairs of costs that both systems have for the same load."""
     pairs: dict[int, list[tuple[float, float]]] = {}
-    for cell in sorted(above.keys() & below.keys()):
-        pairs.setdefault(cell.round, []).append((above[cell], below[cell]))
+    for key in sorted(above.keys() & below.keys()):
+        pairs.setdefault(key.round, []).append((above[key], below[key]))
     return pairs
 
 
 def ratios(above: Costs, below: Costs) -> list[float]:
-    """Return one ratio a round: the geometric mean of those of its loads.
+    """Return one ratio per round: the geometric mean of the ratios under each load.
 
-    Loads are not added up: who answers more requests of the cheaper load would look cheaper under every load.
+    Pooling the loads would favor a system that answers more requests under the cheaper load.
     """
     by_round = ([mine / other for mine, other in pairs if other] for pairs in paired(above, below).values())
     return [prod(found) ** (1 / len(found)) for found in by_round if found]
 
 
 def sums(above: Costs, below: Costs) -> list[tuple[float, float]]:
-    """Return one pair a round, for what comes in bursts: what both used under the same loads, added up."""
+    """Return, for each round, both systems' costs summed over their common loads. Used for bursty costs."""
     found = paired(above, below).values()
     return [(sum(mine for mine, _ in pairs), sum(other for _, other in pairs)) for pairs in found]
 
 
 def private_bytes(sample: LoadSample) -> float | None:
-    """Between members."""
+    """Return the bytes sent between members."""
     return None if sample.private_bytes is None else sum(sample.private_bytes.values())
 
 
 def public_bytes(sample: LoadSample) -> float | None:
-    """Between clients and servers."""
+    """Return the bytes sent between clients and servers."""
     return None if sample.public_bytes is None else sum(sample.public_bytes.values())
 
 
 def network_bytes(sample: LoadSample) -> float | None:
-    """On both networks."""
+    """Return the bytes sent on both networks."""
     private, public = private_bytes(sample), public_bytes(sample)
     return None if private is None or public is None else private + public
 
 
 class Resource(NamedTuple):
-    """Something that a system uses to answer requests."""
+    """A resource that a system uses to answer requests. Its name becomes part of the names of figures."""
 
     name: str
     used: Measure
     is_bursty: bool = False
-    """Whether it comes in bursts: most short sessions are without."""
-    absence: str = "the machine does not tell"
-    """Why there may be sessions and no figure."""
+    """Whether it is used in bursts, so that most short sessions do not use it at all."""
+    absence: str = "this machine does not report it"
+    """The reason to report if there are samples but no figure."""
 
 
-_NETWORKS_ABSENCE = "only with networks of its own, which needs root, is a server's public one told apart"
-_WRITES_ABSENCE = "nothing was written to a disk"
+_NETWORKS_ABSENCE = "measuring public traffic requires network namespaces; run as root"
+_WRITES_ABSENCE = "nothing was written to disk"
 
 CPU = Resource("CPU, whole cell", LoadSample.cpu_s)
 PRIVATE_NETWORK = Resource("private network", private_bytes)
@@ -104,7 +104,7 @@ DOMAIN_WRITES = Resource(
 WRITES = Resource(
     "disk writes with the agreement's logs", LoadSample.write_bytes, is_bursty=True, absence=_WRITES_ABSENCE
 )
-# Not used up by requests: their number weighs the samples of a round.
+# Memory does not depend on the number of requests. Multiplying by it cancels the division in `per_request`.
 MEMORY = Resource("memory", lambda s: s.memory_bytes() * s.requests)
 ENERGY = Resource("energy", lambda s: s.energy_j)
 
@@ -117,7 +117,7 @@ def compared(
     goal: Goal | None = None,
     thesis: str = "",
 ) -> Iterator[Figure]:
-    """Return the figure of what one system used per request, relative to another one."""
+    """Return the figure for the use per request in the samples `above`, divided by that in the samples `below`."""
     mine, others = per_request(above, resource.used), per_request(below, resource.used)
     absence = resource.absence if above and below else NO_SAMPLES
     if resource.is_bursty:
@@ -126,14 +126,14 @@ def compared(
 
 
 class _Systems:
-    """The samples that figures are about, by mode."""
+    """The samples of each mode's reference system, without the timeline session."""
 
     def __init__(self, profile: Profile, loads: Sequence[LoadSample]) -> None:
         self._keys = {mode: reference_key(profile, mode).key for mode in profile.modes}
         self._loads = [sample for sample in loads if not sample.is_timeline]
 
     def of(self, mode: Mode, *, saturated: bool | None = None) -> list[LoadSample]:
-        """Return the samples of a mode; of one kind of load, or of all."""
+        """Return the samples of a mode: under saturating loads, under loads with think time, or (`None`) all."""
         wanted = self._keys.get(mode)
         return [
             sample
@@ -142,11 +142,11 @@ class _Systems:
         ]
 
     def throughput(self, mode: Mode, *, saturated: bool) -> Costs:
-        """Return the throughput of every round: with think time at the largest number of clients."""
+        """Return the throughput of each round, under the load of the given kind that has the most clients."""
         samples = self.of(mode, saturated=saturated)
         most = max((sample.clients for sample in samples), default=0)
         return {
-            Cell(sample.round, most, sample.think_time_scale): sample.throughput_rps
+            RoundLoad(sample.round, most, sample.think_time_scale): sample.throughput_rps
             for sample in samples
             if sample.clients == most
         }
@@ -186,7 +186,7 @@ def _of_footprint(systems: _Systems) -> Iterator[Figure]:
 
 
 def _of_passive_domains(samples: Sequence[LoadSample]) -> Iterator[Figure]:
-    """Who is never woken needs no CPU time; that is no figure."""
+    """Yield the CPU ratio of passive to active domains. Without any refresh it would be trivially zero: omit it."""
     is_refreshed = any(sample.refreshes for sample in samples)
     passive = per_request(samples, lambda sample: sample.cpu_s("passive"))
     active = per_request(samples, lambda sample: sample.cpu_s("active"))
@@ -196,7 +196,7 @@ def _of_passive_domains(samples: Sequence[LoadSample]) -> Iterator[Figure]:
 
 
 def scaling_samples(samples: Mapping[str, Any]) -> list[LoadSample]:
-    """Return the samples of the service that costs nothing."""
+    """Return the samples of the part `scaling`, which uses the key-value service."""
     return [load_sample(sample) for key, sample in samples.items() if key.startswith("scaling/")]
 
 

@@ -1,4 +1,4 @@
-"""One point under load: clients as a process of their own, and what the system used meanwhile."""
+"""Measures one point under load: runs the clients in a separate process and counts what the system uses."""
 
 import os
 from collections.abc import Sequence
@@ -13,33 +13,33 @@ from benchmarks.harness.environment import now_us
 from benchmarks.harness.load.process import FRAMED, RUBIS, LoadProcess, load_command
 
 MARGIN_S = 120.0
-"""Beyond the phases: for the last replies, and for a machine that is busy."""
+"""Added to the timeout of the load process, for the last replies and for a busy machine."""
 
 
 class Clients(NamedTuple):
-    """What clients saw."""
+    """The results of a load, as its clients measured them."""
 
     throughput_rps: float
     p50_ms: float
     p99_ms: float
     requests: int
-    """In all phases."""
+    """Includes the ramps."""
     failed_requests: int
-    """In all phases."""
+    """Includes the ramps."""
 
 
 def measure(system: System, work: LoadWork, profile: Profile, seed: int) -> LoadSample:
-    """Measure one point.
+    """Run the load of `work` against `system`, and return the sample.
 
     Args:
-        system: it is ready when this begins, or soon after.
-        work: what to measure.
-        profile: for the ramps.
-        seed: of the clients; every load of a system needs another one.
+        system: the system to measure. This function first waits until it is ready.
+        work: the load and its duration.
+        profile: provides the duration of the ramp.
+        seed: the clients' random seed. Each load on the same system needs a different one.
 
     Raises:
         NotInTime: the system does not become ready.
-        LoadFailed: the clients ended without a result.
+        LoadFailed: the load process exited without a result.
     """
     system.wait_until_ready()
     before_load = load_average()
@@ -49,13 +49,13 @@ def measure(system: System, work: LoadWork, profile: Profile, seed: int) -> Load
     is_auction = work.system.service == "rubis"
     command = _command(addresses, work, profile, seed)
     limit_s = profile.up_ramp_s + work.session_s + MARGIN_S
-    os.sync()  # or this session would pay for what the previous system left unwritten
+    os.sync()  # Otherwise this session would pay for the previous system's unflushed writes.
     with LoadProcess(command, system.among_clients, tells_ready=is_auction, timeout_s=limit_s) as load:
         carried = system.carried()
         with Meter(parts, TIMELINE_INTERVAL_S if work.is_timeline else INTERVAL_S) as meter:
             clients = (_of_emulation if is_auction else _of_store)(load.run())
             afterwards = system.components()
-            # A domain that replaces another one costs most when it boots.
+            # Count replacement domains too: booting is their most expensive phase.
             meter.include(afterwards)
         carried = system.carried().since(carried)
     is_disturbed = _roles(parts) != _roles(afterwards)

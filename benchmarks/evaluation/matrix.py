@@ -1,7 +1,7 @@
-"""Which points a profile has, and in which order they are measured.  Pure.
+"""Expands a profile into stages and points, in the order in which they are measured. Does no I/O.
 
-Systems of one stage are up at the same time.  A round has a comparison for every load: all of them measured one right
-after the other, in changing order, so that what changes on the machine meanwhile hits all of them alike.
+The systems of a stage run at the same time. Each round has one *comparison* per load, which measures all systems back
+to back. Their order changes between comparisons, so that drift of the machine affects them equally.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -11,39 +11,39 @@ from benchmarks.evaluation.profile import LatencySeries, Load, Mode, Profile, Se
 from benchmarks.harness.statistics import balanced_orders
 
 POINT_OVERHEAD_S = 2.0
-"""Clients start, and end with their last replies."""
+"""The estimated time for the clients to start and to receive their last replies."""
 STORE_UPDATE_BYTES = 128
-"""Of every request of the key-value store's clients under the main load; about as long as the request."""
+"""The update size of each key-value request under the main load. It is about the size of the request."""
 GROWTH_RAMP_S = 0.5
 GROWTH_OVERHEAD_S = 1.0
 RECOVERY_S = 3.0
-"""One of the key-value store in child processes, without a state."""
+"""The estimated duration of a recovery of an empty key-value store in child processes."""
 STATE_S_PER_MIB = 0.1
-"""To recover it; and once more to fill it."""
+"""The estimated time to recover one MiB of state. Writing it initially takes as long again."""
 UPDATE_S = 0.03
-"""Two bids, an update that is applied alone, and one in a batch."""
+"""The estimated time for two bids, one update applied alone, and one applied in a batch."""
 FAULT_S = 5.0
-"""One fault and its repair, `U_max` = 100."""
+"""The estimated time for one fault and its repair, with `U_max` = 100."""
 
 
 @dataclass(frozen=True)
 class SystemKey:
-    """One system that requests are sent to."""
+    """Identifies a measured system: a cell in one mode, or the unreplicated service."""
 
     mode: Mode
     service: ServiceName
     data_set: str
-    """Empty for a service that has none."""
+    """Empty for a service without a data set."""
     f: int
-    """Faults tolerated; 0 for `alone`."""
+    """The number of faults tolerated; 0 for the mode `alone`."""
     batch: int
-    """`U_max`; 0 for modes without passive domains."""
+    """`U_max`, the number of updates per refresh; 0 for modes without passive replicas."""
     state_bytes: int = 0
-    """With what the key-value store is filled before anything is measured."""
+    """The amount of data that is written to the key-value store before the measurement."""
 
     @property
     def key(self) -> str:
-        """Stable name."""
+        """The name used in journal keys and directory names."""
         data_set = f"-{self.data_set}" if self.data_set else ""
         batch = f"-u{self.batch}" if self.batch else ""
         state = f"-{self.state_bytes >> 20}mib" if self.state_bytes else ""
@@ -52,26 +52,26 @@ class SystemKey:
 
 @dataclass(frozen=True)
 class LoadWork:
-    """Clients on one system."""
+    """A session of client load on one system."""
 
     system: SystemKey
     load: Load
     session_s: float
     round: int
     is_timeline: bool = False
-    """Whether CPU time is to be recorded over time."""
+    """Whether the sample records CPU time as a time series."""
     update_bytes: int = 0
-    """Of every request, if clients of the key-value store are to change something."""
+    """The update size of each request to the key-value store; 0 for requests that change nothing."""
 
 
 @dataclass(frozen=True)
 class GrowthWork:
-    """Requests of one size, and updates of another, on one system."""
+    """A session with a fixed request size and update size on one system."""
 
     system: SystemKey
     payload_bytes: int
     update_bytes: int
-    """0: requests change nothing, and replies are as long as they."""
+    """With 0, requests change nothing and each reply is as long as its request."""
     clients: int
     session_s: float
     round: int
@@ -79,7 +79,7 @@ class GrowthWork:
 
 @dataclass(frozen=True)
 class StateWork:
-    """A recovery with a state of one size."""
+    """One recovery of a system whose key sets the state size."""
 
     system: SystemKey
     round: int
@@ -87,25 +87,25 @@ class StateWork:
 
 @dataclass(frozen=True)
 class UpdateWork:
-    """What a request and its update cost, without a cell."""
+    """One round that compares executing requests with applying their updates, without a cell."""
 
     data_set: str
     batch: int
-    """Updates that are applied at once: `U_max`, as in a cell."""
+    """The number of updates applied at once, like `U_max` in a cell."""
     batches: int
     round: int
 
 
 @dataclass(frozen=True)
 class LatencyWork:
-    """Faults at one point of the fault benchmark."""
+    """A series of faults whose handling time the fault benchmark measures."""
 
     series: LatencySeries
 
 
 @dataclass(frozen=True)
 class CrashWork:
-    """Throughput after the crash of an active domain."""
+    """A measurement of the throughput after an active domain crashes."""
 
     rounds: int
 
@@ -122,34 +122,35 @@ Work = LoadWork | GrowthWork | StateWork | UpdateWork | LatencyWork | CrashWork 
 
 @dataclass(frozen=True)
 class Point:
-    """One measurement; takes at most ten minutes, and is made again if it is interrupted."""
+    """One measurement. It takes at most ten minutes at native speed, and is repeated if it is interrupted."""
 
     key: str
-    """Stable: what the journal knows it by."""
+    """The key of its sample in the journal."""
     work: Work
     expected_s: float
-    """Roughly how long it takes."""
+    """The estimated duration."""
     comparison: str = ""
-    """The same for all that are compared with it, one right after the other; empty: it stands alone."""
+    """The name shared by the points that are measured back to back and compared. Empty for an independent point."""
 
     @property
     def group(self) -> str:
-        """What is measured as a whole, or again as a whole."""
+        """The unit of retries: the point's comparison, or else the point itself."""
         return self.comparison or self.key
 
 
 @dataclass(frozen=True)
 class Stage:
-    """Points that are measured while the same systems are up."""
+    """Points that are measured while the same systems are running."""
 
     name: str
     systems: tuple[SystemKey, ...]
     points: tuple[Point, ...]
 
     def without(self, done: Collection[str]) -> "Stage":
-        """Return what is left of it, with the systems that are needed for that.
+        """Return the stage with only the points that remain after `done`, and the systems that they need.
 
-        All of a comparison that is not complete: a day later the machine is another one, and databases are fresh.
+        An incomplete comparison remains in full. When a run resumes, the machine's speed may differ and the databases
+        are fresh, so old and new samples are not comparable.
         """
         left = {point.group for point in self.points if point.key not in done}
         points = tuple(point for point in self.points if point.group in left)
@@ -158,7 +159,7 @@ class Stage:
 
 
 def plan(profile: Profile) -> Sequence[Stage]:
-    """Return everything that a profile measures, in order."""
+    """Return the stages of a profile, in order."""
     stages: list[Stage] = []
     if "load" in profile.parts:
         stages += [_main_stage(profile, data_set, f) for data_set in _data_sets(profile) for f in profile.faults]
@@ -166,7 +167,7 @@ def plan(profile: Profile) -> Sequence[Stage]:
         stages.append(_scaling_stage(profile))
     if "growth" in profile.parts and "spare" in profile.modes:
         stages += [_growth_stage(profile), _state_stage(profile)]
-    # The thesis's service alone has a database.
+    # Only the auction site has a database to apply updates to.
     if "updates" in profile.parts and profile.service == "rubis":
         stages += [Stage(f"updates-{name}", (), tuple(_update_points(profile, name))) for name in _data_sets(profile)]
     if "faults" in profile.parts:
@@ -177,19 +178,19 @@ def plan(profile: Profile) -> Sequence[Stage]:
 
 
 def modes_of(profile: Profile) -> tuple[Mode, ...]:
-    """Return the modes that can be compared: the service alone is never in an emulated machine."""
+    """Return the modes to compare. With libvirt, omit `alone`: it never runs in a VM, so it is not comparable."""
     return tuple(mode for mode in profile.modes if mode != "alone" or profile.driver != "libvirt")
 
 
 def reference_key(profile: Profile, mode: Mode) -> SystemKey:
-    """Return the system of a mode that figures are about."""
+    """Return the system from which a mode's figures are computed: the first data set, `f` and batch size."""
     return _system(profile, mode, profile.service, _data_sets(profile)[0], profile.faults[0], profile.batches[0])
 
 
 def interleaved(
     systems: Sequence[SystemKey], loads: Sequence[Load], rounds: int
 ) -> Iterator[tuple[int, Load, SystemKey]]:
-    """Return rounds of all loads on all systems, which take turns in balanced orders under every load."""
+    """Yield `(round, load, system)` for all combinations. The order of the systems is balanced across the loads."""
     orders = balanced_orders(len(systems))
     for number in range(rounds if systems else 0):
         for index, load in enumerate(loads):
@@ -202,7 +203,7 @@ def _data_sets(profile: Profile) -> tuple[str, ...]:
 
 
 def _loads(profile: Profile) -> Sequence[Load]:
-    """Return the loads that the service's clients know: only users of the auction site think."""
+    """Return the loads that apply to the service. Only the auction site's clients support think time."""
     return [load for load in profile.loads if load.is_saturating or profile.service == "rubis"]
 
 
@@ -218,7 +219,7 @@ def _main_stage(profile: Profile, data_set: str, f: int) -> Stage:
     ]
     systems = tuple(dict.fromkeys(every))
     name = "-".join(filter(None, ("load", data_set, f"f{f}")))
-    # Otherwise no passive domain would ever be woken.
+    # Without updates, no passive replica would ever be refreshed.
     update_bytes = STORE_UPDATE_BYTES if profile.service == "key-value" else 0
     works = [
         LoadWork(system, load, profile.session_s, number, update_bytes=update_bytes)
@@ -244,7 +245,7 @@ def _scaling_stage(profile: Profile) -> Stage:
 
 
 def _growth_stage(profile: Profile) -> Stage:
-    """Cost against f, the size of requests, and the size of updates: one changes, the others are as they were."""
+    """Return the stage that varies `f`, the request size and the update size, one at a time."""
     by_f = {f: _system(profile, "spare", "key-value", "", f, profile.batches[0]) for f in profile.scaling_faults}
     first = by_f[profile.scaling_faults[0]]
     shapes = [(system, profile.growth_payload_bytes, 0) for system in by_f.values()]

@@ -1,7 +1,7 @@
-"""Measures what the journal does not have yet.  What fails is tried again, and skipped if it goes on failing.
+"""Measures the points that the journal lacks. A failed point is retried, and skipped if it keeps failing.
 
-A run takes hours, and one slow repair of one cell must not end it.  Failures are kept beside the samples: what is
-measured well in the end may have failed because a client got no answer, or a wrong one.
+A run takes hours, so one slow repair in one cell must not end it. Failures are recorded in the journal even if a retry
+succeeds, because the cause may be that a client got a wrong reply or none.
 """
 
 import time
@@ -22,25 +22,25 @@ from replica_manager.protocol.control_errors import ControlError
 from rubis_adapter.errors import ServiceFailed
 
 ATTEMPTS = 3
-"""Of what is measured as a whole, in one run of the command."""
-PASSING = (LoadFailed, NotInTime, ControlError, DomainFailed, HypervisorError, ServiceFailed)
-"""What the next attempt may be spared.  What it would surely meet again, as a program that is missing, ends the run."""
+"""The maximum number of attempts at one group of points, per run of the command."""
+TRANSIENT_ERRORS = (LoadFailed, NotInTime, ControlError, DomainFailed, HypervisorError, ServiceFailed)
+"""Errors that a retry may avoid. Any other error, such as a missing program, ends the run."""
 
 
 class Bench(Protocol):
-    """What the points of one stage are measured with."""
+    """Measures the points of one stage."""
 
     def measure(self, point: Point) -> Any:
-        """Return the sample of a point, as plain values.
+        """Measure a point, and return its sample as JSON-compatible values.
 
         Raises:
-            One of `PASSING`: it did not come to a measurement.
+            One of `TRANSIENT_ERRORS`: the measurement failed.
         """
         ...
 
 
 class Measurement:
-    """One run of the command, as far as it measures."""
+    """The measuring phase of one run of the command."""
 
     def __init__(
         self,
@@ -49,28 +49,28 @@ class Measurement:
         open_bench: Callable[[Stage], AbstractContextManager[Bench]],
         report: Report,
     ) -> None:
-        """Prepare.
+        """Prepare the run, and discard the samples of incomplete comparisons.
 
         Args:
-            stages: everything that is to be measured, in order.
-            journal: an open one; gets every sample and every failure.
-            open_bench: starts the systems of a stage, and ends them.
-            report: takes progress lines.
+            stages: everything to measure, in order.
+            journal: an open journal, which receives every sample and every failure.
+            open_bench: returns a context manager that runs the systems of a stage.
+            report: receives progress lines.
         """
         self._stages = stages
         self._journal = journal
         self._open_bench = open_bench
         self._report = report
         self._failures: Counter[str] = Counter()
-        self._given_up: dict[str, str] = {}
-        """The last reason, by group of points."""
+        self._skip_reasons: dict[str, str] = {}
+        """The last failure of each group of points that has used up its attempts."""
         self._expected_s = 0.0
         self._spent_s = 0.0
-        self._drop_parts()
+        self._drop_incomplete_comparisons()
 
     @property
     def points(self) -> int:
-        """How many there are."""
+        """The total number of points."""
         return sum(len(stage.points) for stage in self._stages)
 
     def missing(self) -> Sequence[Point]:
@@ -79,21 +79,21 @@ class Measurement:
         return [point for stage in self._stages for point in stage.points if point.key not in samples]
 
     def skipped(self) -> Mapping[str, int]:
-        """Return how many points were given up, by reason; the next run of the command tries them again."""
-        return Counter(self._given_up[point.group] for point in self.missing() if point.group in self._given_up)
+        """Return the number of skipped points for each reason. The next run of the command retries them."""
+        return Counter(self._skip_reasons[point.group] for point in self.missing() if point.group in self._skip_reasons)
 
     def run(self) -> None:
-        """Measure everything that is missing."""
+        """Measure all missing points."""
         for stage in self._stages:
             while (left := self._left(stage)).points:
                 self._attempt(left)
 
     def _left(self, stage: Stage) -> Stage:
-        given_up = {point.key for point in stage.points if point.group in self._given_up}
-        return stage.without({*self._journal.samples, *given_up})
+        skipped = {point.key for point in stage.points if point.group in self._skip_reasons}
+        return stage.without({*self._journal.samples, *skipped})
 
     def _attempt(self, stage: Stage) -> None:
-        """Measure until the end of the stage or the first failure, behind which all systems are started anew."""
+        """Measure until the stage ends or a point fails. The next attempt restarts all systems."""
         concerned = {point.group for point in stage.points}
         try:
             with self._open_bench(stage) as bench:
@@ -101,44 +101,44 @@ class Measurement:
                 for point in stage.points:
                     if not self._measure(bench, point):
                         break
-        except PASSING as error:
+        except TRANSIENT_ERRORS as error:
             self._fail(f"{stage.name}, its systems", concerned, error)
 
     def _measure(self, bench: Bench, point: Point) -> bool:
         began_s = time.monotonic()
         try:
             sample = bench.measure(point)
-        except PASSING as error:
+        except TRANSIENT_ERRORS as error:
             self._fail(point.key, {point.group}, error)
             return False
         self._journal.record(point.key, sample)
         self._spent_s += time.monotonic() - began_s
         self._expected_s += point.expected_s
-        self._tell_progress(point)
+        self._report_progress(point)
         return True
 
     def _fail(self, what: str, groups: Collection[str], error: Exception) -> None:
         reason = f"{what}: {error}"
         self._journal.record_next(FAILURE, Failure(reason, isinstance(error, LoadFailed))._asdict())
         self._failures.update(groups)
-        given_up = [group for group in groups if self._failures[group] >= ATTEMPTS]
-        self._given_up |= dict.fromkeys(given_up, reason)
-        self._drop_parts()
-        self._report(f"failed: {reason}; {'given up' if given_up else 'systems are started anew'}")
+        skipped = [group for group in groups if self._failures[group] >= ATTEMPTS]
+        self._skip_reasons |= dict.fromkeys(skipped, reason)
+        self._drop_incomplete_comparisons()
+        self._report(f"failed: {reason}; {'skipping' if skipped else 'restarting the systems'}")
 
-    def _drop_parts(self) -> None:
-        """Forget samples of comparisons that are not complete: they are measured again."""
+    def _drop_incomplete_comparisons(self) -> None:
+        """Discard the samples of incomplete comparisons, so that those are measured again in full."""
         for stage in self._stages:
             forgotten = [point.key for point in stage.without(self._journal.samples).points]
             for key in forgotten:
                 if failed := self._journal.samples.get(key, {}).get("failed_requests"):
-                    # The next time may go well, and nobody would hear of it.
+                    # Record the failed requests separately. Otherwise a successful retry would hide them.
                     failure = Failure(f"{key}: {failed} requests failed", True)._asdict()
                     if failure not in self._journal.samples.values():
                         self._journal.record_next(FAILURE, failure)
             self._journal.forget(forgotten)
 
-    def _tell_progress(self, point: Point) -> None:
+    def _report_progress(self, point: Point) -> None:
         missing = self.missing()
         pace = self._spent_s / max(0.001, self._expected_s)
         left_s = pace * sum(one.expected_s for one in missing)

@@ -1,4 +1,4 @@
-"""Counts what the parts of a system use from one moment to another, and over time."""
+"""Measures the CPU time, disk writes and memory of a system's components during a time window."""
 
 import os
 import threading
@@ -19,7 +19,7 @@ from benchmarks.harness.usage import (
 )
 
 INTERVAL_S = 1.0
-"""Between two looks: what ends between them is still remembered as it was at the last one."""
+"""The polling interval. A process that exits between polls is counted at least up to the last poll."""
 TIMELINE_INTERVAL_S = 0.25
 
 
@@ -32,21 +32,21 @@ class Component:
     server: int
     pid: int
     is_family: bool
-    """Whether descendants belong to it.  A manager's are its domains, and not its own."""
+    """Whether descendant processes count too. False for a manager, whose descendants are its domains."""
 
     def members(self, processes: dict[int, Process]) -> Iterable[Process]:
-        """Return its living processes, with what they have written."""
+        """Return the component's running processes, with their disk writes."""
         if not self.is_family:
-            # Not what it has waited for: that would be a domain that ended.
+            # Exclude the CPU time of reaped children: for a manager, those are domains that have exited.
             return [with_writes(processes[self.pid])._replace(waited_for=Use())] if self.pid in processes else []
         return [with_writes(processes[pid]) for pid in family_of(self.pid, processes)]
 
 
 class Meter:
-    """Counts while it is entered; a context manager."""
+    """A context manager that polls the components' resource use in a thread."""
 
     def __init__(self, components: Sequence[Component], interval_s: float = INTERVAL_S) -> None:
-        """Nothing is counted before `with`."""
+        """Create a meter. It starts counting when the `with` block is entered."""
         self._components = components
         self._interval_s = interval_s
         self._ledgers = {component.name: FamilyLedger() for component in components}
@@ -60,13 +60,13 @@ class Meter:
         self.energy_j: float | None = None
         self.steal_percent = 0.0
         self.series: list[tuple[float, dict[str, float]]] = []
-        """Seconds since the beginning, and CPU time until then, by component."""
+        """One entry per poll: the seconds since the start, and each component's CPU time since the start."""
 
     def __enter__(self) -> Self:
         self._energy = EnergyMeter()
         self._stolen = stolen_ticks()
         self.began_s = time.monotonic()
-        self._look()
+        self._poll()
         self._began = dict(self._now)
         self._thread.start()
         return self
@@ -74,7 +74,7 @@ class Meter:
     def __exit__(self, *_: object) -> None:
         self._ending.set()
         self._thread.join()
-        processes = self._look()
+        processes = self._poll()
         self.window_s = time.monotonic() - self.began_s
         self.steal_percent = stolen_share(self._stolen, stolen_ticks())
         for component in self._components:
@@ -82,16 +82,16 @@ class Meter:
             self._memory[component.name] = memory_bytes(pids)
 
     def include(self, components: Iterable[Component]) -> None:
-        """Count those that came meanwhile, too, with all that they have used; call it before the end of `with`."""
+        """Add components that started after the meter, with all their use. Call this inside the `with` block."""
         for component in components:
             if component.name not in self._ledgers:
                 self._ledgers[component.name] = FamilyLedger()
                 self._began[component.name] = Use()
-                # Last, and as a whole: the thread may be looking.
+                # Publish the component last, in a single assignment, because the polling thread may be reading.
                 self._components = (*self._components, component)
 
     def uses(self) -> list[ComponentUse]:
-        """Return what every component used; call it after `with`."""
+        """Return the resource use of each component. Call this after the `with` block."""
         return [self._use(component) for component in self._components]
 
     def _use(self, component: Component) -> ComponentUse:
@@ -107,9 +107,9 @@ class Meter:
 
     def _watch(self) -> None:
         while not self._ending.wait(self._interval_s):
-            self._look()
+            self._poll()
 
-    def _look(self) -> dict[int, Process]:
+    def _poll(self) -> dict[int, Process]:
         at_s = time.monotonic() - self.began_s
         processes = look_at_processes()
         for component in self._components:

@@ -1,4 +1,4 @@
-"""`--driver native`: isolated domains at the speed of this host, by whatever means it has."""
+"""`--driver native`: chooses the driver that runs isolated domains at native speed on this host."""
 
 import asyncio
 from pathlib import Path
@@ -12,18 +12,18 @@ from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice
 
 
 def native_driver(images: Path, report: Report) -> Driver:
-    """Return virtual machines if a guest has run to its end with KVM, else containers; the servers' own probe decides.
+    """Return `libvirt` if a test guest runs successfully with KVM, otherwise `lxc`. Servers use the same probe.
 
     Raises:
-        ImageError: the image whose kernel is tried cannot be built.
+        ImageError: the image that provides the test guest's kernel cannot be built.
     """
     image = Catalog(images).resolve(build_image(KEY_VALUE.image, images, report))
     choice = asyncio.run(acceleration_chooser("auto", images).explain(image.kernel))
-    driver = driver_after(choice)
+    driver = driver_for(choice)
     report(f"driver {driver}: {choice.reason}")
     return driver
 
 
-def driver_after(choice: AccelerationChoice) -> Driver:
-    """Return the driver that emulates nothing.  Pure."""
+def driver_for(choice: AccelerationChoice) -> Driver:
+    """Return the driver that avoids emulation, given the result of the probe."""
     return "libvirt" if choice.acceleration == "kvm" else "lxc"

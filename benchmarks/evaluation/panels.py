@@ -1,4 +1,4 @@
-"""What the pictures of an evaluation have in common; needs the extra `bench` (matplotlib)."""
+"""The names, colors and layout that the evaluation's plots share. Needs the extra `bench` (matplotlib)."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,13 +18,13 @@ MARKERS = {"alone": "v", "crash": "s", "appbft": "^", "spare": "o"}
 
 @contextmanager
 def panels(file: Path, count: int, width: float = 3.4) -> Iterator[Sequence[Axes]]:
-    """Give so many empty panels side by side; they are written to `file` afterwards."""
+    """Yield `count` empty panels in a row, and save them to `file` when the block ends."""
     figure, axes = pyplot().subplots(1, count, figsize=(width * count, 2.9), squeeze=False, layout="constrained")
     yield list(axes[0])
     save_figure(figure, file, dots_per_inch=PRINT_DOTS_PER_INCH)
 
 
 def modes_in(samples: Sequence[LoadSample]) -> list[Mode]:
-    """Return the modes that there are samples of, in the order of the thesis."""
+    """Return the modes that have samples, in the order used by the thesis."""
     present = {sample.mode for sample in samples}
     return [mode for mode in MODES if mode in present]

@@ -1,4 +1,4 @@
-"""What updates, faults and recoveries cost: figures from reports of the benchmarks that measure them.  Pure."""
+"""Figures for the costs of updates, faults and recoveries, computed from their benchmarks' reports. Does no I/O."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
@@ -10,11 +10,11 @@ from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import LoadSample
 
 GOAL_BATCH: Final = 100
-"""`U_max` that goals are about."""
+"""The value of `U_max` for which the targets are defined."""
 REFRESH_UPDATES_MIN: Final = 50
-"""Smaller refreshes say nothing of one of a hundred."""
+"""Smaller refreshes are ignored, because they are not representative of a refresh of 100 updates."""
 NOT_RECOVERED_MS: Final = 60_000
-"""Stands for a throughput that did not come back while the load went on."""
+"""The time that is recorded if the throughput did not recover before the load ended."""
 
 
 def update_figures(profile: Profile, rounds: Sequence[Mapping[str, float]]) -> Iterator[Figure]:
@@ -27,7 +27,7 @@ def update_figures(profile: Profile, rounds: Sequence[Mapping[str, float]]) -> I
 
 
 def _of_batch(profile: Profile, goal: Goal) -> Goal | None:
-    """Return a goal if the batches of the profile are those that it is about."""
+    """Return `goal` if the profile uses the batch size for which it is defined, otherwise `None`."""
     return goal if profile.batches[0] == GOAL_BATCH else None
 
 
@@ -42,13 +42,13 @@ def refresh_figures(
         for refresh in sample.refreshes
         if refresh.updates >= REFRESH_UPDATES_MIN
     ]
-    # Its own time is what the same updates take without a cell.
+    # The database's own time is the time that the same number of updates takes without a cell.
     own_ms = [median(row["batch_update_ms"] for row in updates)] if updates else []
     values = [
         refresh.duration_ms - refresh.updates * per_update_ms for per_update_ms in own_ms for refresh in refreshes
     ]
     name = f"refresh of {profile.batches[0]} updates beyond the database's own time, ms"
-    absence = "no session saw such a refresh" if own_ms and loads else "it takes the parts load and updates"
+    absence = "no session had a large enough refresh" if own_ms and loads else "requires --part load and --part updates"
     yield from figure_of(name, values, _of_batch(profile, at_most(60)), "480 with it", absence)
 
 
@@ -75,25 +75,25 @@ def fault_figures(profile: Profile, samples: Mapping[str, Any]) -> Iterator[Figu
 
 
 def worst_latencies_ms(row: Mapping[str, Any]) -> list[float]:
-    """Return the latencies of one point of the fault benchmark that are the worst case."""
+    """Return the latencies of the worst-case samples in one row of the fault benchmark."""
     return [sample["timeline"]["latency_ms"] for sample in row["all_samples"] if sample["is_worst_case"]]
 
 
 def fault_document(samples: Mapping[str, Any]) -> dict[str, Any]:
-    """Return one report of the fault benchmark, out of those of its points."""
+    """Merge the fault benchmark's reports for the individual points into one report."""
     latency = [row for key, sample in samples.items() if key.startswith("faults/latency/") for row in sample["latency"]]
     crash = samples.get("faults/crash")
     return {"latency": latency, **({"throughput": crash["throughput"]} if crash else {})}
 
 
 def crash_runs(samples: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the crashes."""
+    """Return the runs that measure the throughput after a crash."""
     runs: list[dict[str, Any]] = fault_document(samples).get("throughput", {}).get("runs", [])
     return runs
 
 
 def recovery_loads(samples: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return what recoveries under load were like, one entry per repeat."""
+    """Return the results of the recoveries under load, one entry per repeat."""
     return [sample["load"] for key, sample in samples.items() if key.startswith("recovery/")]
 
 

@@ -1,4 +1,4 @@
-"""The parts of the evaluation that other benchmarks measure, called with one point each; a sample is their report."""
+"""Runs the fault or recovery benchmark for one point of the evaluation. Its report becomes the sample."""
 
 from pathlib import Path
 from typing import Any
@@ -17,11 +17,11 @@ CRASH = ThroughputSettings(saturation_s=2.0, before_s=2, after_s=3)
 def measure_part(
     work: LatencyWork | CrashWork | RecoveryWork, profile: Profile, directory: Path, images: Path, report: Report
 ) -> dict[str, Any]:
-    """Measure one point.
+    """Measure one point, and return the benchmark's report.
 
     Raises:
         ControlError, ImageError, NetworkError: a cell cannot be started.
-        NotInTime, LoadFailed, RequestFailed: it did not come to a measurement.
+        NotInTime, LoadFailed, RequestFailed: the measurement failed.
     """
     match work:
         case LatencyWork(series):

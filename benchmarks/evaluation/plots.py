@@ -1,4 +1,4 @@
-"""Pictures like those of the thesis, one per figure; needs the extra `bench` (matplotlib)."""
+"""Plots that correspond to the figures in the thesis. Needs the extra `bench` (matplotlib)."""
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
@@ -20,11 +20,11 @@ from benchmarks.harness.report import pyplot
 from benchmarks.harness.statistics import median_interval
 from benchmarks.recovery import plots as recovery_plots
 
-NAMES_OF_PICTURES = (
+PLOT_NAMES = (
     "throughput-clients", "update-cost", "cpu-time", "footprint-servers", "footprint-cell", "scaling", "growth",
     "latency", "throughput", "recoveries", "recovery", "saturated",
 )  # fmt: skip
-"""Everything that `plot_all` may write, also by other benchmarks."""
+"""All plots that `plot_all` can write, including those that it delegates to other benchmarks."""
 STYLE: dict[Any, Any] = {
     "font.family": "serif",
     "font.size": 9,
@@ -37,14 +37,14 @@ STYLE: dict[Any, Any] = {
 }
 
 
-def remove_pictures(directory: Path) -> None:
-    """Remove what `plot_all` has written: pictures of another run must not stand beside those of this one."""
-    for name in NAMES_OF_PICTURES:
+def remove_plots(directory: Path) -> None:
+    """Remove the plots of an earlier run, so that they are not mistaken for results of this one."""
+    for name in PLOT_NAMES:
         (directory / f"{name}.png").unlink(missing_ok=True)
 
 
 def plot_all(profile: Profile, samples: Mapping[str, Any], directory: Path) -> list[Path]:
-    """Write a picture of everything that was measured; return the files."""
+    """Write a plot for each part that has samples, and return the files."""
     directory.mkdir(parents=True, exist_ok=True)
     every = load_samples(samples)
     keys = {reference_key(profile, mode).key for mode in profile.modes}
@@ -77,7 +77,7 @@ def _of_other_benchmarks(samples: Mapping[str, Any], directory: Path) -> list[Pa
 
 
 def _errors(axes: Axes, x: Sequence[float], groups: Sequence[Sequence[float]], **style: Any) -> None:
-    """Medians with their intervals."""
+    """Draw the median of each group, with its confidence interval as an error bar."""
     rows = [median_interval(group) for group in groups]
     below, above = ([row.value - row.low for row in rows], [row.high - row.value for row in rows])
     axes.errorbar(x, [row.value for row in rows], yerr=(below, above), capsize=2, lw=1.2, ms=4, **style)
@@ -87,7 +87,7 @@ def _errors(axes: Axes, x: Sequence[float], groups: Sequence[Sequence[float]], *
 
 
 def _throughput(samples: Sequence[LoadSample], file: Path) -> None:
-    """Source: SPARE §4.11.2, figure 4.17."""
+    """Plot throughput and latency against the number of clients. Source: SPARE §4.11.2, figure 4.17."""
     paused = [sample for sample in samples if sample.think_time_scale > 0]
     saturated = [sample for sample in samples if sample.think_time_scale == 0]
     with panels(file, 3) as (rate, latency, full):
@@ -103,13 +103,13 @@ def _throughput(samples: Sequence[LoadSample], file: Path) -> None:
                 _errors(latency, clients, [[s.p50_ms for s in by_clients[n]] for n in clients], **style)
         pause_s = 7 * max((sample.think_time_scale for sample in paused), default=0.0)
         for axes, label in ((rate, "throughput [requests/s]"), (latency, "median latency [ms]")):
-            axes.set(xlabel=f"clients that think {pause_s:.1f} s on average", ylabel=label)
+            axes.set(xlabel=f"clients, mean think time {pause_s:.1f} s", ylabel=label)
             axes.set(xlim=(0, 1.06 * axes.get_xlim()[1]), ylim=(0, 1.06 * axes.get_ylim()[1]))
         if rate.lines:
             rate.legend()
         _mode_bars(full, saturated, lambda sample: sample.throughput_rps)
         most = max((sample.clients for sample in saturated), default=0)
-        full.set(ylabel="throughput [requests/s]", xlabel=f"{most} clients without pause")
+        full.set(ylabel="throughput [requests/s]", xlabel=f"{most} clients without think time")
 
 
 def _mode_bars(axes: Axes, samples: Sequence[LoadSample], value: Callable[[LoadSample], float]) -> None:
@@ -125,7 +125,7 @@ def _mode_bars(axes: Axes, samples: Sequence[LoadSample], value: Callable[[LoadS
 
 
 def _update_cost(rounds: Sequence[Mapping[str, float]], file: Path) -> None:
-    """Source: SPARE §4.11.3, figure 4.18."""
+    """Plot the time to execute a request and to apply its update. Source: SPARE §4.11.3, figure 4.18."""
     size = int(rounds[0]["batch"])
     bars = (
         ("request\nexecuted", "request_ms", "#4477aa"),
@@ -148,7 +148,7 @@ def _update_cost(rounds: Sequence[Mapping[str, float]], file: Path) -> None:
 
 
 def cpu_shares(sample: LoadSample, role: str) -> list[tuple[float, float, float]]:
-    """Return from when to when a role used which share of one processor.  Pure."""
+    """Return `(start, end, share of one processor)` for each polling interval, summed over a role's components."""
     names = {part.name for part in sample.components if part.role == role}
     rows = [(at_s, sum(cpu for name, cpu in row.items() if name in names)) for at_s, row in sample.series]
     return [
@@ -159,7 +159,7 @@ def cpu_shares(sample: LoadSample, role: str) -> list[tuple[float, float, float]
 
 
 def _cpu_time(sample: LoadSample, file: Path) -> None:
-    """Source: SPARE §4.11.3, figure 4.19."""
+    """Plot the CPU use of each role over time. Source: SPARE §4.11.3, figure 4.19."""
     with panels(file, 1, 6.8) as (axes,):
         for role, title in (("active", "active domains"), ("passive", "passive domains"), ("manager", "managers")):
             rows = cpu_shares(sample, role)
@@ -178,7 +178,7 @@ def _cpu_time(sample: LoadSample, file: Path) -> None:
 
 
 def _scaling(samples: Sequence[LoadSample], file: Path) -> None:
-    """Cost against f, of a service that costs nothing."""
+    """Plot the cost of agreement and voting against `f`, using a service whose own cost is negligible."""
     values: tuple[tuple[str, Callable[[LoadSample], float | None]], ...] = (
         ("CPU of managers per request [µs]", lambda s: 1e6 * s.cpu_s("manager", "witness") / max(1, s.requests)),
         ("private network per request [KiB]", lambda s: _divided(private_bytes(s), KIB * s.requests)),

@@ -1,4 +1,4 @@
-"""What a run of `spare bench run` measures, as values; `quick` and `full` are the two that come with it.  Pure."""
+"""The settings of `spare bench run`, and the built-in profiles `quick` and `full`. Does no I/O."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -8,23 +8,23 @@ from benchmarks.harness.cell import Driver
 
 Mode = Literal["alone", "crash", "appbft", "spare"]
 MODES: Final[tuple[Mode, ...]] = ("alone", "crash", "appbft", "spare")
-"""`alone` is the service without any replication: the same processes, one of each."""
+"""`alone` is the unreplicated service: one instance of the processes that a domain runs."""
 ServiceName = Literal["rubis", "key-value"]
 PassiveMode = Literal["suspended", "running"]
 FaultKind = Literal["lie", "kill"]
 Part = Literal["load", "scaling", "growth", "updates", "faults", "recovery"]
 IMAGES_DATA_SET: Final = "tiny"
-"""What the images of virtual machines and containers were filled with."""
+"""The data set in the images of virtual machines and containers."""
 PARTS: Final[tuple[Part, ...]] = ("load", "scaling", "growth", "updates", "faults", "recovery")
 
 
 @dataclass(frozen=True)
 class Load:
-    """Clients of one point."""
+    """The number of clients and their think time."""
 
     clients: int
     think_time_scale: float
-    """Factor on the benchmark's mean think time of 7 s; 0: each sends its next request when the reply has come."""
+    """Multiplies RUBiS's mean think time of 7 s. With 0, a client sends its next request as soon as it has a reply."""
 
     @property
     def is_saturating(self) -> bool:
@@ -33,13 +33,13 @@ class Load:
 
     @property
     def key(self) -> str:
-        """Stable name."""
+        """The name used in journal keys."""
         return f"{self.clients}-{'saturated' if self.is_saturating else f'think-{self.think_time_scale:g}'}"
 
 
 @dataclass(frozen=True)
 class LatencySeries:
-    """Faults at one point of the fault benchmark."""
+    """The settings of one series of faults in the fault benchmark."""
 
     passive_mode: PassiveMode
     updates_max: int
@@ -49,43 +49,43 @@ class LatencySeries:
 
 @dataclass(frozen=True)
 class Profile:
-    """Everything that decides what is measured; part of the journal's header."""
+    """All settings that determine what is measured. They are stored in the journal's header."""
 
     name: str
     parts: tuple[Part, ...] = PARTS
     driver: Driver = "subprocess"
     service: ServiceName = "rubis"
     data_sets: tuple[str, ...] = ("tiny",)
-    """Of the auction site; virtual machines have `tiny` alone."""
+    """The data sets of the auction site. Virtual machines and containers have only `tiny`."""
     modes: tuple[Mode, ...] = MODES
     faults: tuple[int, ...] = (1,)
     """Values of `f` under the main load."""
     batches: tuple[int, ...] = (100,)
-    """Values of `U_max`; the first one is what figures are about."""
+    """Values of `U_max`, the number of updates per refresh. Figures are computed for the first one."""
     loads: tuple[Load, ...] = (Load(10, 0.1), Load(40, 0.1), Load(16, 0.0))
     rounds: int = 7
     up_ramp_s: float = 0.5
     session_s: float = 4.0
     timeline_s: float = 12.0
-    """One longer session of SPARE whose CPU time is drawn; 0: none."""
+    """The length of one extra SPARE session whose CPU use is plotted over time. 0 omits it."""
     scaling_faults: tuple[int, ...] = (1, 2, 3)
-    """Values of `f` with the key-value service, which costs nothing: agreement and voting alone."""
+    """Values of `f` for the key-value service. Its own cost is negligible, which isolates agreement and voting."""
     scaling_load: Load = Load(16, 0.0)
     scaling_rounds: int = 2
-    """Fewer: what this costs has no goal."""
+    """Few rounds suffice, because these figures have no target."""
     scaling_session_s: float = 1.0
     growth_sizes: tuple[int, ...] = (64, 1024, 8192, 32_768)
-    """Bytes of a request and its reply, and of an update, with the key-value service; `f` as in `scaling_faults`."""
+    """The request (and reply) sizes and the update sizes, in bytes. The values of `f` come from `scaling_faults`."""
     growth_payload_bytes: int = 1024
-    """Of a request and its reply while `f` grows."""
+    """The size of requests and replies while `f` varies."""
     growth_states_mib: tuple[int, ...] = (4, 16, 64)
-    """State that is recovered."""
+    """The state sizes for which a recovery is measured."""
     growth_clients: int = 16
     growth_rounds: int = 2
-    """Fewer: what is compared with a formula has no goal."""
+    """Few rounds suffice, because the comparisons with formulas have no target."""
     growth_session_s: float = 1.0
     update_batches_per_round: int = 1
-    """Each as large as the first of `batches`; as many updates are applied one by one."""
+    """Each batch has `batches[0]` updates. The same total number of updates is also applied one by one."""
     latency: tuple[LatencySeries, ...] = (
         LatencySeries("suspended", 100, 7),
         LatencySeries("running", 100, 7),
@@ -94,21 +94,21 @@ class Profile:
     crash_rounds: int = 7
     recovery_repeats: int = 1
     recoveries: int = 3
-    """Per repeat."""
+    """The number of recoveries per repeat."""
     recovery_interval_s: float = 5.0
     recovery_users: int = 16
     recovery_saturation_s: float = 4.0
     recovers_at_saturation: bool = False
-    """It takes minutes, for a picture and more requests that could fail."""
+    """Whether to also recover under saturating load. This takes minutes, and adds only a plot and failure counts."""
 
     @property
     def fault_service(self) -> ServiceName:
-        """What misbehaves on order: child processes of the auction site do not."""
+        """The service for fault injection. The auction site does not support it in child processes."""
         return "key-value" if self.driver == "subprocess" else self.service
 
 
 QUICK: Final = Profile("quick")
-"""At most 20 minutes."""
+"""Takes at most 20 minutes."""
 
 FULL: Final = Profile(
     "full",
@@ -139,21 +139,21 @@ FULL: Final = Profile(
     recovery_saturation_s=20.0,
     recovers_at_saturation=True,
 )
-"""At most 8 hours."""
+"""Takes at most 8 hours."""
 
 PROFILES: Final[Mapping[str, Profile]] = {profile.name: profile for profile in (QUICK, FULL)}
 
 
 def adjusted(
-    profile: Profile, *, clients: tuple[int, ...] = (), saturating_clients: int | None = None, **wishes: Any
+    profile: Profile, *, clients: tuple[int, ...] = (), saturating_clients: int | None = None, **overrides: Any
 ) -> Profile:
-    """Return a profile with what an operator wants otherwise; `None` and empty tuples leave it as it is.
+    """Return the profile with the user's overrides applied. `None` and empty tuples override nothing.
 
     Args:
-        profile: to begin with.
-        clients: with think time, instead of the profile's.
-        saturating_clients: without, instead of the profile's.
-        wishes: values of other attributes.
+        profile: the base profile.
+        clients: the numbers of clients for the loads with think time.
+        saturating_clients: the number of clients for the load without think time.
+        overrides: values for other fields of the profile.
     """
     paused = [load for load in profile.loads if not load.is_saturating]
     if clients:
@@ -161,11 +161,11 @@ def adjusted(
     full = [load for load in profile.loads if load.is_saturating]
     if saturating_clients is not None:
         full = [Load(saturating_clients, 0.0)]
-    given: dict[str, Any] = {"loads": (*paused, *full)}
-    for name, value in wishes.items():
+    changes: dict[str, Any] = {"loads": (*paused, *full)}
+    for name, value in overrides.items():
         if value is not None and value != ():
-            # A dictionary keeps the order and drops what was said twice.
-            given[name] = tuple(dict.fromkeys(value)) if isinstance(value, tuple) else value
-    if given.get("driver", profile.driver) != "subprocess":
-        given["data_sets"] = (IMAGES_DATA_SET,)
-    return replace(profile, **given)
+            # Remove duplicates but keep the order.
+            changes[name] = tuple(dict.fromkeys(value)) if isinstance(value, tuple) else value
+    if changes.get("driver", profile.driver) != "subprocess":
+        changes["data_sets"] = (IMAGES_DATA_SET,)
+    return replace(profile, **changes)

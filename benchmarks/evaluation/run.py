@@ -1,4 +1,4 @@
-"""`spare bench run`: measures what the journal does not have yet, and says what it all comes to."""
+"""`spare bench run`: measures the points that the journal lacks, then writes the results, tables and plots."""
 
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -9,7 +9,7 @@ from benchmarks.evaluation.figure import Figure
 from benchmarks.evaluation.figures import figures
 from benchmarks.evaluation.matrix import plan
 from benchmarks.evaluation.measurement import Measurement
-from benchmarks.evaluation.plots import plot_all, remove_pictures
+from benchmarks.evaluation.plots import plot_all, remove_plots
 from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import RUN
 from benchmarks.evaluation.systems import Place, may_make_networks, remove_all_systems
@@ -22,18 +22,18 @@ from benchmarks.harness.run_directory import DATABASES
 
 @dataclass(frozen=True)
 class RunSettings:
-    """What to measure, and where to keep it."""
+    """What to measure, and where to store the results."""
 
     directory: Path
     images: Path
     profile: Profile
     is_fresh: bool = False
-    """Measure anew what was measured before."""
+    """Whether to measure everything again instead of resuming the journal."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a run came to."""
+    """The results of a run: the content of `report.json`, the figures, and the printed tables."""
 
     document: dict[str, Any]
     figures: list[Figure]
@@ -44,19 +44,20 @@ class Evaluation:
     """One run of the command."""
 
     def __init__(self, settings: RunSettings, report: Report) -> None:
-        """Prepare."""
         self._settings = settings
         self._report = report
         self._commit = commit()
 
     def run(self) -> Outcome:
-        """Measure what is missing, write everything; return what it came to.
+        """Measure the missing points, write all output files, and return the results.
+
+        The files are also written if the measurement is interrupted.
 
         Raises:
-            NotOnDisk: writes would cost nothing in the directory, or where databases are.
-            ControlError: a cell that a killed run has left cannot be taken down.
-            DirectoryInUse, JournalDamaged, SourcesChanged: the journal cannot be gone on with.
-            ImageError, NetworkError, MissingProgram: a system cannot be started here.
+            NotOnDisk: the output or database directory is not on a disk, so writes would cost nothing.
+            ControlError: a cell that a killed run left behind cannot be stopped.
+            DirectoryInUse, JournalDamaged, SourcesChanged: the journal cannot be used.
+            ImageError, NetworkError, MissingProgram: a system cannot start on this machine.
         """
         directory, profile = self._settings.directory, self._settings.profile
         for written in (directory, DATABASES):
@@ -71,25 +72,28 @@ class Evaluation:
                 lambda stage: open_bench(stage, profile, place, self._report),
                 self._report,
             )
-            self._tell_beginning(journal, measurement)
+            self._report_start(journal, measurement)
             try:
                 measurement.run()
             finally:
                 outcome = self._write(journal, measurement)
         return outcome
 
-    def _tell_beginning(self, journal: Journal, measurement: Measurement) -> None:
+    def _report_start(self, journal: Journal, measurement: Measurement) -> None:
         if journal.set_aside is not None:
-            self._report(f"other settings, another commit or --fresh: earlier samples are in {journal.set_aside}")
+            self._report(
+                "starting a new journal (other settings, another commit or --fresh); earlier samples are in "
+                f"{journal.set_aside}"
+            )
         missing = measurement.missing()
         done = measurement.points - len(missing)
         if not missing:
-            self._report("everything was measured before; --fresh measures anew")
+            self._report("all points are already measured; use --fresh to measure them again")
             return
         journal.record_next(RUN, environment())
         left_s = sum(point.expected_s for point in missing)
-        beginning = f"going on after {done} points, " if done else ""
-        self._report(f"{beginning}{len(missing)} points, about {left_s / 60:.0f} min and the starts of the systems")
+        beginning = f"resuming after {done} points: " if done else ""
+        self._report(f"{beginning}{len(missing)} points to measure, about {left_s / 60:.0f} min plus startup time")
 
     def _write(self, journal: Journal, measurement: Measurement) -> Outcome:
         directory, profile = self._settings.directory, self._settings.profile
@@ -115,7 +119,7 @@ class Evaluation:
 
     def _plot(self, journal: Journal) -> list[str]:
         directory = self._settings.directory / "plots"
-        remove_pictures(directory)
+        remove_plots(directory)
         if not can_plot(self._report):
             return []
         return [str(file) for file in plot_all(self._settings.profile, journal.samples, directory)]

@@ -1,6 +1,7 @@
-"""What one point under load has measured; as it stands in the journal.
+"""The records that the evaluation stores in the journal. Their field names are JSON keys.
 
-A sample of another kind (updates, faults, recovery) is the report of the module that measured it.
+The samples for updates, faults and recoveries under load have no type here. Each is the report of the module that
+measured it.
 """
 
 from collections.abc import Iterable
@@ -9,32 +10,32 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 RUN: Final = "run/"
-"""Keys of what the journal says of the machine, each time the command is begun."""
+"""The key prefix of the records that describe the machine at each start of the command."""
 FAILURE: Final = "failure/"
-"""Keys of what it says of points that did not come to a measurement."""
+"""The key prefix of `Failure` records."""
 
 
 class Failure(NamedTuple):
-    """Something failed, and was measured again or skipped."""
+    """A failed attempt at a measurement, which was then retried or skipped."""
 
     reason: str
     is_of_clients: bool
-    """Whether clients were not served, or wrongly; otherwise it was a system that did not get ready."""
+    """Whether a client got a wrong reply or none. Otherwise a system failed to become ready."""
 
 
 class ComponentUse(msgspec.Struct, frozen=True, kw_only=True):
-    """What one part of a system used while clients were at work."""
+    """The resources that one component of a system used during a load."""
 
     name: str
-    """`manager 0`, `s0.g1`, `witness 0`, `service`."""
+    """For example `manager 0`, `s0.g1`, `witness 0` or `service`."""
     role: str
-    """`manager`, `witness`, `active`, `passive`, or another role of a domain: the one in which it was first seen."""
+    """`manager`, `witness`, or the role that a domain had when it was first seen, such as `active` or `passive`."""
     server: int
-    """-1: on no server."""
+    """The server that runs the component; -1 for a witness."""
     cpu_s: float
     write_bytes: int
     memory_bytes: int
-    """At the end."""
+    """Measured at the end of the load."""
 
 
 class Refresh(msgspec.Struct, frozen=True):
@@ -46,10 +47,10 @@ class Refresh(msgspec.Struct, frozen=True):
 
 
 class LoadSample(msgspec.Struct, frozen=True, kw_only=True):
-    """Clients on one system."""
+    """The results of one session of client load on one system."""
 
     system: str
-    """Its key."""
+    """The `SystemKey.key` of the system."""
     mode: str
     f: int
     batch: int
@@ -58,41 +59,41 @@ class LoadSample(msgspec.Struct, frozen=True, kw_only=True):
     round: int
     is_timeline: bool
     throughput_rps: float
-    """Replies per second of the session, without ramps."""
+    """Replies per second during the session, excluding the ramps."""
     p50_ms: float
     p99_ms: float
     session_s: float
     requests: int
-    """Answered or failed in all phases: what was used is divided by it."""
+    """Answered and failed requests, including the ramps. Costs per request are divided by this number."""
     failed_requests: int
-    """In all phases."""
+    """Includes the ramps."""
     window_s: float
-    """All phases."""
+    """How long resource use was counted, including the ramps."""
     components: list[ComponentUse]
     public_bytes: dict[str, int] | None
-    """Between clients and servers, both ways, by server; None: not told apart from other traffic."""
+    """Traffic between clients and each server, in both directions. `None` if it cannot be measured separately."""
     private_bytes: dict[str, int] | None
-    """Between members, by the member that sent them."""
+    """Traffic between members, by sender."""
     energy_j: float | None
-    """Of the whole machine; None: it does not tell."""
+    """The energy that the machine's processors used, or `None` if the machine does not report it."""
     refreshes: list[Refresh]
     is_disturbed: bool
-    """Whether domains or their roles changed meanwhile: somebody was suspected, or something ended."""
+    """Whether domains or their roles changed during the session, because a domain was suspected or exited."""
     load_average: list[float]
     steal_percent: float
     series: list[tuple[float, dict[str, float]]]
-    """Seconds since the clients began, and the CPU time of every component until then."""
+    """One entry per poll: the seconds since the load started, and each component's CPU time since that start."""
 
     def cpu_s(self, *roles: str) -> float:
-        """Return the CPU time of these roles; of all, if none is named."""
+        """Return the CPU time of the components with these roles, or of all components if no role is given."""
         return sum(part.cpu_s for part in self._of(roles))
 
     def write_bytes(self, *roles: str) -> int:
-        """Return the bytes that these roles sent to disks; all, if none is named."""
+        """Return the disk writes of the components with these roles, or of all components if no role is given."""
         return sum(part.write_bytes for part in self._of(roles))
 
     def memory_bytes(self, *roles: str) -> int:
-        """Return the memory of these roles; of all, if none is named."""
+        """Return the memory of the components with these roles, or of all components if no role is given."""
         return sum(part.memory_bytes for part in self._of(roles))
 
     def _of(self, roles: tuple[str, ...]) -> Iterable[ComponentUse]:
@@ -100,22 +101,22 @@ class LoadSample(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def domain_write_bytes(self) -> int:
-        """What domains sent to disks, without the agreement's logs."""
+        """The disk writes of the domains, which exclude the agreement logs."""
         return sum(part.write_bytes for part in self.components if part.role not in ("manager", "witness"))
 
     @property
     def load_key(self) -> tuple[int, float]:
-        """Clients and think time."""
+        """The number of clients and the think time scale."""
         return self.clients, self.think_time_scale
 
 
 class GrowthSample(msgspec.Struct, frozen=True, kw_only=True):
-    """Requests of one size and updates of another; what managers and witnesses used and counted meanwhile."""
+    """The resource use and counters of the managers and witnesses, for one request size and update size."""
 
     f: int
     payload_bytes: int
     update_bytes: int
-    """0: nothing was changed, and replies were as long as requests."""
+    """With 0, requests changed nothing and each reply was as long as its request."""
     round: int
     requests: int
     failed_requests: int
@@ -123,7 +124,7 @@ class GrowthSample(msgspec.Struct, frozen=True, kw_only=True):
     window_s: float
     cpu_s: float
     network_bytes: int
-    """Between servers, with TLS."""
+    """Traffic between servers, including TLS overhead."""
     frames: int
     slots: int
     log_bytes: int
@@ -133,12 +134,12 @@ class GrowthSample(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shape(self) -> tuple[int, int, int]:
-        """What was asked of which cell: f, bytes of a request, bytes of an update."""
+        """The parameters of the point: `f`, the request size and the update size."""
         return self.f, self.payload_bytes, self.update_bytes
 
 
 class StateSample(msgspec.Struct, frozen=True, kw_only=True):
-    """One lightweight recovery with a state of one size, without requests."""
+    """The results of one lightweight recovery of an idle cell, for one state size."""
 
     f: int
     state_bytes: int
@@ -147,13 +148,13 @@ class StateSample(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float
     phases_s: dict[str, float]
     cpu_s: float
-    """Of managers and witnesses."""
+    """The CPU time of the managers and witnesses."""
     network_bytes: float
-    """Between servers, with TLS, less what they send each other in the same time when nothing happens."""
+    """Traffic between servers, including TLS overhead, minus the idle traffic for the same duration."""
     load_average: list[float]
     steal_percent: float
 
 
 def load_sample(plain: Any) -> LoadSample:
-    """Return what stands in the journal."""
+    """Convert a journal record to a `LoadSample`."""
     return msgspec.convert(plain, LoadSample)

@@ -1,4 +1,4 @@
-"""The services that are measured: how a domain runs one, and how one runs alone."""
+"""The measured services, and how each one is started in a domain and unreplicated."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,19 +18,19 @@ RUBIS = MeasuredService("http", image="rubis-mariadb", settings=f"clock_start_us
 
 
 class Service(Protocol):
-    """One service, ready to be started any number of times."""
+    """A prepared service that can be started any number of times."""
 
     def in_cell(self, cell: str) -> MeasuredService:
-        """Return what the domains of the cell `cell` run."""
+        """Return the service definition for the domains of the cell named `cell`."""
         ...
 
     def alone_command(self) -> list[str]:
-        """Return the command of the service without replication; it prints the port that it listens on."""
+        """Return the command that runs the unreplicated service. It prints the port on which it listens."""
         ...
 
 
 class KeyValueService:
-    """The key-value store in memory: costs nothing, keeps nothing."""
+    """The in-memory key-value store. Its own cost is negligible, and it writes nothing to disk."""
 
     def in_cell(self, cell: str) -> MeasuredService:
         """See `Service`."""
@@ -43,7 +43,7 @@ class KeyValueService:
 
 @dataclass(frozen=True)
 class RubisService:
-    """The auction site, each replica with web server, application server and MariaDB of its own."""
+    """The auction site. Each replica has its own web server, application server and MariaDB."""
 
     rubis: NativeRubis
 
@@ -60,18 +60,18 @@ class RubisService:
 def prepared(
     name: str, data_set: str, driver: Driver, images: Path, report: Report, databases: Path | None = None
 ) -> Iterator[Service]:
-    """Make what the service `name` needs; it is gone afterwards, but for images.
+    """Build the image and data set that a service needs. When the block ends, only the image is kept.
 
     Args:
-        name: of the service.
-        data_set: name of what its databases hold.
-        driver: of the domains.
-        images: their directory.
-        report: takes progress lines.
+        name: the name of the service.
+        data_set: the name of the data set for its databases.
+        driver: the driver that runs the domains.
+        images: the directory of the image catalog.
+        report: receives progress lines.
         databases: see `native_rubis`.
 
     Raises:
-        MissingProgram, ProcessFailed: the database cannot be run here.
+        MissingProgram, ProcessFailed: the database cannot run on this machine.
         ImageError: an image cannot be built.
     """
     if driver != "subprocess":
@@ -79,6 +79,6 @@ def prepared(
     if name == "key-value":
         yield KeyValueService()
         return
-    report(f"making the data set {data_set}")
+    report(f"generating the data set {data_set}")
     with native_rubis(DatabaseKind.MARIADB, data_set, databases) as rubis:
         yield RubisService(rubis)

@@ -1,4 +1,4 @@
-"""The border between what is measured and who measures it."""
+"""The interface through which the evaluation uses a measured system, whether it is a cell or unreplicated."""
 
 from collections.abc import Callable
 from typing import NamedTuple, Protocol, TypeVar
@@ -12,15 +12,15 @@ ResultT = TypeVar("ResultT")
 
 
 class Bytes(NamedTuple):
-    """What networks have carried so far; None: not told apart from other traffic."""
+    """Traffic counters of both networks. A field is `None` if that traffic cannot be measured separately."""
 
     public: dict[str, int] | None
-    """Between clients and servers, both ways, by server."""
+    """Traffic between clients and each server, in both directions."""
     private: dict[str, int] | None
-    """Between members, by the member that sent them."""
+    """Traffic between members, by sender."""
 
     def since(self, before: "Bytes") -> "Bytes":
-        """Return the difference."""
+        """Return the traffic since the counters `before` were read."""
         return Bytes(_difference(self.public, before.public), _difference(self.private, before.private))
 
 
@@ -35,34 +35,34 @@ class System(Protocol):
 
     @property
     def key(self) -> SystemKey:
-        """Which one."""
+        """The identity of the system."""
         ...
 
     @property
     def addresses(self) -> list[Address]:
-        """Where clients connect."""
+        """The addresses to which clients connect."""
         ...
 
     def among_clients(self, action: Callable[[], ResultT]) -> ResultT:
-        """Run `action` where the clients are; what it starts runs there too."""
+        """Run `action` in the clients' network namespace. Processes that it starts inherit the namespace."""
         ...
 
     def components(self) -> list[Component]:
-        """Return its parts as they are now."""
+        """Return the current managers, witnesses and domains, or the unreplicated service."""
         ...
 
     def carried(self) -> Bytes:
-        """Return what its networks have carried so far."""
+        """Return the current traffic counters."""
         ...
 
     def refreshes(self, since_us: int) -> list[Refresh]:
-        """Return the newest refresh of every server, if it ended since then."""
+        """Return each server's latest refresh, if it finished at or after `since_us`."""
         ...
 
     def wait_until_ready(self) -> None:
-        """Wait until every server serves with all its domains.
+        """Wait until every server is serving with all its domains.
 
         Raises:
-            NotInTime: it does not come to that.
+            NotInTime: the system exited, or did not become ready in time.
         """
         ...

@@ -1,4 +1,4 @@
-"""Starts the systems that requests are sent to, and takes them down again."""
+"""Starts and removes the measured systems."""
 
 import os
 import shutil
@@ -18,30 +18,30 @@ from benchmarks.harness.run_directory import remove_run
 
 
 def may_make_networks() -> bool:
-    """Whether every server can have networks of its own."""
+    """Return whether this process may create network namespaces, which requires root."""
     return os.geteuid() == 0
 
 
 @dataclass(frozen=True)
 class Place:
-    """Where systems run, and on what."""
+    """Where and how the systems run."""
 
     directory: Path
-    """Every system has one below it, as has every benchmark of faults or recoveries."""
+    """Each system, and each run of the fault or recovery benchmark, gets a subdirectory."""
     images: Path
     driver: Driver = "subprocess"
     has_networks: bool = True
-    """Network namespaces, in which traffic is told apart; needs root.  Otherwise 127.0.0.1, without machines."""
+    """Whether to use network namespaces, which separate the traffic and need root. Otherwise loopback, and no VMs."""
     stall_start_ms: int = 0
-    """Of cells; 0: the configuration's default."""
+    """The initial stall timeout of the cells; 0 selects the configuration's default."""
 
 
 @contextmanager
 def running(key: SystemKey, service: Service, place: Place, report: Report) -> Iterator[System]:
-    """Run a system anew; end it and remove its state afterwards.
+    """Start a fresh system. Stop it and remove its state when the block ends.
 
     Raises:
-        ControlError, ImageError, NetworkError, NotInTime: it cannot be started.
+        ControlError, ImageError, NetworkError, NotInTime: the system cannot be started.
     """
     directory = place.directory / key.key
     remove_system(directory)
@@ -51,20 +51,20 @@ def running(key: SystemKey, service: Service, place: Place, report: Report) -> I
         with _started(key, service, place, directory) as system:
             yield system
     finally:
-        # After a crash of this process the file of a cell is still there, for whoever tidies up.
+        # If this process is killed, the cell's configuration file remains, and `remove_system` uses it to clean up.
         shutil.rmtree(directory, ignore_errors=True)
 
 
 def remove_system(directory: Path) -> None:
-    """Take down what a run that was killed has left in the directory of a system, and remove it."""
+    """Stop whatever a killed run left running from a system's directory, and remove the directory."""
     remove_alone(directory)
     remove_run(directory)
 
 
 def remove_all_systems(directory: Path) -> None:
-    """Take down everything that a run that was killed has left below the directory of all systems, and remove it.
+    """Stop every system that a killed run left under `directory`, and remove the directory.
 
-    Also what nobody needs any more: it would run on beside all that is measured from now on.
+    This includes systems that this run does not need, because they would keep running and disturb the measurements.
     """
     for place in directory.glob("*"):
         remove_system(place)

@@ -1,4 +1,4 @@
-"""The tables of a run, as text.  Pure."""
+"""Formats the results of a run as text tables. Does no I/O."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
@@ -16,7 +16,7 @@ VERDICTS = {True: "reached", False: "MISSED"}
 
 
 def figure_lines(found: Sequence[Figure]) -> Iterator[str]:
-    """Return what was to be reached, and what was."""
+    """Yield the table of figures, with their targets and verdicts."""
     width = max((len(one.figure) for one in found), default=0)
     yield f"{'figure':<{width}} {'value':>9}  {'95 % interval':<21} {'goal':>9} {'thesis':>12} {'n':>4}"
     for one in found:
@@ -34,10 +34,10 @@ def _short(value: float) -> str:
 
 
 def load_lines(samples: Mapping[str, Any]) -> Iterator[str]:
-    """Return medians of the rounds for every system and load."""
+    """Yield the tables of the medians over the rounds, with one row per system and load."""
     for title, rows in (
         ("under load", [sample for sample in load_samples(samples) if not sample.is_timeline]),
-        ("agreement and voting, a service that costs nothing", scaling_samples(samples)),
+        ("agreement and voting only (key-value service)", scaling_samples(samples)),
     ):
         if rows:
             yield from ("", title, _HEAD)
@@ -51,7 +51,7 @@ _HEAD = (
 
 
 def groups(samples: Sequence[LoadSample]) -> Sequence[Sequence[LoadSample]]:
-    """Return the samples of every system and load, in the order in which they first come."""
+    """Group the samples by system and load, in order of first appearance."""
     found: dict[tuple[str, int, float], list[LoadSample]] = {}
     for sample in samples:
         found.setdefault((sample.system, *sample.load_key), []).append(sample)
@@ -73,7 +73,7 @@ def _row(group: Sequence[LoadSample]) -> str:
 
 
 def _kib(counts: Sequence[dict[str, int] | None], group: Sequence[LoadSample]) -> str:
-    """KiB per request."""
+    """Format the median KiB per request, or `-` if the traffic was not measured."""
     values = [
         sum(count.values()) / max(1, sample.requests)
         for count, sample in zip(counts, group, strict=True)
@@ -84,23 +84,30 @@ def _kib(counts: Sequence[dict[str, int] | None], group: Sequence[LoadSample]) -
 
 def _warnings(document: Mapping[str, Any]) -> Iterator[str]:
     if document["changed_to"]:
-        yield f"WARNING: the sources changed meanwhile, to {document['changed_to']}: part of this is of that code"
+        yield (
+            f"WARNING: the sources changed to {document['changed_to']} during the run; this report may mix both "
+            "versions"
+        )
     for row in document["skipped"]:
-        yield f"SKIPPED: {row['points']} points, which the same command tries again; {row['reason']}"
+        yield (
+            f"SKIPPED: {row['points']} points; run the same command again to retry them. Last failure: {row['reason']}"
+        )
 
 
 def report_text(document: Mapping[str, Any], found: Sequence[Figure], samples: Mapping[str, Any]) -> str:
-    """Return the whole text."""
+    """Return the content of `table.txt`, which the command also prints."""
     lines = [
         f"spare bench run, profile {document['profile']}, commit {document['commit']}",
         *(
-            f"begun or gone on with at load average {run['load_average'][0]:.1f}, {run['cpu_count']} processors, "
-            f"stolen time since boot {run['steal_percent']} %: {run['command']}"
+            (
+                f"started or resumed at load average {run['load_average'][0]:.1f}, {run['cpu_count']} processors, "
+                f"steal time since boot {run['steal_percent']} %: {run['command']}"
+            )
             for run in document["runs"]
         ),
         *_warnings(document),
         f"points {document['points_done']} of {document['points']}",
-        "Per request: CPU time of the whole system; KiB on each network, and to disks.  Medians of the rounds.",
+        "CPU (whole system), network (KiB) and disk (KiB) are per request. Values are medians of the rounds.",
         *load_lines(samples),
         *growth_lines(samples),
         "",

@@ -1,7 +1,7 @@
-"""What a request costs where it is executed, and what its update costs where it is applied: alone, and in a batch.
+"""Compares the time to execute a request with the time to apply its update, both alone and in a batch.
 
-Two replicas begin with the same data set.  One executes bids; the other is given their updates, half of them one by
-one, the other half in batches, as a passive domain gets them.  Source: SPARE §4.11.3.
+Two replicas start with the same data set. One executes bids. The other applies the resulting updates: half of them one
+by one, and half in batches, as a passive replica does. Source: SPARE §4.11.3.
 """
 
 import hashlib
@@ -21,14 +21,14 @@ from rubis_adapter.population.data_sets import data_set
 from rubis_adapter.tiers.service_processes import ServiceConfiguration
 
 WARM_UP = 10
-"""Bids before the first round: connections, caches."""
+"""The number of bids before the first round, which open connections and fill caches."""
 
 
 class UpdateCost:
-    """Two running replicas."""
+    """Measures with two running replicas: one executes requests and the other applies updates."""
 
     def __init__(self, rubis: NativeRubis, executing: ReplicaOfRubis, applying: ReplicaOfRubis) -> None:
-        """See `update_cost`."""
+        """Use `update_cost` to start the replicas and create an instance."""
         self._executing = executing.adapter
         self._applying = applying.adapter
         sizes = data_set(rubis.size)
@@ -37,11 +37,11 @@ class UpdateCost:
         self._bids = 0
 
     def warm_up(self) -> None:
-        """Bid, and apply, without counting."""
+        """Execute some bids and apply their updates, without measuring."""
         self._apply(self._bid(WARM_UP)[1])
 
     def round(self, batch: int, batches: int) -> dict[str, Any]:
-        """Apply so many updates in batches, and as many one by one; return ms per request and per update."""
+        """Apply `batch * batches` updates one by one and as many in batches. Return the mean times in milliseconds."""
         updates = batch * batches
         executing_s, changes = self._bid(2 * updates)
         single_s = _timed(lambda: self._apply_in_batches(changes[:updates], 1))
@@ -54,7 +54,7 @@ class UpdateCost:
         }
 
     def _bid(self, count: int) -> tuple[float, list[SequencedUpdate]]:
-        """Execute bids; return the time, and the updates."""
+        """Execute `count` bids. Return the total time in seconds, and the updates."""
         requests = [self._request() for _ in range(count)]
         began_s = time.perf_counter()
         answers = [execute_next(self._executing, request) for request in requests]
@@ -68,7 +68,7 @@ class UpdateCost:
             self._apply(changes[begin : begin + size])
 
     def _request(self) -> bytes:
-        """The next bid, higher than all before, on a running auction."""
+        """Return the next bid on a running auction. It is higher than all earlier bids."""
         self._bids += 1
         bid = {
             "itemId": self._items[self._bids % len(self._items)],
@@ -83,7 +83,7 @@ class UpdateCost:
 
 
 def execute_next(adapter: RubisAdapter, request: bytes) -> Executed:
-    """Execute a request with the next number, a second after the one before."""
+    """Execute a request with the next sequence number. The agreed time advances by one second per request."""
     sequence = adapter.cursor()
     seed = hashlib.sha256(sequence.to_bytes(8)).digest()
     context = RequestContext(sequence, START_TIME_US + sequence * 1_000_000, seed)
@@ -98,10 +98,10 @@ def _timed(action: Callable[[], object]) -> float:
 
 @contextmanager
 def update_cost(rubis: NativeRubis) -> Iterator[UpdateCost]:
-    """Run two replicas; they are gone afterwards.
+    """Start and warm up two replicas, and stop them when the block ends.
 
     Raises:
-        MissingProgram, ProcessFailed: they do not start.
+        MissingProgram, ProcessFailed: a replica does not start.
     """
     with running_replica(rubis, "executing") as executing, running_replica(rubis, "applying") as applying:
         measurement = UpdateCost(rubis, executing, applying)

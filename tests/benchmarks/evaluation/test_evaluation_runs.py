@@ -88,7 +88,7 @@ def test_an_interrupted_run_goes_on_with_the_same_command_and_measures_nothing_t
         assert not traces(directory)
         assert json.loads((directory / "report.json").read_text())["points_done"] == 2
     output, told = bench(directory)
-    assert "going on after 2 points, 3 points" in told
+    assert "resuming after 2 points: 3 points" in told
     measured = [key for key in keys(directory) if not key.startswith("run/")]
     assert len(measured) == len(set(measured)) == POINTS
     assert f"points {POINTS} of {POINTS}" in output
@@ -96,7 +96,7 @@ def test_an_interrupted_run_goes_on_with_the_same_command_and_measures_nothing_t
     assert not list((directory / "cells").iterdir())
     check_report(directory, runs=2)
     output, told = bench(directory)
-    assert "everything was measured before" in told
+    assert "all points are already measured" in told
     assert len(keys(directory)) == POINTS + 2
     if number is signal.SIGINT:
         _, told = bench(directory, "--rounds", "1", "--timeline-s", "0")

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from benchmarks.evaluation.figure import ROUNDS_MIN, Figure, at_least, at_most, figure_of
 from benchmarks.evaluation.figures import figures
-from benchmarks.evaluation.load_figures import Cell, per_request, private_bytes, ratios, sums
+from benchmarks.evaluation.load_figures import RoundLoad, per_request, private_bytes, ratios, sums
 from benchmarks.evaluation.matrix import LoadWork, plan
 from benchmarks.evaluation.profile import QUICK
 from benchmarks.evaluation.samples import LoadSample
@@ -43,7 +43,7 @@ def test_ratios_are_those_of_rounds_so_that_drift_cancels_out() -> None:
     assert found["failed or lost requests in any of this"].reached is True
     assert found["update in a batch / update alone"].value == 0.2
     assert found["executing a request / applying its update in a batch"].value == 40
-    assert not any("energy" in name for name in found), "the machine does not tell"
+    assert not any("energy" in name for name in found), "this machine does not report it"
 
 
 def test_a_refresh_counts_without_the_databases_own_time_and_small_ones_do_not_count() -> None:
@@ -76,8 +76,8 @@ def test_what_was_to_be_reached_is_told_whatever_was_measured() -> None:
     for samples in ({}, first_round, every):
         assert goals(figures(PROFILE, samples)) == wanted
     found = by_name(figures(PROFILE, every))
-    assert "needs root" in found["public and private network, SPARE / CRASH"].note
-    assert found["disk writes of domains, SPARE / CRASH"].note == "not measured: nothing was written to a disk"
+    assert "run as root" in found["public and private network, SPARE / CRASH"].note
+    assert found["disk writes of domains, SPARE / CRASH"].note == "not measured: nothing was written to disk"
     assert "public and private network, SPARE / APPBFT" not in found, "nothing is to be reached"
     one = by_name(figures(PROFILE, first_round))["CPU, whole cell, SPARE / CRASH"]
     assert (one.rounds, one.reached, one.note) == (1, None, "too few rounds to judge")
@@ -135,8 +135,8 @@ def test_sessions_in_which_domains_changed_roles_count() -> None:
 
 def test_a_ratio_is_that_of_equal_loads_however_many_requests_each_had() -> None:
     """Who answers more of the cheaper requests is not cheaper by that."""
-    above = {Cell(0, 8, 1.0): 4.0, Cell(0, 8, 0.0): 1.0, Cell(1, 8, 1.0): 3.0, Cell(2, 8, 1.0): 1.0}
-    below = {Cell(0, 8, 1.0): 2.0, Cell(0, 8, 0.0): 0.5, Cell(2, 8, 1.0): 0.0, Cell(3, 8, 1.0): 1.0}
+    above = {RoundLoad(0, 8, 1.0): 4.0, RoundLoad(0, 8, 0.0): 1.0, RoundLoad(1, 8, 1.0): 3.0, RoundLoad(2, 8, 1.0): 1.0}
+    below = {RoundLoad(0, 8, 1.0): 2.0, RoundLoad(0, 8, 0.0): 0.5, RoundLoad(2, 8, 1.0): 0.0, RoundLoad(3, 8, 1.0): 1.0}
     assert ratios(above, below) == [pytest.approx(2.0)]
     assert sums(above, below) == [(5.0, 2.5), (1.0, 0.0)]
 
@@ -243,7 +243,7 @@ def document(**fields: Any) -> dict[str, Any]:
 
 def test_the_table_names_what_was_skipped() -> None:
     text = report_text(document(skipped=[{"points": 4, "reason": "x/round-1: never whole"}]), [], {})
-    assert "SKIPPED: 4 points, which the same command tries again; x/round-1: never whole" in text
+    assert "SKIPPED: 4 points; run the same command again to retry them. Last failure: x/round-1: never whole" in text
 
 
 def test_the_table_warns_when_the_sources_were_changed_during_the_run() -> None:
@@ -251,7 +251,7 @@ def test_the_table_warns_when_the_sources_were_changed_during_the_run() -> None:
     assert "WARNING" not in report_text(document(), [], {})
     text = report_text(document(changed_to="def"), [], {})
     assert "commit abc" in text
-    assert "WARNING: the sources changed meanwhile, to def" in text
+    assert "WARNING: the sources changed to def during the run" in text
 
 
 def test_results_are_plain_json() -> None:

@@ -233,7 +233,7 @@ def test_after_an_interruption_there_are_figures_of_what_there_is() -> None:
 
 def test_the_table_has_measured_and_computed_side_by_side() -> None:
     text = "\n".join(growth_lines(samples_of()))
-    for words in ("how cost grows, per request", "32 KiB", "a recovery with so much state", "  64 MiB   5.20 / 5.20 s"):
+    for words in ("cost per request: measured", "32 KiB", "recovery by state size", "  64 MiB   5.20 / 5.20 s"):
         assert words in text
     assert list(growth_lines({})) == []
 

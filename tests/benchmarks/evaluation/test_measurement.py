@@ -76,7 +76,7 @@ def test_what_fails_once_is_measured_again_with_fresh_systems_and_all_that_is_co
     assert len(bench.starts) == 2
     again = [key for key, count in Counter(bench.measured).items() if count > 1]
     assert again == [STAGES[0].points[4].key]
-    assert any("a repair takes long; systems are started anew" in line for line in told)
+    assert any("a repair takes long; restarting the systems" in line for line in told)
     assert figures_by_name(journal)[FAILED].value == 0, "nobody waited in vain"
 
 
@@ -87,7 +87,7 @@ def test_what_goes_on_failing_is_skipped_told_and_tried_by_the_next_run(tmp_path
     assert {point.key for point in measurement.missing()} == comparison
     assert measurement.skipped() == {f"{SLOW.key}: never whole": len(comparison)}
     assert len(bench.starts) == ATTEMPTS + 1
-    assert any("never whole; given up" in line for line in told)
+    assert any("never whole; skipping" in line for line in told)
     bench = MadeBench()
     measurement, _, _ = measured(tmp_path, bench)
     assert not measurement.missing()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.evaluation.native_speed import driver_after, native_driver
+from benchmarks.evaluation.native_speed import driver_for, native_driver
 from benchmarks.harness.environment import PROJECT
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.root import spare
@@ -13,8 +13,8 @@ from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice, has
 
 
 def test_virtual_machines_are_taken_only_where_they_are_not_emulated() -> None:
-    assert driver_after(AccelerationChoice("kvm", "a small guest ran to its end")) == "libvirt"
-    assert driver_after(AccelerationChoice("qemu", "with KVM a small guest did not run")) == "lxc"
+    assert driver_for(AccelerationChoice("kvm", "a small guest ran to its end")) == "libvirt"
+    assert driver_for(AccelerationChoice("qemu", "with KVM a small guest did not run")) == "lxc"
 
 
 @pytest.mark.vm

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.evaluation.figures import figures, load_samples
 from benchmarks.evaluation.footprint_plot import FOOTPRINTS, mean_per_request, relative_footprints
 from benchmarks.evaluation.matrix import reference_key
-from benchmarks.evaluation.plots import plot_all, remove_pictures
+from benchmarks.evaluation.plots import plot_all, remove_plots
 from benchmarks.evaluation.profile import Profile
 from tests.benchmarks.evaluation.made_samples import PROFILE, samples_of
 
@@ -77,8 +77,8 @@ def test_pictures_of_an_earlier_run_do_not_stay_among_the_new_ones(tmp_path: Pat
     """Nor do those of other benchmarks; what somebody else has put there does."""
     for name in ("latency.png", "recovery.png", "mine.png"):
         (tmp_path / name).touch()
-    remove_pictures(tmp_path)
+    remove_plots(tmp_path)
     files = plot_all(LOAD, samples_of(LOAD), tmp_path)
     assert set(tmp_path.glob("*.png")) == {*files, tmp_path / "mine.png"}
-    remove_pictures(tmp_path)
+    remove_plots(tmp_path)
     assert [file.name for file in tmp_path.glob("*.png")] == ["mine.png"]
