@@ -9,80 +9,84 @@ IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+
   wordpress mediawiki django
 build_images = for image in $(1); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
 
-.PHONY: help setup images demo test test-long check lint fast-tests format sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
+.PHONY: help setup images demo test test-long check lint fast-tests format docs sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
 
-help:  ## Say what the commands do
+help:  ## List these targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
 
 setup:  ## Install Debian packages and the virtual environment .venv
 	@.ci/setup
 
-images: setup  ## Build every image of virtual machines that is not there yet
+images: setup  ## Build all images that are missing
 	@$(call build_images,$(IMAGES))
 
-demo: setup  ## Serve RUBiS from a one-machine cell of real virtual machines, under load; report in var/demo
+demo: setup  ## Serve RUBiS from a cell of virtual machines, under load; report in var/demo
 	$(PYTHON_BIN)/spare demo
 
-test: setup  ## Lint and tests of every feature: real virtual machines, databases, namespaces, simulation
+test: setup  ## Lint and test every feature, with real virtual machines, databases, namespaces and simulation
 	@$(call build_images,$(TEST_IMAGES))
 	@.ci/test
 
-test-long: images  ## The tests that make test leaves out: more seeds, more faults, more cells of virtual machines
+test-long: images  ## Run the tests that make test omits: more seeds, faults and cells of virtual machines
 	@.ci/test long
 
-check: setup  ## Lint, types, import contracts and fast tests (two minutes)
+check: setup  ## Run lint and fast-tests (two minutes)
 	@$(MAKE) --no-print-directory --jobs=2 lint fast-tests
 
-lint: setup  ## Of check: lint, format, types, import contracts
+lint: setup  ## Check style, formatting, types and import contracts
 	$(PYTHON_BIN)/ruff check .
 	$(PYTHON_BIN)/ruff format --check .
 	$(PYTHON_BIN)/mypy
 	$(PYTHON_BIN)/lint-imports
 
-fast-tests: setup  ## Of check: the tests that need no machine, no database and no seconds
+fast-tests: setup  ## Run the quick tests, which need no virtual machine or database
 	$(PYTHON_BIN)/python -m pytest -q -n 3 --dist worksteal -m "not vm and not netns and not disk and not db and not browser and not slow and not long"
 
-format: setup  ## Format and sort imports
+format: setup  ## Format the code and sort imports
 	$(PYTHON_BIN)/ruff check --fix .
 	$(PYTHON_BIN)/ruff format .
 
+docs: setup  ## Regenerate the reference pages and build the manual into var/site
+	$(PYTHON_BIN)/python -m docs.generate
+	$(PYTHON_BIN)/mkdocs build
+
 SEEDS ?= 2000
-sim: setup  ## Simulate the whole cell: make sim SEEDS=2000
+sim: setup  ## Simulate whole cells under random faults: make sim SEEDS=2000
 	$(PYTHON_BIN)/python -m tests.simulation --seeds $(SEEDS)
 
-fuzz: setup  ## 1,000,000 mutations per parser and 10,000 over each live port
+fuzz: setup  ## Fuzz each parser with 1,000,000 inputs and each live port with 10,000
 	$(PYTHON_BIN)/python -m tests.fuzz
 
-mutants: setup  ## Mutation testing of the cores, up to two hours, resumable; results in var/mutants
+mutants: setup  ## Run mutation tests on the cores (up to two hours, resumable); results in var/mutants
 	$(PYTHON_BIN)/python -m tests.mutation
 
-bench: setup  ## The evaluation of the thesis, 20 minutes, resumable; figures and pictures in var/bench/quick
+bench: setup  ## Reproduce the evaluation of the thesis (20 minutes, resumable); report in var/bench/quick
 	$(PYTHON_BIN)/spare bench run --profile quick
 
-bench-null: setup  ## Cost of replication alone; report in var/bench/null
+bench-null: setup  ## Measure the cost of replication alone; report in var/bench/null
 	$(PYTHON_BIN)/spare bench null
 
-bench-faults: setup  ## How long clients wait when something fails; report and pictures in var/bench/faults
+bench-faults: setup  ## Measure how long clients wait after a fault; report in var/bench/faults
 	$(PYTHON_BIN)/spare bench faults
 
-recovery: bench-recovery  ## The same as bench-recovery
+recovery: bench-recovery  ## Same as bench-recovery
 
-bench-recovery: setup  ## What clients notice of proactive recoveries, resumable; report and pictures in var/bench/recovery
+bench-recovery: setup  ## Measure the effect of proactive recoveries on clients (resumable); report in var/bench/recovery
 	$(PYTHON_BIN)/spare bench recovery
 
-bench-agreement: setup  ## The agreement stage alone beside etcd and PySyncObj, half an hour, resumable; report and figures in var/bench/agreement
+bench-agreement: setup  ## Compare the agreement stage with etcd and PySyncObj (30 minutes, resumable); report in var/bench/agreement
 	$(PYTHON_BIN)/spare bench agreement
 
 SCHEDULES ?= standard pairs
-chaos: setup  ## Faults under load on real virtual machines, resumable: make chaos SCHEDULES="quick standard pairs"; reports in var/chaos
+chaos: setup  ## Inject faults under load (resumable): make chaos SCHEDULES="quick standard pairs"; reports in var/chaos
 	for schedule in $(SCHEDULES); do $(PYTHON_BIN)/spare chaos $$schedule --skip-passed --directory var/chaos/$$schedule || exit 1; done
 
 DRIVER ?= libvirt
-power-loss: setup  ## Power cuts of whole cells: make power-loss DRIVER=subprocess; report in var/power-loss
+power-loss: setup  ## Test power cuts of whole cells: make power-loss DRIVER=subprocess; report in var/power-loss
 	$(PYTHON_BIN)/python -m tests.power_loss --driver $(DRIVER)
 
-replay: setup  ## Record 5,000 requests live from virtual machines, execute them again in a fresh one; report in var/replay
+replay: setup  ## Record 5,000 requests on virtual machines and replay them on a fresh one; report in var/replay
 	$(PYTHON_BIN)/python -m benchmarks.machine_replay
 
-clean:  ## Remove what was built; running cells stay
+clean:  ## Delete var and the caches; does not stop running cells
 	rm -rf var .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -1,1 +1,1 @@
-"""Checks of the manual against the code."""
+"""Checks of the manual: its size, its links, and its agreement with the code."""

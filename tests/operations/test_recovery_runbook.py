@@ -17,7 +17,7 @@ import pytest
 from replica_manager.server.storage.clean_stop import CLEAN, LOG
 from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
 from tests.operations.test_restarted_cell import write
-from tests.replica_manager.cli.test_runbook import DOCUMENT
+from tests.docs.test_runbook import DOCUMENT
 
 pytestmark = pytest.mark.slow
 long = pytest.mark.long

@@ -9,10 +9,10 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.root import spare
 from replica_manager.config.decode import describe_type
+from replica_manager.records.events import catalog
 from replica_manager.records.events.alarms import ALARM_KINDS
 from replica_manager.server.control.metrics import new_registry, render
-from tests.replica_manager.cli.test_operations_document import section
-from tests.replica_manager.config.test_configuration_document import sections
+from tests.docs.test_references import sections
 from tests.replica_manager.server.control.test_metrics import STATUS
 from tests.upgrade.python_names import ROOT
 
@@ -26,7 +26,7 @@ def vocabulary() -> dict[str, list[str]]:
         "exit codes": (f"{code.name} {code.value}" for code in ExitCode),
         "environment": (text for text in texts if isinstance(text, str) and re.fullmatch("SPARE_[A-Z_]+", text)),
         "configuration": _configuration(),
-        "events": texts & set(re.findall(r"`([a-z_]+)`", "".join(re.findall(r"(?m)^\|.*?\|", section("Events"))))),
+        "events": texts & catalog.EVENT_KINDS,
         "alarms": ALARM_KINDS,
         "metrics": metric_names(render(new_registry(lambda: STATUS)).decode()),
         # The recording took the table of commands for a report; some of its keys are entry points.
@@ -86,4 +86,5 @@ def _dictionary_keys(*directories: str) -> Iterator[str]:
 
 def _nodes(*directories: str) -> Iterator[ast.AST]:
     for path in (path for directory in directories for path in (ROOT / directory).rglob("*.py")):
-        yield from ast.walk(ast.parse(path.read_text()))
+        if not path.samefile(catalog.__file__):  # an entry there does not show that the code still emits the kind
+            yield from ast.walk(ast.parse(path.read_text()))

@@ -21,7 +21,7 @@ from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import parse_address
-from tests.replica_manager.config.test_configuration_document import EXAMPLES
+from tests.docs.test_examples import EXAMPLES
 from tests.replica_manager.config.test_loader import HOSTS, SMALLEST, errors_of, findings_of, with_cell
 
 DEVELOPMENT = next(example for example in EXAMPLES if 'name = "try"' in example)

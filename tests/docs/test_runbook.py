@@ -8,7 +8,7 @@ import pytest
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.records.events.alarms import ALARM_KINDS
 
-DOCUMENT = (Path(__file__).parents[3] / "docs" / "runbook.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs" / "runbook.md").read_text()
 
 
 def entries(heading: str) -> dict[str, str]:

@@ -1,0 +1,140 @@
+"""The meaning of every event kind. docs/reference/events.md is generated from this table.
+
+It is documentation only: servers and witnesses do not import it.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class Entry(NamedTuple):
+    """One event kind, or several that one sentence describes in the same order."""
+
+    kinds: str
+    """Separated by spaces."""
+    meaning: str
+    fields: str = ""
+    """Notable keys of the event's `data`, separated by spaces."""
+
+
+CATALOG: Mapping[str, tuple[Entry, ...]] = {
+    "Processes": (
+        Entry("manager_started manager_stopping", "A server started, or is stopping."),
+        Entry("witness_started witness_stopping", "A witness started, or is stopping."),
+        Entry("keeper_started keeper_stopping", "The supervisor started, or is stopping."),
+        Entry("member_ended member_keeps_ending", "A supervised member exited, or keeps exiting."),
+        Entry("member_started member_start_failed", "The supervisor restarted a member, or could not."),
+        Entry("state_changed", "The health state changed.", "state conditions"),
+        Entry("degraded", "The cell tolerates fewer faults than configured."),
+        Entry("below_threshold not_serving", "No request is answered, for lack of voters or for another reason."),
+        Entry("internal_error", "An invariant is broken; the process exits."),
+        Entry("program_too_old", "This release is too old; the process exits."),
+    ),
+    "Members": (
+        Entry("standing_changed", "The member state changed.", "standing"),
+        Entry("leaving removed rejoining", "This server is leaving, was removed, or rejoins."),
+        Entry("server_leaves", "A server leaves because none of its domains can vote."),
+        Entry("memory_lost", "A member started without a complete log.", "reason"),
+        Entry("learner_gave_up", "A joining server starts over.", "reason"),
+        Entry("server_suspected server_restarted server_lags", "A server is silent, restarted, or is far behind."),
+        Entry("leader_changed", "The leader changed.", "leader"),
+        Entry("configuration_changed membership_changed", "The Paxos members, or the cell's servers, changed."),
+        Entry("change_refused", "A membership change failed, as when a witness's clock or disk went back.", "reason"),
+        Entry("witness_used", "Witnesses vote in place of a silent server."),
+        Entry("snapshot_installed", "A lagging server received the cell state instead of entries."),
+        Entry("fencing_began fenced fencing_failed", "Fencing started, succeeded, or failed.", "suspect"),
+        Entry("cell_reboots", "The servers restart to boot stopped domains."),
+        Entry("restart_began cell_restarted", "A restart of the whole cell began, or finished."),
+        Entry("recovery_needed", "Too many logs are lost.", "reason hint"),
+        Entry("version_raised", "The cell switched to a newer protocol.", "version"),
+        Entry("peer_up peer_down", "A link to a member opened, or closed.", "member"),
+        Entry("peer_refused peer_unreachable", "A link was refused, or could not be opened."),
+        Entry("queue_overflowed resync_needed", "Messages to a slow member were dropped, or are sent again."),
+        Entry("certificate_expires", "A certificate expires within three weeks."),
+        Entry("certificates_renewed renewal_failed", "The supervisor renewed certificates, or could not."),
+    ),
+    "Domains and votes": (
+        Entry("domain_booted domain_ready domain_gone", "A domain booted, responded, or stopped.", "domain"),
+        Entry("domain_suspected", "The servers agree that a domain is late or gone.", "reason"),
+        Entry("domain_misbehaved", "A domain violated the wrapper protocol.", "reason"),
+        Entry("role_planned role_changed", "A role change was proposed, or agreed."),
+        Entry("refreshed", "The passive replica applied a batch of updates."),
+        Entry(
+            "vote_contradicts vote_diverged vote_exceeded",
+            "A vote contradicts the stable one, votes differ, or too many differ.",
+        ),
+        Entry("stall_began stall_ended", "A request lacks equal votes, or became stable.", "sequence"),
+        Entry("vote_stalled round_opened", "More voters were requested, or the request was agreed."),
+        Entry(
+            "sleeper_alerted sleeper_awake offer_ordered caught_up stalled_voted",
+            "A passive replica is needed, resumed, was offered as a voter, caught up, or voted.",
+        ),
+        Entry("request_held request_released", "A request was quarantined, or a late vote released it."),
+        Entry("request_resolved request_skipped", "A skip or retry was decided, or the cell skipped by itself."),
+        Entry("request_disputed", "Results differ under best-effort determinism.", "case"),
+        Entry("domain_rewound", "A domain undid tentative requests."),
+    ),
+    "Snapshots, repairs and recoveries": (
+        Entry("repair_began repair_retried repaired", "A repair started, is retried, or finished."),
+        Entry(
+            "repair_ordered recovery_ordered checkpoint_ordered export_ordered",
+            "The position of a snapshot was agreed.",
+            "point",
+        ),
+        Entry("state_given state_cancelled", "A donor sent its snapshot, or stopped to handle a fault."),
+        Entry("repair_state_agreed state_vote_exceeded", "Enough snapshots are equal, or too many differ."),
+        Entry("filling_began state_handed_over", "A fresh domain received its first, or its last part."),
+        Entry("state_part_lost state_part_damaged", "A disk refused, or corrupted a snapshot part."),
+        Entry("recovery_began recovery_refused", "A proactive recovery started, or was refused."),
+        Entry("next_booting next_filled", "Its fresh domain boots, or has loaded the snapshot."),
+        Entry("recovery_complete recovery_incomplete", "It finished on all, or only some servers."),
+        Entry("checkpoint_complete", "A checkpoint finished.", "digests"),
+        Entry("export_retried state_exported export_failed", "An export is retried, finished, or failed."),
+        Entry("state_imported", "A domain of a new cell has loaded the state file.", "digest"),
+    ),
+    "Images": (
+        Entry("roll_out_began roll_out_refused", "A roll-out started, or was refused."),
+        Entry(
+            "roll_out_step_began roll_out_step_complete roll_out_step_failed",
+            "The replacement of a domain started, finished, or failed.",
+        ),
+        Entry("image_proved", "A new image has produced `proving_votes` stable votes."),
+        Entry("image_settled", "A server's fresh domains boot this image from now on."),
+        Entry("roll_out_halted rolled_back", "A rollback started, or finished."),
+        Entry("roll_out_complete roll_out_incomplete", "A roll-out finished on all, or only some servers."),
+        Entry("state_format_raised", "Snapshots use a newer format from now on."),
+    ),
+    "Clients and operators": (
+        Entry("intake_open", "A client port is open.", "address"),
+        Entry("intake_paused intake_resumed", "`spare service upgrade` paused, or resumed requests."),
+        Entry("client_rejected", "A client sent an invalid request or exceeded a limit.", "reason"),
+        Entry("proxy_untrusted", "A remote framed client is not in `trusted_proxies`."),
+        Entry("site_certificate_loaded site_certificate_refused", "A new HTTPS certificate is in use, or unusable."),
+        Entry("service_command periodic_job_failed", "A management command was ordered, or a job failed."),
+        Entry(
+            "control_garbage control_refused control_full control_handler_failed",
+            "The control socket got invalid input or an unknown method, is full, or failed.",
+        ),
+        Entry("admin_refused admin_failed", "The administration port is full, or failed."),
+        Entry("alarm_failed", "The alarm command failed.", "alarm reason"),
+        Entry("events_suppressed", "The rate limit dropped events.", "of_kind count"),
+    ),
+    "Host and storage": (
+        Entry("acceleration_chosen", "KVM or emulation was chosen.", "is_fallback"),
+        Entry("host_warning", "QEMU is unconfined, CPU weights fail, or a full disk paused a machine."),
+        Entry("host_overloaded host_load_normal", "The load per processor reached 3, or fell below 2."),
+        Entry("connection_failed loop_warning hypervisor_failed", "An operation failed and is retried.", "reason"),
+        Entry("leftover_destroyed", "A domain of an earlier process was destroyed."),
+        Entry("destroy_failed disk_left", "A domain, or its disk, could not be removed."),
+        Entry("set_aside set_aside_deleted", "A disk or log was set aside, or deleted.", "path"),
+        Entry("set_aside_full", "Set-aside files exceed their limit."),
+        Entry("storage_failed", "The agreement log failed; the process exits."),
+        Entry("audit_failed event_file_failed", "The audit log, or the event file, cannot be written."),
+        Entry("recording_began recording_full recording_failed", "A recording started, is full, or failed."),
+        Entry("limit_reached", "A limit was reached.", "limit detail"),
+        Entry("clock_stepped domain_struck boot_image_changed", "A fault was injected."),
+    ),
+}
+"""The entries by topic."""
+
+EVENT_KINDS = frozenset(kind for entries in CATALOG.values() for entry in entries for kind in entry.kinds.split())

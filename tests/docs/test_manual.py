@@ -1,0 +1,78 @@
+"""The manual builds, stays small, and names only files that exist."""
+
+import json
+import re
+import subprocess
+import sys
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+MARKDOWN_BYTES_MAX = 230_000
+FOLDERS = (".ci", "agreement", "benchmarks", "docs", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
+PATHS = [
+    path
+    for path in (*ROOT.iterdir(), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*")))
+    if "__pycache__" not in path.parts
+]
+NAMES = [str(path.relative_to(ROOT)) for path in PATHS]
+MARKDOWN = [path for path in PATHS if path.suffix == ".md"]
+
+
+def test_all_markdown_fits_its_budget() -> None:
+    assert sum(path.stat().st_size for path in MARKDOWN) <= MARKDOWN_BYTES_MAX
+
+
+def is_repository_path(word: str) -> bool:
+    """Tell a file of this repository from a path on an operator's machine, such as `state_dir/log`."""
+    if not re.fullmatch(r"[\w.][\w./*@-]*", word) or word.startswith("var/"):
+        return False
+    return word.endswith(".md") or ("/" in word and (word.split("/")[0] in FOLDERS or word.endswith(".py")))
+
+
+def exists(word: str) -> bool:
+    """A path may be relative to a package, and may contain `*` or the placeholder `NAME`."""
+    pattern = word.rstrip("/").replace("NAME", "*")
+    return any(fnmatchcase(name, pattern) or fnmatchcase(name, f"*/{pattern}") for name in NAMES)
+
+
+def test_every_file_that_a_page_names_exists() -> None:
+    named = {
+        (page.name, word.split("::")[0])
+        for page in MARKDOWN
+        for span in re.findall(r"`([^`\n]+)`", page.read_text())
+        for word in span.split()
+    }
+    paths = {(page, word) for page, word in named if is_repository_path(word)}
+    assert len(paths) > 20
+    assert sorted((page, word) for page, word in paths if not exists(word)) == []
+
+
+def test_every_relative_link_has_a_target() -> None:
+    """MkDocs does not see the README and the changelog."""
+    links = [(page, link) for page in MARKDOWN for link in re.findall(r"\]\(([\w./@-]+)[#)]", page.read_text())]
+    assert [(page.name, link) for page, link in links if not (page.parent / link).exists()] == []
+
+
+def test_every_page_that_the_source_cites_exists() -> None:
+    cited = {
+        (str(path.relative_to(ROOT)), page)
+        for path in PATHS
+        if path.is_file()
+        for page in re.findall(r"docs/[\w/-]+\.md", path.read_text(errors="replace"))
+    }
+    assert len(cited) > 20
+    assert sorted((source, page) for source, page in cited if not (ROOT / page).is_file()) == []
+
+
+@pytest.mark.slow
+def test_the_site_builds_with_search_and_loads_nothing_from_other_hosts(tmp_path: Path) -> None:
+    build = [sys.executable, "-m", "mkdocs", "build", "--site-dir", str(tmp_path)]
+    done = subprocess.run(build, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "request_held" in str(json.loads((tmp_path / "search" / "search_index.json").read_text())["docs"])
+    remote = r"""(?:\bsrc=|<link[^>]*\bhref=|url\(|@import )["']?(?:https?:)?//[^"')]+"""
+    files = [*tmp_path.rglob("*.html"), *tmp_path.rglob("*.css")]
+    assert [address for file in files for address in re.findall(remote, file.read_text())] == []
