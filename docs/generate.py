@@ -60,7 +60,7 @@ COMMON_OPTIONS = {"-c": "", "-o": "[-o json]", "-y": "[-y]", "--dry-run": "[--dr
 EVENTS = """\
 # Events
 
-`spare events` shows what happened on the servers; witnesses write only to their [event files](../operations.md#files). \
+`spare events` shows what happened on the servers; witnesses write only to [event files](../operations.md#files). \
 An event has an ascending `id`, the time `at_us`, `server`, `kind`, `text` and `data`, whose notable fields are in \
 parentheses below. Each kind is limited to 20 per second after a burst of 100. A restarted server may repeat recent \
 changes of roles and members. Some events raise [alarms](../runbook.md)."""

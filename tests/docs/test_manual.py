@@ -11,7 +11,17 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 MARKDOWN_BYTES_MAX = 230_000
-FOLDERS = (".ci", "agreement", "benchmarks", "docs", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
+FOLDERS = (
+    ".ci",
+    "agreement",
+    "benchmarks",
+    "docs",
+    "exec_wrapper",
+    "images",
+    "replica_manager",
+    "rubis_adapter",
+    "tests",
+)
 PATHS = [
     path
     for path in (*ROOT.iterdir(), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*")))
@@ -33,8 +43,8 @@ def is_repository_path(word: str) -> bool:
 
 
 def exists(word: str) -> bool:
-    """A path may be relative to a package, and may contain `*` or the placeholder `NAME`."""
-    pattern = word.rstrip("/").replace("NAME", "*")
+    """A path may be relative to a package, and may contain `*` or the placeholders `NAME` and `N`."""
+    pattern = re.sub(r"\b(NAME|N)\b", "*", word.rstrip("/"))
     return any(fnmatchcase(name, pattern) or fnmatchcase(name, f"*/{pattern}") for name in NAMES)
 
 

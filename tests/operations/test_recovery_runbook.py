@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from replica_manager.server.storage.clean_stop import CLEAN, LOG
+from tests.docs.test_runbook import DOCUMENT
 from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
 from tests.operations.test_restarted_cell import write
-from tests.docs.test_runbook import DOCUMENT
 
 pytestmark = pytest.mark.slow
 long = pytest.mark.long
