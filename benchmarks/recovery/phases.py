@@ -3,7 +3,7 @@
 Every event bears the wall clock of its server; all servers of the benchmark are on one machine and share it.
 A phase of the recovery ends when the last server is through with it, so that phases follow each other and add up.
 
-Source: design "Proactive recovery"; `docs/operations.md`, "Events".
+Source: docs/reference/events.md.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence

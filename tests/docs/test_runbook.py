@@ -32,5 +32,5 @@ def test_every_exit_code_has_an_entry() -> None:
 def test_every_entry_says_what_it_means_where_to_look_and_what_to_do(heading: str) -> None:
     """In this order."""
     for name, text in entries(heading).items():
-        words = re.findall(r"^\*\*(\w+):\*\* \S", text, re.MULTILINE)
+        words = re.findall(r"^- \*\*(\w+):\*\* \S", text, re.MULTILINE)
         assert words == ["Means", "Look", "Do"], name

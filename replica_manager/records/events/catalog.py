@@ -64,7 +64,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
             "A vote contradicts the stable one, votes differ, or too many differ.",
         ),
         Entry("stall_began stall_ended", "A request lacks equal votes, or became stable.", "sequence"),
-        Entry("vote_stalled round_opened", "More voters were requested, or the request was agreed."),
+        Entry("vote_stalled round_opened", "A server asked for more voters, or the cell agreed to it."),
         Entry(
             "sleeper_alerted sleeper_awake offer_ordered caught_up stalled_voted",
             "A passive replica is needed, resumed, was offered as a voter, caught up, or voted.",
