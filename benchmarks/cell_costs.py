@@ -1,9 +1,11 @@
-"""What a request costs a whole cell, by part and kind of process; of several cells in one run.
+"""Compares what a request costs in several cells, by component and kind of process.
 
-`python -m benchmarks.cell_costs SERVICE crash spare [spare@CHECKOUT …]` starts a cell for each and sends the same
-requests to one after the other, round after round, as `spare bench run` does; `@CHECKOUT` is a cell of another
-checkout, which has this module too: what a change costs or saves.  Prints one JSON document; figures are sums over
-all rounds divided by all requests, ratios are to the first cell, medians over the rounds.
+`python -m benchmarks.cell_costs SERVICE crash spare [spare@CHECKOUT …]` starts one cell per argument. In each round, it
+sends the same requests to one cell after another, as `spare bench run` does. `@CHECKOUT` runs the cell from another
+checkout, which must also have this module; use it to measure the effect of a change.
+
+The output is one JSON document. Costs are sums over all rounds, divided by the number of requests. Ratios are relative
+to the first cell, and are medians over the rounds.
 """
 
 import argparse
@@ -37,7 +39,7 @@ UP_RAMP_S = 0.5
 
 @dataclass(frozen=True)
 class LoadPlan:
-    """What is sent."""
+    """The load of one session."""
 
     service: str
     clients: int
@@ -47,7 +49,7 @@ class LoadPlan:
 
 @dataclass(frozen=True)
 class Round:
-    """What one session on one cell used."""
+    """The resources that one cell used in one session."""
 
     requests: int
     throughput_rps: float
@@ -57,10 +59,10 @@ class Round:
 
 
 class HeldCell:
-    """A cell in a process of its own; see `benchmarks.evaluation.held_cell`."""
+    """A cell that is run by a child process; see `benchmarks.evaluation.held_cell`."""
 
     def __init__(self, label: str, process: "subprocess.Popen[str]") -> None:
-        """Wait until it serves."""
+        """Wait until the cell is serving."""
         self.label = label
         self._process = process
         said = self._read()
@@ -69,7 +71,7 @@ class HeldCell:
         self._components = [Component(**component) for component in said["components"]]
 
     def measure(self, plan: LoadPlan, seed: int) -> Round:
-        """Send the load once."""
+        """Run one session and return what it used."""
         before, carried = self._cpu_s(), self._carried()
         with LoadProcess(
             _load_command(self._addresses, plan, seed), self._among_clients, tells_ready=plan.service == "rubis"
@@ -102,7 +104,7 @@ class HeldCell:
     def _read(self) -> dict[str, Any]:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
-        assert line, f"{self.label} has ended"
+        assert line, f"the process of the cell {self.label} has exited"
         answer: dict[str, Any] = json.loads(line)
         return answer
 
@@ -117,7 +119,7 @@ def _load_command(addresses: Sequence[str], plan: LoadPlan, seed: int) -> list[s
 
 @contextmanager
 def held_cell(label: str, service: str, directory: Path) -> Iterator[HeldCell]:
-    """Run a cell as `label` says, `MODE` or `MODE@CHECKOUT`."""
+    """Run the cell that `label` specifies: `MODE` or `MODE@CHECKOUT`."""
     mode, root = label.partition("@")[0], checkout_of(label)
     command = python_command("benchmarks.evaluation.held_cell", mode, service, str(directory))
     process = subprocess.Popen(
@@ -134,7 +136,7 @@ def held_cell(label: str, service: str, directory: Path) -> Iterator[HeldCell]:
 
 
 def measure(cells: Sequence[HeldCell], plan: LoadPlan, rounds: int, seed: int) -> dict[str, list[Round]]:
-    """Measure all cells, in turn, round by round; the first round warms up."""
+    """Measure the cells in turn in each round, after one round of warm-up."""
     found: dict[str, list[Round]] = {cell.label: [] for cell in cells}
     for number in range(rounds + 1):
         first = number % len(cells)

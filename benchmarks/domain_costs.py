@@ -1,11 +1,12 @@
-"""What a request costs inside a domain of the auction site, by kind of process; of several domains in one run.
+"""Compares what a request costs inside several RUBiS domains, by kind of process.
 
-`python -m benchmarks.domain_costs omit update [update@CHECKOUT …]` starts a domain for each: web server, application
-server, MariaDB and wrapper; with `omit` as the baseline `crash` has it, without updates.  All get the same requests of
-the bidding mix, one by one, block after block in turn, and have to answer alike: the same work is compared.
-`@CHECKOUT` runs the domain of another checkout: what a change costs or saves.
+`python -m benchmarks.domain_costs omit update [update@CHECKOUT …]` starts one domain per argument, each with a web
+server, an application server, MariaDB and the wrapper. `omit` produces no updates, like the baseline `crash`.
+`@CHECKOUT` runs the domain from another checkout; use it to measure the effect of a change.
 
-CPU time is what the kernel counts; statements are those that MariaDB counts, and do not depend on the machine.
+The domains take turns executing the same blocks of requests from the bidding mix. Their replies must be equal, which
+ensures that they do the same work. The kernel counts the CPU time. MariaDB counts the statements, which do not depend
+on the machine.
 """
 
 import argparse
@@ -37,7 +38,7 @@ from replica_manager.lab.cell import wait_until
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 BLOCK = 25
-"""Requests of one domain before it is the next one's turn."""
+"""The number of requests that a domain executes in one turn."""
 WARM_UP = 200
 SECONDS_BETWEEN_REQUESTS = 1
 PART_BYTES_MAX = 1024 * 1024
@@ -46,7 +47,7 @@ BOOT_TIMEOUT_S = 300.0
 
 @dataclass
 class _Counts:
-    """Of one round."""
+    """What one domain used in one round."""
 
     cpu_s: Sums = field(default_factory=dict)
     statements: Sums = field(default_factory=dict)
@@ -55,10 +56,10 @@ class _Counts:
 
 
 class MeasuredDomain:
-    """One domain that executes what it is handed."""
+    """One domain, driven directly over the wrapper protocol."""
 
     def __init__(self, label: str, place: Path, process: "subprocess.Popen[bytes]", channel: Channel) -> None:
-        """Greet the wrapper; see `running_domain`."""
+        """Exchange `Hello` frames with the wrapper; see `running_domain`."""
         self.label = label
         self._place = place
         self._process = process
@@ -73,7 +74,7 @@ class MeasuredDomain:
             channel.write(encode_frame(OmitUpdates()))
 
     def execute(self, payload: bytes) -> Executed:
-        """Have the next request executed."""
+        """Execute the next request and return the wrapper's answer."""
         sequence = self._previous + 1
         seed = sha256(sequence.to_bytes(8)).digest()
         timestamp_us = START_TIME_US + sequence * SECONDS_BETWEEN_REQUESTS * 1_000_000
@@ -88,7 +89,7 @@ class MeasuredDomain:
         return cpu_by_kind(self._process.pid, look_at_processes())
 
     def statements(self) -> Sums:
-        """Return how many statements the database has been asked for, by kind."""
+        """Return the number of statements that the database has received, by kind."""
         socket = str(self._place / "run" / "database" / "mariadb.sock")
         with pymysql.connect(unix_socket=socket, user="root") as connection, connection.cursor() as cursor:
             cursor.execute("SHOW GLOBAL STATUS WHERE Variable_name LIKE 'Com\\_%' OR Variable_name = 'Bytes_sent'")
@@ -97,17 +98,17 @@ class MeasuredDomain:
     def _next(self) -> FromWrapper:
         while not self._waiting:
             data = self._channel.read()
-            assert data, f"{self.label} has ended"
+            assert data, f"the domain {self.label} has exited"
             self._waiting += self._decoder.feed(data)
         return self._waiting.pop(0)
 
 
 @contextmanager
 def running_domain(label: str, rubis: NativeRubis, number: int) -> Iterator[MeasuredDomain]:
-    """Start a domain as `label` says, `KIND` or `KIND@CHECKOUT`; end it afterwards."""
+    """Run the domain that `label` specifies: `KIND` or `KIND@CHECKOUT`."""
     checkout = checkout_of(label)
     socket = rubis.directory / f"d{number}.sock"
-    command = [*rubis.command()[:-3], f"d{number}", str(socket)]  # without the size: older checkouts take none
+    command = [*rubis.command()[:-3], f"d{number}", str(socket)]  # omit the size: older checkouts do not accept it
     with (rubis.directory / f"d{number}.log").open("wb") as log:
         process = subprocess.Popen(
             command, env={**os.environ, "PYTHONPATH": str(checkout)}, stderr=log, start_new_session=True
@@ -122,10 +123,10 @@ def running_domain(label: str, rubis: NativeRubis, number: int) -> Iterator[Meas
 
 
 def measure(domains: Sequence[MeasuredDomain], rounds: int, requests: int, seed: int) -> list[dict[str, _Counts]]:
-    """Have all domains execute the same requests; return what each used, by round.
+    """Execute the same requests in all domains; return what each used, by round.
 
-    Requests are made from replies, so in every block one domain leads, with pauses in which users think of the next
-    one, and the others follow without: they lead in turn.
+    Each request is derived from the previous reply. In each block, one domain therefore goes first and idles while the
+    requests are generated; the others then execute them without pauses. The domains take turns going first.
     """
     users, found = MixUsers(DATA_SET, seed), []
     for number in range(-1, rounds):
@@ -136,7 +137,9 @@ def measure(domains: Sequence[MeasuredDomain], rounds: int, requests: int, seed:
             payloads, expected = users.serve(BLOCK, leader.execute)
             for domain in domains:
                 answers = expected if domain is leader else [domain.execute(payload) for payload in payloads]
-                assert [a.reply for a in answers] == [a.reply for a in expected], f"{domain.label} answers otherwise"
+                assert [a.reply for a in answers] == [a.reply for a in expected], (
+                    f"the replies of {domain.label} differ"
+                )
                 counts[domain.label].update_bytes += sum(len(answer.update) for answer in answers)
                 counts[domain.label].updates += sum(bool(answer.update) for answer in answers)
         for domain in domains:
@@ -149,7 +152,7 @@ def measure(domains: Sequence[MeasuredDomain], rounds: int, requests: int, seed:
 
 
 def report(rounds: Sequence[Mapping[str, _Counts]], requests: int) -> dict[str, Any]:
-    """Return, by domain, ms of CPU time and statements per request, and its ratio to the first one."""
+    """Return, by domain, the CPU time in ms and the statements per request, and the CPU ratio to the first domain."""
     document: dict[str, Any] = {}
     first = next(iter(rounds[0]))
     requests = requests // BLOCK * BLOCK
@@ -179,8 +182,10 @@ def _cpu(counts: _Counts) -> float:
 def main() -> None:
     """Run from the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.domain_costs", description=__doc__)
-    parser.add_argument("domains", nargs="+", type=labelled_checkout, help="update or omit, or either with @CHECKOUT")
-    parser.add_argument("--requests", type=int, default=500, help="per round")
+    parser.add_argument(
+        "domains", nargs="+", type=labelled_checkout, help="update or omit, optionally followed by @CHECKOUT"
+    )
+    parser.add_argument("--requests", type=int, default=500, help="requests per round")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()

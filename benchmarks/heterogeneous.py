@@ -1,11 +1,11 @@
-"""A cell whose servers run different software: `python -m benchmarks.heterogeneous`.
+"""`python -m benchmarks.heterogeneous`: tests a cell whose servers run different software.
 
-Server 0 boots `rubis-mariadb`, server 1 `rubis-postgres`: images that share neither kernel, C library and Python nor
-any server program.  With one active machine per server every reply that a client gets is one that both gave, byte for
-byte, and every update too.  Emulated users of the bidding mix work with the site; then, while they go on, a roll-out
-swaps the images: every machine is replaced by one on the other software, filled with the state that the others have
-agreed on.  Two checkpoints, one of them under load, the other on the swapped images, compare the states of all four
-machines.  Writes `report.json`; the recordings stay beside it.
+Server 0 boots `rubis-mariadb` and server 1 `rubis-postgres`. These images share no kernel, C library, Python or server
+program. Each server has one active domain, so both images must produce every reply and every update, byte for byte.
+
+Emulated users run the bidding mix. While they continue, a roll-out swaps the images: each domain is replaced by one
+that runs the other software and loads the agreed snapshot. Two checkpoints compare the states of all four domains, one
+under load and one after the swap. The command writes `report.json` and keeps the recordings next to it.
 """
 
 import argparse
@@ -30,37 +30,36 @@ from replica_manager.records.recording.file import Recording
 from replica_manager.system.directories import data_directory
 
 IMAGES = ("rubis-mariadb", "rubis-postgres")
-"""By server."""
+"""The initial image of each server."""
 FIRST_GENERATIONS = (1, 2)
-"""Of the machines with which a server starts."""
+"""The generations of the domains that a server boots first."""
 INTERACTIONS = 20_000
 SESSION_S_MAX = 6 * 3600.0
 SWAP_S_MAX = 3600.0
-"""Four machines boot and prove themselves, one after the other, while emulated ones serve."""
+"""Four emulated machines must boot and be validated, one after another and under load."""
 
 
 @dataclass(frozen=True)
 class HeterogeneousSettings:
-    """How much, and where."""
+    """The settings of one run."""
 
     directory: Path
     images: Path
     live: LiveSettings
     cell_name: str = "heterogeneous"
     driver: str = "libvirt"
-    """Of the hypervisor: `libvirt`, or `lxc` for containers of the same images, which share the kernel of this machine.
-    """
+    """The hypervisor driver: `libvirt`, or `lxc` for containers of the same images, which share the host's kernel."""
     swaps: bool = True
-    """Whether the images are swapped in the end."""
+    """Whether to swap the images at the end."""
 
 
 def run_heterogeneous(settings: HeterogeneousSettings) -> dict[str, Any]:
-    """Run the cell under load; return the report, which is also written.
+    """Run the cell under load; write and return the report.
 
-    `problems` in it is empty if all machines said the same, no request failed, and all states are equal.
+    Its key `problems` is empty if all domains agreed, no request failed, and all states are equal.
 
     Raises:
-        LiveRecordingFailed: the users ended before the wanted number of interactions.
+        LiveRecordingFailed: the users stopped before the requested number of interactions.
         ControlError, ImageError, NetworkError: the cell cannot be started; nothing is left behind.
     """
     before = environment()
@@ -82,22 +81,22 @@ def run_heterogeneous(settings: HeterogeneousSettings) -> dict[str, Any]:
 
 
 class _Swap:
-    """Brings to each server the image of the other one."""
+    """Rolls out to each server the image of the other one."""
 
     def __init__(self, images: Sequence[str]) -> None:
-        """Nothing is swapped yet; `images`: by server, what each one changes to."""
+        """Prepare the swap; `images` has the new image of each server."""
         self.images = dict(enumerate(images))
         self.outcome: dict[str, Any] = {}
-        """Empty: it was not tried."""
+        """Empty if the swap was not attempted."""
 
     def run(self, config: Config) -> None:
-        """Swap them in the running cell, and wait for the end."""
+        """Swap the images in the running cell, and wait for the roll-out to finish."""
         began_s = time.monotonic()
         try:
             ended = roll_and_wait(config, self.images, print_line, SWAP_S_MAX)
         except ControlError as error:
-            # What the users did before is worth its report.
-            self.outcome = {"outcome": f"not ended: {error}", "seconds": round(time.monotonic() - began_s, 1)}
+            # Do not raise: the results from before the swap should still be reported.
+            self.outcome = {"outcome": f"not finished: {error}", "seconds": round(time.monotonic() - began_s, 1)}
             return
         newest = look(config).newest
         running = {str(row["domain"]): str(row["image"]) for row in newest["domains"] if row["role"] != "retired"}
@@ -111,7 +110,7 @@ class _Swap:
 
 
 def _build(name: str, images: Path) -> Image:
-    print_line(f"image {name}: building what is missing")
+    print_line(f"image {name}: building it if needed")
     return build(name, Catalog(images), lambda progress: None)
 
 
@@ -135,7 +134,7 @@ def _document(settings: HeterogeneousSettings, images: Sequence[Image], session:
 
 
 def problems_of(report: dict[str, Any]) -> list[str]:
-    """Return what went wrong, a line each."""
+    """Return one line for each failed check."""
     return list(_problems(report))
 
 
@@ -145,24 +144,24 @@ def _problems(report: dict[str, Any]) -> Iterator[str]:
     if report["failed_interactions"]:
         yield f"{report['failed_interactions']} interactions failed"
     if not report["modifying_requests"]:
-        yield "nothing changed the database"
+        yield "no request changed the database"
     yield from _misplaced(report)
     for checkpoint in report["checkpoints"]:
         if not checkpoint["is_equal"]:
-            yield f"states differ at {checkpoint['point']}"
+            yield f"the states differ at position {checkpoint['point']}"
         silent = {f"s{server}" for server in range(len(IMAGES))} - {
             one.partition(".")[0] for one in checkpoint["digests"]
         }
         if silent:
-            yield f"at {checkpoint['point']} no domain of {', '.join(sorted(silent))} gave its state"
+            yield f"no domain of {', '.join(sorted(silent))} sent a snapshot at position {checkpoint['point']}"
 
 
 def _misplaced(report: dict[str, Any]) -> Iterator[str]:
-    """Machines of the start on their server's image, those of the end on the other one's."""
+    """Yield a problem for each domain that ran the wrong image, before or after the swap."""
     placed = report["server_images"]
     for domain, image in report["domain_images"].items():
         if generation_of(DomainId(domain)) in FIRST_GENERATIONS and image != placed[domain.partition(".")[0]]:
-            yield f"{domain} was booted from {image}"
+            yield f"{domain} booted the wrong image {image}"
     swap = report["swap"]
     if not report["settings"]["swaps"]:
         return
@@ -183,7 +182,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         options.directory, options.images, live, driver=options.driver, swaps=not options.no_swap
     )
     report = run_heterogeneous(settings)
-    states = ", ".join(f"equal at {one['point']}" for one in report["checkpoints"] if one["is_equal"])
+    states = ", ".join(f"equal at position {one['point']}" for one in report["checkpoints"] if one["is_equal"])
     swap = report["swap"]
     print_line(f"images swapped in {swap['seconds']:.0f} s: {swap['outcome']}" if swap else "images not swapped")
     print_line(
@@ -197,16 +196,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="benchmarks.heterogeneous", description="A cell of different software.")
+    parser = argparse.ArgumentParser(
+        prog="benchmarks.heterogeneous", description="Test a cell whose servers run different software."
+    )
     parser.add_argument(
-        "--directory", type=Path, default=data_directory() / "bench/heterogeneous", help="report, recordings"
+        "--directory", type=Path, default=data_directory() / "bench/heterogeneous", help="for the report and recordings"
     )
     parser.add_argument("--images", type=Path, default=data_directory() / "images", help="the image directory")
-    parser.add_argument("--driver", choices=("libvirt", "lxc"), default="libvirt", help="machines or containers")
-    parser.add_argument("--interactions", type=int, default=INTERACTIONS, help="at least so many, of the bidding mix")
-    parser.add_argument("--clients", type=int, default=20, help="emulated users")
-    parser.add_argument("--seed", type=int, default=1, help="of the emulated users")
-    parser.add_argument("--no-swap", action="store_true", help="do not swap the images in the end")
+    parser.add_argument(
+        "--driver", choices=("libvirt", "lxc"), default="libvirt", help="virtual machines or containers"
+    )
+    parser.add_argument("--interactions", type=int, default=INTERACTIONS, help="minimum number of RUBiS interactions")
+    parser.add_argument("--clients", type=int, default=20, help="number of emulated users")
+    parser.add_argument("--seed", type=int, default=1, help="random seed of the emulated users")
+    parser.add_argument("--no-swap", action="store_true", help="do not swap the images at the end")
     return parser
 
 

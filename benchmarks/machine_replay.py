@@ -1,7 +1,7 @@
-"""`make replay`: a log recorded live from real virtual machines, executed again in a freshly booted one.
+"""`make replay`: records the agreed log of a cell of virtual machines, and replays it in a freshly booted one.
 
-Two servers, a witness and four machines serve 20 emulated users; then one more machine gets the whole log.
-Writes `report.json`; the recordings stay beside it.
+Two servers, a witness and four machines serve 20 emulated users. A fifth machine then executes the whole log. The
+command writes `report.json` and keeps the recordings next to it.
 """
 
 import argparse
@@ -30,9 +30,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return 0 if no request failed and everything is equal, otherwise 1."""
     options = _parser().parse_args(arguments)
     settings = LiveSettings(clients=options.clients, requests=options.requests, seed=options.seed)
-    preload_libvirt()  # the replay starts no machine if libvirt is loaded after an event loop has run
+    preload_libvirt()  # libvirt cannot start a machine if it is loaded after an event loop has run
     before = environment()
-    print_line(f"image {IMAGE}: building what is missing")
+    print_line(f"image {IMAGE}: building it if needed")
     image = build(IMAGE, Catalog(options.images), lambda progress: None)
     config = machine_cell(options.directory, [image.image_id] * 2, options.images.resolve(), "replay")
     session = record_live(config, settings, print_line)
@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     report = {**before, **_document(settings, session, result)}
     write_report(options.directory, report)
     for difference in result.differences:
-        print_line(f"{difference.what} of {difference.sequence} differs: {difference.text}")
+        print_line(f"the {difference.what} at sequence {difference.sequence} differs: {difference.text}")
     print_line(summary_line(result))
     is_good = result.is_equal and not session.failed_requests and result.requests >= settings.requests
     return 0 if is_good else 1
@@ -64,14 +64,19 @@ def _document(settings: LiveSettings, session: LiveSession, result: ReplayReport
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="benchmarks.machine_replay", description="Record live, then replay.")
+    parser = argparse.ArgumentParser(
+        prog="benchmarks.machine_replay", description="Record the requests of a running cell, then replay them."
+    )
     parser.add_argument(
-        "--directory", type=Path, default=data_directory() / "replay", help="report, recordings, scratch files"
+        "--directory",
+        type=Path,
+        default=data_directory() / "replay",
+        help="for the report, recordings and temporary files",
     )
     parser.add_argument("--images", type=Path, default=data_directory() / "images", help="the image directory")
-    parser.add_argument("--requests", type=int, default=5000, help="at least so many are recorded")
-    parser.add_argument("--clients", type=int, default=20, help="emulated users")
-    parser.add_argument("--seed", type=int, default=1, help="of the emulated users")
+    parser.add_argument("--requests", type=int, default=5000, help="minimum number of requests to record")
+    parser.add_argument("--clients", type=int, default=20, help="number of emulated users")
+    parser.add_argument("--seed", type=int, default=1, help="random seed of the emulated users")
     return parser
 
 

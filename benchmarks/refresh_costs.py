@@ -1,8 +1,8 @@
-"""What the updates of the bidding mix cost a passive database, and what would make them cheaper.
+"""Measures what the updates of the bidding mix cost a passive replica's database, and two ways to reduce that.
 
-`python -m benchmarks.refresh_costs` has one replica execute the mix, and hands its updates to three others in turn:
-one as it has booted, one that has read all its indexes before, and one of those that gets larger batches.
-Pages and bytes are MariaDB's own counts, and do not depend on the machine.
+`python -m benchmarks.refresh_costs` executes the mix in one replica and applies its updates to three others in turn: a
+freshly booted one, one that has read all its indexes first, and one that has read them and also gets larger batches.
+MariaDB counts the pages and bytes, which do not depend on the machine.
 """
 
 import argparse
@@ -36,7 +36,7 @@ BATCHES_PER_ROUND = 3
 
 
 class Cost(NamedTuple):
-    """Per batch of the usual size."""
+    """The cost per batch of the standard size."""
 
     ms: float
     pages_read: float
@@ -89,10 +89,10 @@ def _updates(users: MixUsers, adapter: RubisAdapter) -> Iterator[SequencedUpdate
 
 
 def measure(rubis: NativeRubis, rounds: int, batch: int, report: Report) -> list[dict[str, Cost]]:
-    """Return, by round, what the same updates cost each kind of sleeper.
+    """Return, by round, what the same updates cost each kind of passive replica.
 
     Raises:
-        MissingProgram, ProcessFailed: the replicas do not start.
+        MissingProgram, ProcessFailed: the replicas cannot be started.
     """
     with (
         running_replica(rubis, "executing") as executing,
@@ -110,7 +110,7 @@ def measure(rubis: NativeRubis, rounds: int, batch: int, report: Report) -> list
 
 
 def figures(rounds: Sequence[Mapping[str, Cost]]) -> dict[str, Any]:
-    """Return median and interval of every cost of every sleeper.  Pure."""
+    """Return the median and confidence interval of each cost of each passive replica. Pure."""
     return {
         name: {
             cost: [round(figure, 1) for figure in median_interval([getattr(row[name], cost) for row in rounds])]
@@ -127,7 +127,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, choices=range(1, 101), default=7, metavar="1..100")
     options = parser.parse_args()
     begin, report = environment(), partial(print, file=sys.stderr)
-    report(f"making the data set {options.data_set}")
+    report(f"creating the data set {options.data_set}")
     with native_rubis(DatabaseKind.MARIADB, options.data_set) as rubis:
         rounds = measure(rubis, options.rounds, GOAL_BATCH, report)
     sys.stdout.write(json_text({**begin, "batch": GOAL_BATCH, "sleepers": figures(rounds)}))

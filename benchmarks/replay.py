@@ -1,10 +1,10 @@
-"""Executes a recorded log of agreed requests again, in one fresh domain, and compares every byte.
+"""Replays a recorded log of agreed requests in one fresh domain, and compares every byte.
 
-`python -m benchmarks.replay RECORDING --image rubis-mariadb` boots a virtual machine;
-`python -m benchmarks.replay RECORDING --database postgresql` starts RUBiS in a child process;
-`python -m benchmarks.replay RECORDING --command …` any other wrapper.
+- `python -m benchmarks.replay RECORDING --image rubis-mariadb` boots a virtual machine.
+- `python -m benchmarks.replay RECORDING --database postgresql` starts RUBiS in a child process.
+- `python -m benchmarks.replay RECORDING --command …` starts any other wrapper.
 
-Replies and updates are compared with the recorded stable ones, states with the digests of recorded checkpoints.
+Replies and updates are compared with the recorded stable ones, and snapshots with the digests of recorded checkpoints.
 """
 
 import argparse
@@ -45,7 +45,7 @@ from replica_manager.system.event_loop import run as run_event_loop
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 REQUESTS_IN_FLIGHT_MAX = 64
-"""Enough to hide the way to the domain and back."""
+"""Enough to hide the round-trip time to the domain."""
 STATE_CREDIT = 4
 DIFFERENCES_TOLD_MAX = 10
 EXCERPT_BYTES = 40
@@ -54,7 +54,7 @@ TOLD_EVERY_S = 10.0
 
 @dataclass(frozen=True)
 class Difference:
-    """Bytes that are not the recorded ones."""
+    """A result that differs from the recorded one."""
 
     sequence: int
     what: str
@@ -64,24 +64,24 @@ class Difference:
 
 @dataclass
 class ReplayReport:
-    """What was executed again, and what came out differently."""
+    """What was replayed, and which results differed."""
 
     requests: int = 0
     modifying_requests: int = 0
     reply_bytes: int = 0
     update_bytes: int = 0
     states: dict[int, str] = field(default_factory=dict)
-    """Content digest of the domain's state by position, in hexadecimal."""
+    """The content digest of the domain's snapshot at each position, in hexadecimal."""
     difference_count: int = 0
     differences: list[Difference] = field(default_factory=list)
-    """The first `DIFFERENCES_TOLD_MAX`; those that follow the first are mostly its consequences."""
+    """The first `DIFFERENCES_LISTED_MAX` differences. Later ones are usually consequences of the first."""
     image: str = ""
     boot_s: float = 0.0
     replay_s: float = 0.0
 
     @property
     def is_equal(self) -> bool:
-        """Whether something was compared, a state too, and nothing differs."""
+        """Whether at least one request and one snapshot were compared, and nothing differs."""
         return self.requests > 0 and bool(self.states) and not self.difference_count
 
     def note(self, difference: Difference) -> None:
@@ -91,7 +91,7 @@ class ReplayReport:
             self.differences.append(difference)
 
     def to_json(self) -> dict[str, Any]:
-        """Return everything, with the rate."""
+        """Return all fields, with `is_equal` and the request rate."""
         return {
             **asdict(self),
             "is_equal": self.is_equal,
@@ -103,13 +103,13 @@ class Replay:
     """Feeds a recording to a domain and compares its answers."""
 
     def __init__(self, recording: Recording, domain: FreshDomain, until: int | None, report: Report) -> None:
-        """Prepare.
+        """Prepare the replay.
 
         Args:
-            recording: what to execute again.
-            domain: where; booted and fresh.
-            until: the position to stop at, usually of a checkpoint; None: everything.
-            report: takes progress lines.
+            recording: the requests to replay.
+            domain: a booted domain that has executed nothing.
+            until: the position to stop at, usually that of a checkpoint. None: replay everything.
+            report: receives progress lines.
         """
         self.result = ReplayReport()
         self._recording = recording
@@ -121,10 +121,10 @@ class Replay:
         self._told_s = time.monotonic()
 
     async def run(self) -> ReplayReport:
-        """Execute everything; return the report.
+        """Replay the recording and return the report.
 
         Raises:
-            DomainFailed: the domain does not answer as the protocol says.
+            DomainFailed: the domain stopped responding or violated the wrapper protocol.
         """
         started_s = time.monotonic()
         checkpoints = deque(c for c in self._recording.checkpoints if self._until is None or c.point <= self._until)
@@ -159,7 +159,7 @@ class Replay:
         answer = await self._domain.answer()
         request = self._waiting.popleft()
         if not isinstance(answer, Executed) or answer.sequence != request.sequence:
-            raise DomainFailed(f"asked to execute {request.sequence}, answered {_name(answer)}")
+            raise DomainFailed(f"the domain answered request {request.sequence} with {_name(answer)}")
         result = self.result
         result.requests += 1
         result.modifying_requests += bool(answer.update)
@@ -174,7 +174,7 @@ class Replay:
         self._maybe_tell()
 
     async def _compare_state(self, checkpoint: RecordedCheckpoint) -> None:
-        """Take the state as of everything before the checkpoint and compare it with what every domain's was."""
+        """Take a snapshot at the checkpoint's position, and compare it with the recorded digest of every domain."""
         await self._finish_requests()
         point = checkpoint.point
         self._domain.send(TakeState(self._previous, point, FIRST_STATE_FORMAT))
@@ -184,7 +184,9 @@ class Replay:
         while not reader.is_complete:
             part = await self._domain.answer()
             if not isinstance(part, StatePart):
-                raise DomainFailed(f"asked for its state at {point}, answered {_name(part)}")
+                raise DomainFailed(
+                    f"the domain answered the request for a snapshot at position {point} with {_name(part)}"
+                )
             reader.take(part)
             if not part.is_last:
                 self._domain.send(NextPart(1))
@@ -192,7 +194,7 @@ class Replay:
         self.result.states[point] = digest.hex()
         for domain, recorded in sorted(checkpoint.digests.items()):
             if recorded != digest:
-                text = f"{digest.hex()}, that of {domain} was {recorded.hex()}"
+                text = f"replayed {digest.hex()}, but {domain} had {recorded.hex()}"
                 self.result.note(Difference(point, "state", text))
 
     def _maybe_tell(self) -> None:
@@ -204,7 +206,7 @@ class Replay:
 
 
 def describe_difference(recorded: bytes, replayed: bytes) -> str:
-    """Say where two byte strings part, with what stands there in both."""
+    """Describe where two byte strings first differ, with an excerpt of each."""
     shorter = min(len(recorded), len(replayed))
     position = next((i for i in range(shorter) if recorded[i] != replayed[i]), shorter)
     excerpts = [repr(data[position : position + EXCERPT_BYTES]) for data in (recorded, replayed)]
@@ -221,15 +223,15 @@ def _name(answer: object) -> str:
 async def replay(
     recording: Recording, source: DomainSource, directory: Path, report: Report, until: int | None = None
 ) -> ReplayReport:
-    """Execute `recording` in a fresh domain of `source`, with scratch files in `directory`.
+    """Replay `recording` in a fresh domain of `source`, with temporary files in `directory`.
 
     Raises:
-        DomainFailed: the domain does not boot, ends, hangs, or breaks the protocol.
-        HypervisorError, ImageError: it cannot be booted.
+        DomainFailed: the domain does not boot, exits, hangs, or violates the protocol.
+        HypervisorError, ImageError: the domain cannot be booted.
     """
     async with fresh_domain(directory, source, recording.head) as domain:
-        assert domain.hello is not None, "a booted domain has said Hello"
-        report(f"a fresh domain of {domain.hello.image or domain.hello.service} after {domain.boot_s:.1f} s")
+        assert domain.hello is not None, "a booted domain has sent its Hello"
+        report(f"booted a fresh domain of {domain.hello.image or domain.hello.service} in {domain.boot_s:.1f} s")
         result = await Replay(recording, domain, until, report).run()
         result.image, result.boot_s = domain.hello.image, round(domain.boot_s, 3)
         return result
@@ -247,19 +249,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-replay-")))
         source = _source(options, stack)
         if isinstance(source, MachineSource):
-            preload_libvirt()  # it starts no machine if it is loaded when the event loop runs
+            preload_libvirt()  # libvirt cannot start a machine if it is loaded while the event loop runs
         result = run_event_loop(replay(recording, source, directory, print_line, options.until))
     document = {**environment(), **result.to_json(), "torn_bytes": recording.torn_bytes}
     if options.report:
         options.report.write_text(json_text(document))
     for difference in result.differences:
-        print_line(f"{difference.what} of {difference.sequence} differs: {difference.text}")
+        print_line(f"the {difference.what} at sequence {difference.sequence} differs: {difference.text}")
     print_line(summary_line(result))
     return 0 if result.is_equal else 1
 
 
 def summary_line(result: ReplayReport) -> str:
-    """Return one line for people."""
+    """Return a one-line summary of the replay."""
     verdict = "byte-identical" if result.is_equal else f"{result.difference_count} DIFFERENCES"
     return (
         f"{result.requests} requests ({result.modifying_requests} with an update), {len(result.states)} states: "
@@ -276,11 +278,13 @@ def _source(options: argparse.Namespace, stack: ExitStack) -> DomainSource:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="benchmarks.replay", description="Execute a recorded log again and compare.")
-    parser.add_argument("recording", type=Path, help="a file that [service] record made")
+    parser = argparse.ArgumentParser(
+        prog="benchmarks.replay", description="Replay a recorded log and compare the results."
+    )
+    parser.add_argument("recording", type=Path, help="a file recorded with [service] record")
     where = parser.add_mutually_exclusive_group(required=True)
     where.add_argument("--image", help="boot a virtual machine of this image")
-    where.add_argument("--database", type=DatabaseKind, choices=list(DatabaseKind), help="RUBiS in a child process")
+    where.add_argument("--database", type=DatabaseKind, choices=list(DatabaseKind), help="run RUBiS in a child process")
     where.add_argument("--command", nargs="+", metavar="WORD", help="a wrapper command, as in [service] command")
     parser.add_argument("--images", type=Path, default=data_directory() / "images", help="the image directory")
     parser.add_argument("--until", type=int, help="stop at this position, usually that of a checkpoint")

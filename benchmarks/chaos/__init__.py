@@ -1,10 +1,9 @@
-"""`spare chaos FILE`: a schedule of faults under load on a one-machine cell, and what became of it.
+"""`spare chaos FILE`: injects faults on a schedule into a one-machine cell under load, and checks the outcome.
 
-In: a schedule (TOML): the cell, the load, the seed, steps of one or more faults at a time.
-Out: `report.json`: every fault with the events that prove it, lost and doubled writes, wrong convictions, throughput.
-Owns: when which fault happens, its evidence, the verdict.
-Never: decides by itself what is faulty: it reads the servers' named events and the databases on the domains' disks.
-Source: design sections 3 (promises), 8 and 9 (fault handling, repair, rejoining).
-
-Pure: `fault_kinds`, `schedule`, `schedule_check` (but for reading the file), `evidence`, `accounts`, `verdict`.
+In:     a schedule (TOML): the cell, the load, the seed, and steps of one or more simultaneous faults.
+Out:    `report.json`: each fault with the events that prove it took effect, lost and duplicated writes, correct domains
+        that were declared faulty, and throughput.
+Owns:   the timing of the faults, their evidence, and the verdict. `fault_kinds`, `schedule`, `evidence`, `accounts` and
+        `verdict` are pure; so is `schedule_check`, except that it reads the file.
+Never:  decides itself which domain is faulty. It reads the servers' events and the databases on the domains' disks.
 """

@@ -14,48 +14,48 @@ from images.fault_orders import FaultOrder
 
 
 class Fate(Enum):
-    """What the client was told of a write."""
+    """The outcome of a write, as reported to its client."""
 
-    OPEN = "no answer yet, or none that decides: executed or not"
+    OPEN = "no reply, or an inconclusive one: it may have been executed"
     ACKNOWLEDGED = "executed"
-    REFUSED = "surely not executed"
+    REFUSED = "certainly not executed"
 
 
 @dataclass(frozen=True, slots=True)
 class Accounts:
-    """What the databases have of the writes, against what clients were told."""
+    """The writes in the databases, compared with the outcomes that clients received."""
 
     acknowledged: int
     undecided: int
     lost: list[str]
-    """`domain: token` of writes that were acknowledged and are not there."""
+    """Acknowledged writes that are missing, as `domain: token`."""
     doubled: list[str]
-    """Writes that are there more than once."""
+    """Writes that are in a database more than once."""
     revived: list[str]
-    """Writes that are there although the client was told that they were not executed."""
+    """Writes that are in a database although the client was told that they were not executed."""
 
 
 @dataclass(slots=True)
 class Ledger:
-    """Fates by token."""
+    """The outcome of each write, by token."""
 
     fates: dict[str, Fate] = field(default_factory=dict)
 
     def sent(self, token: str) -> None:
-        """A write is about to be sent for the first time."""
+        """Record a write before it is sent for the first time."""
         assert token not in self.fates, f"the token {token} is used twice"
         self.fates[token] = Fate.OPEN
 
     def acknowledged(self, token: str) -> None:
-        """The client has the reply."""
+        """Record that the client has received the reply."""
         self.fates[token] = Fate.ACKNOWLEDGED
 
     def refused(self, token: str) -> None:
-        """The client was told that nothing happened."""
+        """Record that the cell reported the write as not executed."""
         self.fates[token] = Fate.REFUSED
 
     def settle(self, databases: Mapping[str, Mapping[str, int]]) -> Accounts:
-        """Compare with how often each database, by domain, has each token."""
+        """Compare the outcomes with `databases`, which holds the count of each token by domain."""
         fates = list(self.fates.values())
         accounts = Accounts(fates.count(Fate.ACKNOWLEDGED), fates.count(Fate.OPEN), [], [], [])
         for domain, counts in sorted(databases.items()):
@@ -72,28 +72,28 @@ class Ledger:
 
 @dataclass(slots=True)
 class Tally:
-    """Counts of one load."""
+    """The reply and failure counts of one load."""
 
     began_s: float
-    """Monotonic."""
+    """When the load started, on the monotonic clock."""
     per_second: list[int] = field(default_factory=list)
-    """Successful replies in each second since then."""
+    """Successful replies in each second since `began_s`."""
     failures: Counter[str] = field(default_factory=Counter)
     replies: int = 0
 
     @property
     def requests(self) -> int:
-        """Requests that ended, well or not."""
+        """The number of finished requests, successful or failed."""
         return self.replies + sum(self.failures.values())
 
     def replied(self, now_s: float) -> None:
-        """A request was answered."""
+        """Count a successful reply."""
         self.replies += 1
         self._until(now_s)
         self.per_second[int(now_s - self.began_s)] += 1
 
     def failed(self, reason: str, now_s: float) -> None:
-        """A request failed."""
+        """Count a failed request."""
         self._until(now_s)
         self.failures[reason] += 1
 
@@ -103,39 +103,39 @@ class Tally:
 
 
 class Load(Protocol):
-    """Clients of the cell that go on whatever happens to it."""
+    """Clients that keep sending requests to the cell during all faults."""
 
     tally: Tally
     ledger: Ledger
 
     def start(self) -> None:
-        """Begin; returns when requests are about to be sent."""
+        """Start the clients; return just before they send their first requests."""
         ...
 
     def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
-        """Have a request of a client order a domain to misbehave; return when it is answered.
+        """Send a request that commands a domain to misbehave, and wait for the reply.
 
         Raises:
-            LoadFailed: it is not answered.
+            LoadFailed: the request was not answered.
         """
         ...
 
     def require_running(self) -> None:
-        """Raise `LoadFailed` if the load has ended."""
+        """Raise `LoadFailed` if the load has stopped."""
         ...
 
     def write_once(self) -> None:
-        """Change something that carries no token, in the place of clients that have become quiet.
+        """Send one write without a token. This causes refreshes when the clients write rarely or have stopped.
 
         Raises:
-            LoadFailed: it is not answered.
+            LoadFailed: the request was not answered.
         """
         ...
 
     def become_quiet(self) -> None:
-        """Have all clients send nothing new, and wait for what is under way; idempotent."""
+        """Stop sending new requests and wait for those in flight. Idempotent."""
         ...
 
     def stop(self, patience_s: float) -> None:
-        """Become quiet and end; what takes longer than `patience_s` is given up.  Idempotent."""
+        """Stop the load, abandoning requests that take longer than `timeout_s`. Idempotent."""
         ...

@@ -1,4 +1,4 @@
-"""As `databases`, for the auction site; apart, because it needs the case study's libraries."""
+"""Counts the tokens in the RUBiS databases. Separate from `databases`, because it needs the extra `rubis`."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -14,7 +14,7 @@ from rubis_adapter.schema import bids, buy_now, comments, items, users
 
 
 def count_auction(config: Config, domains: Sequence[str]) -> Mapping[str, Counter[str]]:
-    """Return how often each domain's database has each token.
+    """Return the count of each token in each domain's database.
 
     Raises:
         AssertionError, OSError, SQLAlchemyError: a disk or database cannot be read.

@@ -1,4 +1,4 @@
-"""Emulated users of the auction site, through the failover proxy; every write carries a token."""
+"""The RUBiS load: emulated users who connect through the failover proxy. Every write carries a token."""
 
 import asyncio
 import math
@@ -29,7 +29,7 @@ from rubis_adapter.client_emulator.visitor import Visitor
 
 PROXY_START_S = 30.0
 DEADLINE_S = 60.0
-"""After which the proxy gives a request up; clients wait a little longer."""
+"""The proxy fails a request after this time. Clients wait `CLIENT_MARGIN_S` longer."""
 CLIENT_MARGIN_S = 10.0
 QUIET_TIMEOUT_S = DEADLINE_S + 2 * CLIENT_MARGIN_S
 POLL_S = 0.05
@@ -39,25 +39,25 @@ COMMENT = {"itemId": 1000, "to": 1, "from": 2, "rating": 5}
 
 @dataclass(frozen=True, slots=True)
 class AuctionSettings:
-    """One load."""
+    """The settings of an `AuctionLoad`."""
 
     config: Path
-    """The cell's file."""
+    """The cell's configuration file."""
     clients: int
     think_time_scale: float
     seed: int
     log: Path
-    """What the proxy says."""
+    """Receives the proxy's output."""
 
 
 def own_write() -> HttpRequest:
-    """Return a write of the runner's own, without a token.  Pure."""
+    """Return a write without a token, for the runner to send. Pure."""
     # The site refuses an empty comment.
     return HttpRequest(COMMENT_PAGE, urlencode({**COMMENT, "comment": "of the runner"}).encode("ascii"))
 
 
 class FailoverProxyProcess:
-    """`spare proxy` beside the emulated users."""
+    """A `spare proxy` process for the emulated users."""
 
     def __init__(self, config: Path, log: Path) -> None:
         self._config = config
@@ -68,15 +68,15 @@ class FailoverProxyProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Return when it listens.
+        """Start the proxy and wait until it listens.
 
         Raises:
-            LoadFailed: it ends, or does not listen in time.
+            LoadFailed: the proxy exited, or did not listen in time.
         """
         command = spare_command("proxy", "-c", str(self._config))
         command += ["--listen", f"127.0.0.1:{self.port}", "--deadline-s", str(DEADLINE_S)]
         with self._log.open("wb") as log:
-            # Its own session: Ctrl-C is for us, and we end it when nobody needs it any more.
+            # A separate session keeps Ctrl-C from reaching the proxy, which must outlive its clients.
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
@@ -84,11 +84,11 @@ class FailoverProxyProcess:
         while "listening" not in self._log.read_text(errors="replace"):
             if self._process.poll() is not None or time.monotonic() > deadline_s:
                 self.stop(0.0)
-                raise LoadFailed(f"the proxy does not listen; see {self._log}")
+                raise LoadFailed(f"the proxy did not start listening; see {self._log}")
             time.sleep(POLL_S)
 
     def stop(self, patience_s: float) -> None:
-        """End it; idempotent."""
+        """Stop the proxy, and kill it after `timeout_s`. Idempotent."""
         if self._process is not None and self._process.poll() is None:
             self._process.send_signal(signal.SIGTERM)
             try:
@@ -99,10 +99,10 @@ class FailoverProxyProcess:
 
 
 class AuctionLoad:
-    """Implements `Load`."""
+    """A `Load` of emulated RUBiS users."""
 
     def __init__(self, settings: AuctionSettings) -> None:
-        """Prepare."""
+        """Prepare the load; `start` runs it."""
         require_descriptors(settings.clients)
         self.tally = Tally(time.monotonic())
         self.ledger = Ledger()
@@ -144,9 +144,9 @@ class AuctionLoad:
         try:
             urllib.request.urlopen(url, body or None, timeout=QUIET_TIMEOUT_S).close()
         except urllib.error.HTTPError as error:
-            # The page of a read does not exist.
+            # A read that carries a fault command asks for a page that does not exist.
             if error.code != 404:
-                raise LoadFailed(f"a request of the runner was answered {error.code}") from error
+                raise LoadFailed(f"a request from the chaos runner failed with HTTP status {error.code}") from error
 
     async def _work(self, phases: Phases) -> None:
         loop = asyncio.get_running_loop()
@@ -165,7 +165,7 @@ class AuctionLoad:
         ]
         now_s = loop.time()
         for number, client in enumerate(clients):
-            # Spread over two seconds: a proxy that gets everybody at once is another test.
+            # Spread the starts over two seconds. A burst of connections is not what this run tests.
             client.start(now_s + 2.0 * number / len(clients), math.inf)
         await phases.stopping.wait()
         for client in clients:
@@ -176,14 +176,14 @@ class AuctionLoad:
 
 
 class _Accountant:
-    """Stands between an emulated client and its connection: marks writes, and keeps the books.  A `Requester`."""
+    """A `Requester` that wraps a user's connection, adds tokens to writes, and records their outcomes."""
 
     def __init__(self, load: AuctionLoad, client: HttpClient) -> None:
         self._load = load
         self._client = client
 
     def request(self, request: HttpRequest, done: Done) -> None:
-        """Send, marked."""
+        """Send a request, with a token if it is a write."""
         load = self._load
         marked, token = load.marker.mark(request)
         if token:
@@ -205,10 +205,10 @@ class _Accountant:
             return
         tally.replied(now_s)
         if token and found_nothing(result):
-            ledger.refused(token)  # somebody was faster, and the page says so
+            ledger.refused(token)  # the page reports that another user was faster
         elif token:
             ledger.acknowledged(token)
 
     def close(self) -> None:
-        """Give up everything."""
+        """Close the connection and abandon its requests."""
         self._client.close()

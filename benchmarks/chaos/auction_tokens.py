@@ -1,4 +1,4 @@
-"""Makes every write of the emulated users one of a kind, and finds it again in the database.  Pure."""
+"""Makes every write of the emulated users unique, so that it can be found in the database. Pure."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -9,7 +9,7 @@ from rubis_adapter.client_emulator.requests import HttpRequest
 from rubis_adapter.population.data_sets import DATA_SETS
 
 DATA_SET = DATA_SETS["tiny"]
-"""What the image holds: rows up to its counts were there before."""
+"""The image's initial data set. Rows with ids up to its counts existed before the run."""
 MARK = "chaos-token-"
 CENT = Decimal("0.01")
 
@@ -20,17 +20,17 @@ def bid_token(item: object, user: object, maximum: str) -> str:
 
 
 def buy_token(item: object, buyer: object, row_id: int | None = None) -> str:
-    """Return the token of a purchase; nothing for a row that was there before."""
+    """Return the token of a purchase; empty for a row of the initial data set."""
     return "" if row_id is not None and row_id <= DATA_SET.buy_now else f"buy {item} {buyer}"
 
 
 def comment_token(text: str) -> str:
-    """Return the token of a comment; nothing for another one's."""
+    """Return the token of a comment; empty if the comment is not marked."""
     return f"comment {text.rpartition(MARK)[2]}" if MARK in text else ""
 
 
 def item_token(description: str) -> str:
-    """Return the token of an auction; nothing for another one's."""
+    """Return the token of an auction; empty if the description is not marked."""
     return f"item {description.rpartition(MARK)[2]}" if MARK in description else ""
 
 
@@ -41,13 +41,13 @@ def user_token(nickname: str) -> str:
 
 @dataclass(slots=True)
 class Marker:
-    """Marks requests that write; counts on, so that no mark comes twice."""
+    """Marks write requests with a counter, so that no token occurs twice."""
 
     count: int = 0
     _bought: set[tuple[str, str]] = field(default_factory=set)
 
     def mark(self, request: HttpRequest) -> tuple[HttpRequest, str]:
-        """Return the request to send, and its token; the same request and nothing if it writes nothing."""
+        """Return the request to send and its token. A read is returned unchanged, with an empty token."""
         if request.body is None:
             return request, ""
         self.count += 1
@@ -72,10 +72,10 @@ class Marker:
             case "RegisterUser":
                 return user_token(form["nickname"])
             case _:
-                raise AssertionError(f"no page {page} writes")
+                raise AssertionError(f"{page} is not a known page that writes")
 
     def _new_buyer(self, form: Mapping[str, str]) -> str:
-        """Return a user who has not bought of this item in this run."""
+        """Return a user who has not yet bought this item in this run."""
         buyer = int(form["userId"])
         while (form["itemId"], str(buyer)) in self._bought:
             buyer = buyer % DATA_SET.users + 1

@@ -1,4 +1,4 @@
-"""The cell of a run: its file, its start, its end as in a power cut, and what it says of itself."""
+"""The cell of a chaos run: its configuration, its status, and the faults that can be injected into its servers."""
 
 import signal
 from collections.abc import Callable
@@ -55,7 +55,7 @@ def cell_text(schedule: Schedule, images: Path) -> str:
 
 
 def rounding_servers(schedule: Schedule) -> list[int]:
-    """Return the servers that boot with a database that rounds.  Pure."""
+    """Return the servers that boot a faulty database, which rounds bids. Pure."""
     return [int(fault.target[1:]) for fault in schedule.faults if KINDS[fault.kind].means is Means.IMAGE]
 
 
@@ -63,32 +63,32 @@ class CellUnderTest(LocalCell):
     """A cell, with the faults that a schedule can inject into its servers."""
 
     def __init__(self, schedule: Schedule, config: Config) -> None:
-        """Prepare; `config` is that of `cell_text`."""
+        """Prepare the cell; `config` was loaded from `cell_text`."""
         super().__init__(config)
         self.schedule = schedule
         self._process_records = ProcessRecords(self.paths.processes)
         self._known: dict[int, ProcessIdentity] = {}
-        """The process of each server, when it was looked at last."""
+        """The process of each server at the last check."""
         self._seen_dead: set[int] = set()
 
-    # -- life --------------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------------
 
     def keep_one_rounding(self, report: Report) -> None:
-        """Replace the sleeper of each server that booted with databases that round; what boots from now on is sound.
+        """On each server that booted the rounding database, replace the passive replica with a correct one.
 
-        Two bad domains on one server are two faults.
+        Two faulty domains on one server would be two faults. From now on, the server boots the correct image.
 
         Raises:
-            ControlTimeout: the sleeper is not replaced in time.
-            ControlError: the server refuses.
+            ControlTimeout: the passive replica was not replaced in time.
+            ControlError: the server refused the command.
         """
         for server in rounding_servers(self.schedule):
             sleeper = self.resolve(f"s{server}.passive", self.look()).domain
-            report(f"replacing {sleeper}, so that one database rounds and not two")
+            report(f"replacing {sleeper}, so that only one database is faulty")
             self.inject(server, action="boot-image", image=self.config.service.image)
             self.inject(server, action="stop-domain", domain=sleeper, how="destroy")
             if not wait_for(partial(self._is_replaced, sleeper), REPLACE_S, poll_s=0.2):
-                raise ControlTimeout(f"{sleeper} is not replaced after {REPLACE_S:g} s")
+                raise ControlTimeout(f"{sleeper} was not replaced within {REPLACE_S:g} s")
 
     def _is_replaced(self, domain: str) -> bool:
         view = self.look()
@@ -102,27 +102,27 @@ class CellUnderTest(LocalCell):
         super().down(report, purge=purge)
 
     def power_off(self) -> None:
-        """End every process at once, as a power cut does; disks stay as they are."""
+        """Kill all processes at once, as a power cut does. The disks are kept."""
         stop_supervisor(self.paths, ignore)
         kill_and_wait(self.processes())
 
-    # -- looking -----------------------------------------------------------------------------------------------
+    # -- status ------------------------------------------------------------------------------------------------
 
     def look(self) -> CellView:
-        """Return what all servers say of themselves."""
+        """Return the status of all servers."""
         return look(self.config)
 
     def resolve(self, target: str, view: CellView) -> Target:
-        """Return whom `target` means now.
+        """Return the server or domain that `target` currently refers to.
 
         Raises:
-            LookupError: nobody, for example because no server leads.
+            LookupError: there is none, for example because the cell has no leader.
         """
         name, _, role = target.partition(".")
         leader = next((number for number, answer in view.answers.items() if answer.get("is_leader")), None)
         if name in ("leader", "follower"):
             if leader is None:
-                raise LookupError("no server leads")
+                raise LookupError("the cell has no leader")
             others = [number for number in self.servers if number != leader]
             return Target(leader if name == "leader" else others[0])
         server = int(name[1:])
@@ -133,13 +133,13 @@ class CellUnderTest(LocalCell):
             raise LookupError(f"server {server} has no {role} domain")
         return Target(server, str(rows[0]["domain"]))
 
-    # -- violence ----------------------------------------------------------------------------------------------
+    # -- faults ------------------------------------------------------------------------------------------------
 
     def inject(self, server: int, **command: object) -> None:
-        """Have a server do something to itself.
+        """Send a fault injection command to a server.
 
         Raises:
-            ControlError: it refuses or does not answer.
+            ControlError: the server refused the command or did not respond.
         """
         self.call(server, "inject", **command)
 
@@ -148,29 +148,29 @@ class CellUnderTest(LocalCell):
         return self.record(f"server {server}")
 
     def hold(self, server: int) -> None:
-        """Let a server stay away once its process has ended, until `ensure_running`: the keeper leaves it alone."""
+        """Keep the supervisor from restarting a server until `ensure_running` is called."""
         self._process_records.hold("server", server)
 
     def kill_manager(self, server: int) -> None:
-        """End the replica manager alone; its virtual machines go on running."""
+        """Kill only the replica manager; its virtual machines keep running."""
         self.hold(server)
         kill_and_wait([self.manager(server).identity])
 
     def crash_server(self, server: int) -> None:
-        """End everything that runs on a server."""
+        """Kill every process of a server."""
         self.hold(server)
         inside = local_cell.processes(self.config.cell.name)[namespace_name(self.config.cell.name, f"s{server}")]
         kill_and_wait([identity for pid in inside if (identity := identify(pid)) is not None])
 
     def ensure_running(self, server: int) -> None:
-        """Start the server's process if it has ended, and leave it to the keeper again."""
+        """Start the server if it has exited, and let the supervisor restart it again in future."""
         if not self.manager(server).is_alive:
             self.start_member("server", server)
         self._process_records.release("server", server)
         self._known[server] = self.manager(server).identity
 
     def has_ended_by_itself(self, server: int) -> bool:
-        """Tell, once, whether the server's process has ended though nobody ended it; the keeper starts it again."""
+        """Return whether the server has exited without being killed by the runner. Each exit is reported once."""
         record, known = self.manager(server), self._known.get(server)
         self._known[server] = record.identity
         if known is None or self._process_records.is_held("server", server):
@@ -185,15 +185,15 @@ class CellUnderTest(LocalCell):
         return has_changed and not was_told
 
     def freeze(self, server: int) -> None:
-        """Stop the replica manager without ending it."""
+        """Pause the replica manager with SIGSTOP."""
         send(self.manager(server).identity, signal.SIGSTOP)
 
     def let_go(self, server: int) -> None:
-        """Let a replica manager that was frozen go on."""
+        """Resume a frozen replica manager with SIGCONT."""
         for record in self.records():
             if record.kind == "server" and record.member == server:
                 send(record.identity, signal.SIGCONT)
 
     def in_server(self, server: int, action: Callable[[], None]) -> None:
-        """Run `action` in the network of a server."""
+        """Run `action` in the network namespace of a server."""
         namespaces.call_in(namespace_name(self.config.cell.name, f"s{server}"), action)

@@ -1,4 +1,4 @@
-"""How often the database of every domain holds every token, read from the disks when nothing runs any more."""
+"""Counts the tokens in the key-value store of each domain, by reading the disks after the cell has stopped."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -11,14 +11,14 @@ from replica_manager.config.schema import Config
 from replica_manager.server.domains.disks import disk_name
 
 DATA_DIRECTORY = "data"
-"""Of the key-value store, below the disk of a domain of child processes."""
+"""The key-value store's directory on the disk of a child-process domain."""
 
 
 def find_disk(config: Config, domain: str) -> Path:
-    """Return the disk of a domain, a file or a directory.
+    """Return the disk of a domain, which is a file or a directory.
 
     Raises:
-        FileNotFoundError: it has none.
+        FileNotFoundError: the domain has no disk.
     """
     number = int(domain.partition(".")[0][1:])
     storage = next(server.storage for server in config.server if server.id == number)
@@ -30,7 +30,7 @@ def find_disk(config: Config, domain: str) -> Path:
 
 
 def count_key_value(config: Config, domains: Sequence[str]) -> Mapping[str, Counter[str]]:
-    """Return how often each domain's store has each token.
+    """Return the count of each token in each domain's store.
 
     Raises:
         FileNotFoundError, DamagedFile: a store cannot be read.

@@ -1,6 +1,6 @@
-"""What the database of a domain has on its disk, read when the domain is no more, as after a power cut.
+"""Opens the database on the disk of a domain that was killed, as after a power cut.
 
-The disk is made whole by `e2fsck` and the database by its own recovery: what is read then is what was durable.
+`e2fsck` repairs the file system and the database runs its crash recovery, so only durable data is read.
 """
 
 import shutil
@@ -21,15 +21,15 @@ from rubis_adapter.tiers.service_processes import (
 )
 
 DATA_DIR = "/var/lib/rubis"
-"""In the guest; see the image's recipe."""
+"""The database's directory in the guest; see the image's recipe."""
 E2FSCK_OK = (0, 1)
-"""Nothing to repair, or all repaired.  Source: e2fsck(8)."""
+"""The exit codes for "no errors" and "errors corrected". Source: e2fsck(8)."""
 
 
 @contextmanager
 def database_on(disk: Path) -> Iterator[Connection]:
-    """Start a database server on a copy of what `disk`, an overlay, holds; give a connection to it."""
-    # Not below pytest's own directory: the database runs as an account that cannot enter it.
+    """Start a database server on a copy of the data on the overlay `disk`, and yield a connection to it."""
+    # The database runs under its own account, which cannot enter pytest's temporary directory.
     directory = Path(tempfile.mkdtemp(prefix="spare-disk-"))
     directory.chmod(0o711)
     try:
@@ -49,14 +49,14 @@ def database_on(disk: Path) -> Iterator[Connection]:
 
 
 def _copy_out(disk: Path, directory: Path) -> Path:
-    """Copy the database's files below `directory`; return where they are."""
+    """Copy the database's files into `directory` and return their path."""
     raw = directory / "disk.raw"
     _run("qemu-img", "convert", "-O", "raw", str(disk), str(raw))
     _run("e2fsck", "-f", "-y", str(raw), codes=E2FSCK_OK)
     _run("debugfs", "-R", f"rdump {DATA_DIR} {directory}", str(raw))
     raw.unlink()
     data = directory / Path(DATA_DIR).name
-    # The account has another number here than in the guest.
+    # The account's user id on the host differs from the one in the guest.
     for path in (data, *data.rglob("*")):
         shutil.chown(path, DATABASE_ACCOUNTS[DatabaseKind.MARIADB])
     return data
@@ -64,4 +64,4 @@ def _copy_out(disk: Path, directory: Path) -> Path:
 
 def _run(*command: str, codes: tuple[int, ...] = (0,)) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode in codes, f"{command} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+    assert done.returncode in codes, f"{command} exited with code {done.returncode}:\n{done.stdout}{done.stderr}"

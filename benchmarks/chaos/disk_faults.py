@@ -1,7 +1,7 @@
-"""What happens to a disk: it is cut off without a flush, or it is full.
+"""Injects disk faults: cuts a disk off without a flush, or fills it.
 
-For the disks that `spare cell up` makes with `[cell] state_disk_mib`, and for nothing else: whatever is mounted on a
-directory suffers.
+Use it only on the disks that `spare cell up` creates for `[cell] state_disk_mib`. These functions affect whatever file
+system is mounted on the directory.
 """
 
 import fcntl
@@ -12,21 +12,21 @@ from pathlib import Path
 from replica_manager.lab.state_disks import STATE_DISK_SUFFIX, mount_state_disk, unmount_state_disk
 
 FS_IOC_SHUTDOWN = 0x8004587D
-"""`_IOR('X', 125, __u32)`.  Source: Linux, `fs/ext4/ext4.h`, `EXT4_IOC_SHUTDOWN`."""
+"""`_IOR('X', 125, __u32)`. Source: Linux, `fs/ext4/ext4.h`, `EXT4_IOC_SHUTDOWN`."""
 NO_LOG_FLUSH = 2
-"""`EXT4_GOING_FLAGS_NOLOGFLUSH`: not even what is in the journal's memory is written."""
+"""`EXT4_GOING_FLAGS_NOLOGFLUSH`: do not even flush the journal."""
 FILLING = ".filling"
 """The file that fills a disk."""
 SMALLEST_STEP_BYTES = 4096
 
 
 def cut_off(directory: Path) -> None:
-    """Shut down the file system mounted on `directory` as a power cut does: nothing more is written.
+    """Shut down the file system mounted on `directory` without writing anything, as a power cut does.
 
-    Every later access to it fails with `EIO`, until it is mounted anew.
+    Every later access fails with `EIO` until it is mounted again.
 
     Raises:
-        OSError: it cannot be shut down.
+        OSError: the file system cannot be shut down.
     """
     _require_mount(directory)
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
@@ -37,10 +37,10 @@ def cut_off(directory: Path) -> None:
 
 
 def plug_in_again(directory: Path) -> None:
-    """Mount the disk of `directory` anew; its journal is replayed.  Nobody may use it any more.
+    """Remount the disk of `directory`, which replays its journal. No process may still be using it.
 
     Raises:
-        ProcessError: it cannot be unmounted or mounted.
+        ProcessError: the disk cannot be unmounted or mounted.
     """
     _require_mount(directory)
     unmount_state_disk(directory)
@@ -48,9 +48,9 @@ def plug_in_again(directory: Path) -> None:
 
 
 def fill(directory: Path, left_bytes: int = 0) -> Path:
-    """Use up the space of the disk of `directory` but `left_bytes`; return the file to delete to have it back.
+    """Fill the disk of `directory` until `left_bytes` remain; return the file to delete to free the space.
 
-    What is left may be some blocks more or less: the file's own description takes some too.
+    The remaining space may be off by a few blocks, because the file's metadata needs space too.
     """
     _require_mount(directory)
     filling = directory / FILLING
@@ -81,4 +81,4 @@ def _free_bytes(directory: Path) -> int:
 
 
 def _require_mount(directory: Path) -> None:
-    assert os.path.ismount(directory), f"{directory} has no disk of its own: the machine's would suffer"
+    assert os.path.ismount(directory), f"{directory} is not a mount point; the fault would affect the host's disk"

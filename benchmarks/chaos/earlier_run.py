@@ -1,6 +1,6 @@
-"""Whether a schedule has passed already, so that a series of them goes on with the one that was interrupted.
+"""Detects that a schedule has already passed, so that a series of schedules can resume at the interrupted one.
 
-A schedule itself begins again: its accounts are settled in the end, over all writes of one cell.
+An interrupted schedule restarts from its first step, because the final check covers all writes to one cell.
 """
 
 import hashlib
@@ -14,12 +14,12 @@ from benchmarks.harness.environment import UNKNOWN
 
 
 def schedule_digest(schedule: Schedule) -> str:
-    """Return what tells a schedule from every other one, also from one of the same name."""
+    """Return a digest of the schedule's content, which distinguishes schedules of the same name."""
     return hashlib.sha256(msgspec.json.encode(schedule)).hexdigest()
 
 
 def passed_report(file: Path, schedule: Schedule, commit: str) -> dict[str, Any] | None:
-    """Return the report in `file` if it is whole, of this schedule and this commit, and names no problem."""
+    """Return the report in `file` if it is complete, is for this schedule and commit, and lists no problem."""
     try:
         document = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
     except (FileNotFoundError, msgspec.DecodeError):

@@ -1,4 +1,4 @@
-"""Follows the event files of all servers, and keeps the events of the runner itself."""
+"""Follows the event files of all servers, and records the runner's own events."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,7 +14,7 @@ from replica_manager.system.clock import SystemClock
 
 
 class EventTail:
-    """All events of a run, in the order of each log."""
+    """All events of a run. The events of each log keep their order."""
 
     def __init__(self, paths: CellPaths, servers: Sequence[int], own_file: Path) -> None:
         """Follow the servers' files; the runner's events go to `own_file`."""
@@ -23,19 +23,19 @@ class EventTail:
         self._files = [_Tail(path) for path in (own_file, *(paths.event_file(server) for server in servers))]
         self._straightener = Straightener()
         self.events: list[Event] = []
-        """Everything read so far."""
+        """All events read so far."""
 
     def record(self, kind: str, **data: Any) -> None:
-        """Record an event of the runner; from any thread that the caller keeps apart."""
+        """Record an event of the runner. Callers in several threads must serialize their calls."""
         self._own.record(kind, **data)
 
     def read(self) -> None:
-        """Take in what is new."""
+        """Read the events that were added since the last call."""
         for file in self._files:
             self.events += [self._straightener.straighten(event) for event in file.read()]
 
     def write(self, path: Path) -> None:
-        """Write everything read so far: reports name events by their ids, and the servers' logs go with the cell.
+        """Save all events read so far. Reports refer to them by id, and the servers' logs are deleted with the cell.
 
         Raises:
             OSError: the file cannot be written.
@@ -44,12 +44,12 @@ class EventTail:
         path.write_bytes(b"".join(lines))
 
     def close(self) -> None:
-        """End the runner's log."""
+        """Close the runner's log."""
         self._own.close()
 
 
 class _Tail:
-    """One file, whose newest lines are wanted; a rotated one is read to its end under its new name."""
+    """Reads the new lines of one file. After a rotation, it first reads the rest of the renamed file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -1,4 +1,4 @@
-"""From the servers' named events to what a fault did: that it took effect, when it was noticed, how long votes stood.
+"""Derives from the servers' events whether a fault took effect, when it was detected, and how long votes stalled.
 
 Pure: events are the JSON documents of the event logs.
 """
@@ -14,41 +14,40 @@ from replica_manager.protocol.reasons import WRAPPER_FAILED
 Event = Mapping[str, Any]
 
 RUNNER = -1
-"""The `server` of events that the runner itself has recorded."""
+"""The `server` value of events that the runner recorded."""
 EVIDENCE_MAX = 8
-"""Event ids named for a fault; a flood has hundreds."""
+"""The most event ids that the report lists for one fault; a flood causes hundreds."""
 CONVICTED = "convicted"
-"""How the reason of a role begins that a domain has lost for what it said, or for its state."""
 _ACCUSING = ("vote_contradicts", "domain_misbehaved")
-"""Events that prove a domain faulty: it said something that no correct domain says."""
+"""Events that prove a domain faulty, because it sent something that no correct domain sends."""
 
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """What the events behind a fault say of it."""
+    """The effect of a fault, according to the events that followed it."""
 
     evidence: Sequence[str]
-    """Event ids, `s0:17`; empty: nothing shows that the fault took effect."""
+    """Event ids such as `s0:17`. Empty if no event shows that the fault took effect."""
     detected_ms: float | None
-    """From the fault to the first event that shows it, by the clock of the server that tells it."""
+    """The time from the fault to the first event that shows it, by the clock of the server that logged the event."""
     stable_ms: float | None
-    """The longest that an open number had to wait from the begin of a stall until it was stable; None: no stall."""
+    """The longest time from the start of a stall until the request was stable. None if no vote stalled."""
 
 
 def event_id(event: Event) -> str:
-    """Return the name of an event in a report: the server and its number there."""
+    """Return the id of an event in a report: its server and its number on that server."""
     place = "runner" if event["server"] == RUNNER else f"s{event['server']}"
     return f"{place}:{event['id']}"
 
 
 def observe(kind: FaultKind, target: Target, injected_us: int, events: Iterable[Event]) -> Effect:
-    """Return what `events`, those behind the fault, say of it.
+    """Return the effect of a fault.
 
     Args:
-        kind: of the fault.
-        target: whom it struck.
-        injected_us: when, by the machine's clock.
-        events: straightened (`Straightener`), of all servers.
+        kind: the kind of the fault.
+        target: the server or domain that it was injected into.
+        injected_us: the time of the injection, by the machine's wall clock.
+        events: the events of all servers since then, corrected by `ClockCorrector`.
     """
     proofs = [event for event in events if any(shows(sign, event, target) for sign in kind.signs)]
     stalls = [event["data"]["ms"] for event in events if event["kind"] == "stall_ended"]
@@ -61,7 +60,7 @@ def observe(kind: FaultKind, target: Target, injected_us: int, events: Iterable[
 
 
 def shows(sign: Sign, event: Event, target: Target) -> bool:
-    """Say whether `event` is this sign, about `target`."""
+    """Return whether `event` matches `sign` and concerns `target`."""
     if event["kind"] != sign.kind:
         return False
     if not sign.about:
@@ -73,18 +72,18 @@ def shows(sign: Sign, event: Event, target: Target) -> bool:
 
 
 def _is_of(named: Any, target: Target) -> bool:
-    """Say whether a domain, member or server in an event is the target, or belongs to it."""
+    """Return whether a domain, member or server named in an event is the target or belongs to it."""
     if target.domain:
         return bool(named == target.domain)
     return named in (target.server, f"s{target.server}") or str(named).startswith(f"s{target.server}.")
 
 
 def wrong_convictions(events: Iterable[Event], faulty: Collection[str]) -> list[dict[str, Any]]:
-    """Return the accusations of domains that were told nothing wrong; who says itself that it gives up is not accused.
+    """Return the first accusation of each correct domain. A domain that reports its own failure is not accused.
 
     Args:
-        events: of the whole run.
-        faulty: domains, or servers (`s1`) for all their domains, that were ordered to lie.
+        events: all events of the run.
+        faulty: the domains that were commanded to lie; a server (`s1`) stands for all its domains.
     """
     found: dict[str, dict[str, Any]] = {}
     for event in events:
@@ -102,13 +101,13 @@ def _accuses(event: Event) -> bool:
 
 
 class Straightener:
-    """Gives events of a server with a wrong clock the time of the machine.  In the order of each server's log."""
+    """Removes injected clock offsets from event times. It must receive each server's events in log order."""
 
     def __init__(self) -> None:
         self._offset_us: dict[int, int] = {}
 
     def straighten(self, event: Event) -> Event:
-        """Return `event` with the right time."""
+        """Return `event` with the machine's time."""
         server, kind = event["server"], event["kind"]
         if kind == "clock_stepped":
             self._offset_us[server] = int(event["data"]["offset_us"])

@@ -1,4 +1,4 @@
-"""What can go wrong on order: every kind of fault, what it needs, and the named events that prove it.  Pure."""
+"""Every kind of fault that a schedule can inject, how it is injected, and the events that prove it. Pure."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -28,51 +28,51 @@ FaultName = Literal[
 
 
 class Place(Enum):
-    """What a fault strikes."""
+    """What a fault is injected into. The values appear in error messages."""
 
-    DOMAIN = "a domain: `s0.active`, `s1.passive`"
-    SERVER = "a server: `s0`, `leader`, `follower`"
+    DOMAIN = "a domain (such as `s0.active` or `s1.passive`)"
+    SERVER = "a server (such as `s0`, `leader` or `follower`)"
 
 
 class Means(Enum):
-    """How a fault is brought about."""
+    """How a fault is injected."""
 
-    ORDER = "a request that orders the domain to misbehave"
+    ORDER = "a request that commands the domain to misbehave"
     IMAGE = "an image variant that one server boots"
-    COMMAND = "a control command of the server"
+    COMMAND = "a control command to the server"
     PROCESS = "signals to processes"
     NETWORK = "a packet filter in the server's namespace"
     DISK = "the server's own file system"
 
 
 class Sign(NamedTuple):
-    """An event that proves a fault: of this kind, and about the target."""
+    """Describes an event that proves a fault: it has this kind and concerns the target."""
 
     kind: str
     about: str = ""
-    """Key of the event's data that names the target, a domain or a server; empty: the target server told it itself."""
+    """The key in the event's data that names the target. If empty, the target server must have logged the event."""
     is_absent: bool = False
-    """The key holds a list, and the target is missing in it."""
+    """If set, the key holds a list from which the target must be missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class FaultKind:
-    """One kind of fault."""
+    """The properties of one kind of fault."""
 
     place: Place
     means: Means
     signs: tuple[Sign, ...]
-    """Any of them proves that the fault took effect."""
+    """Any one of these proves that the fault took effect."""
     is_replaced: bool = True
-    """The domain does not come back: redundancy is only there again when another one has taken its place."""
+    """Whether the domain is lost for good, so that redundancy returns only when another domain has replaced it."""
     is_lie: bool = False
-    """A domain that does this may be convicted."""
+    """Whether the cell may rightly declare the domain faulty."""
     ends_server: bool = False
-    """Processes of the server end, and are started again."""
+    """Whether processes of the server exit and are restarted."""
     lasts: bool = False
-    """It ends after `duration_s`."""
+    """Whether the fault lasts for `duration_s` and is then undone."""
     ends_when_shown: bool = False
-    """Or at once when it has shown."""
+    """Whether the fault is undone earlier, as soon as an event proves it."""
 
 
 _CONTRADICTS = Sign("vote_contradicts", "domain")
@@ -81,7 +81,7 @@ _MISBEHAVED = Sign("domain_misbehaved", "domain")
 _SUSPECTED = Sign("domain_suspected", "domain")
 _MISSED = Sign("vote_stalled", "contributed", is_absent=True)
 _OVERTAKEN = Sign("caught_up", "domain")
-"""Others had agreed before it answered, so that it was handed their updates."""
+"""The request became stable before the domain answered, so the domain received the updates instead."""
 _PEER_GONE = (
     Sign("peer_down", "member"),
     Sign("server_suspected", "suspect"),
@@ -123,4 +123,4 @@ KINDS: Mapping[FaultName, FaultKind] = {
     "step-clock": FaultKind(Place.SERVER, Means.COMMAND, (Sign("clock_stepped"),), lasts=True),
 }
 
-assert set(KINDS) == set(get_args(FaultName)), "every name has a kind"
+assert set(KINDS) == set(get_args(FaultName)), "every fault name needs an entry in KINDS"

@@ -1,4 +1,4 @@
-"""Brings faults about, and takes back those that last for a time."""
+"""Injects faults, and undoes the temporary ones."""
 
 import socket
 import time
@@ -24,48 +24,48 @@ from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import ControlError
 
 AMOUNTS = {"slow": 3000, "flood": 2000, "garbage": 1000}
-"""What a fault does if the schedule does not say how much."""
+"""The default `amount` of each fault; see `FaultPart.amount`."""
 PROBE_TIMEOUT_S = 1.5
 US_PER_S = 1_000_000
 
 
 @dataclass(slots=True)
 class Injected:
-    """A fault that has been brought about."""
+    """A fault that has been injected."""
 
     part: FaultPart
     target: Target
     at_us: int
     at_s: float
-    """Monotonic."""
+    """The time of the injection, on the monotonic clock."""
     first_event: int
-    """Position among the run's events from which it may show."""
+    """The index of the first event of the run that can be evidence of this fault."""
     undo: Callable[[], object] | None = None
     undo_at_s: float = 0.0
-    """Monotonic; when `undo` is due."""
+    """When `undo` is due, on the monotonic clock."""
     to_be_replaced: frozenset[str] = frozenset()
-    """Domains that have to go before redundancy is there again."""
+    """Domains that must be replaced before redundancy counts as restored."""
     last_event: int | None = None
-    """Position behind the last of them; None: the step still goes on."""
+    """The index after the last event that can be evidence. None while the step is in progress."""
     restored_s: float | None = field(default=None)
-    """From the fault to full redundancy."""
+    """The time from the fault to full redundancy."""
 
 
 class Injector:
-    """One run's faults."""
+    """Injects the faults of one run."""
 
     def __init__(self, cell: CellUnderTest, load: Load, tail: EventTail) -> None:
-        """Strike `cell`."""
+        """Prepare to inject faults into `cell`."""
         self._cell = cell
         self._load = load
         self._tail = tail
         self._numbers = count(1)
 
     def inject(self, part: FaultPart, target: Target, view: CellView) -> Injected:
-        """Bring a fault about; return when it has begun.
+        """Inject a fault; return when it has begun.
 
         Raises:
-            ControlError, LoadFailed, NetworkError, OSError: it cannot be brought about.
+            ControlError, LoadFailed, NetworkError, OSError: the injection failed.
         """
         kind = KINDS[part.kind]
         self._tail.read()
@@ -85,7 +85,7 @@ class Injector:
         return injected
 
     def undo(self, injected: Injected) -> None:
-        """Take back what is due; idempotent."""
+        """Undo a temporary fault. Idempotent."""
         undo, injected.undo = injected.undo, None
         if undo is not None:
             undo()
@@ -95,7 +95,7 @@ class Injector:
         injected.undo_at_s = time.monotonic() + after_s
         injected.undo = undo
 
-    # -- by means ----------------------------------------------------------------------------------------------
+    # -- one method per mechanism ------------------------------------------------------------------------------
 
     def _order(self, injected: Injected, view: CellView) -> None:
         part, target = injected.part, injected.target
@@ -111,7 +111,7 @@ class Injector:
         self._load.inject_fault(order, is_for_passive=part.target.endswith(".passive"))
 
     def _rounding(self, injected: Injected, view: CellView) -> None:
-        """It rounds from the start, see `CellUnderTest.keep_one_rounding`; here is only noted who it is."""
+        """Only record the target: the database has been faulty since boot. See `CellUnderTest.keep_one_rounding`."""
         injected.target = self._cell.resolve(f"s{injected.target.server}.active", view)
         injected.to_be_replaced = frozenset((injected.target.domain,))
 
@@ -125,7 +125,7 @@ class Injector:
             self._cell.inject(target.server, action="stop-domain", domain=target.domain, how=how)
 
     def _set_clock_right(self, server: int) -> None:
-        # A server that has been started again meanwhile has a right clock.
+        # A server that has restarted in the meantime already has the correct time.
         with suppress(ControlError):
             self._cell.inject(server, action="step-clock", offset_us=0)
 

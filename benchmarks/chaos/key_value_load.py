@@ -1,4 +1,4 @@
-"""Clients of the key-value store: reads and writes that are recorded, and appends that are counted in the end."""
+"""The key-value load: reads and writes that are recorded in a history, and appends that are counted at the end."""
 
 import asyncio
 import random
@@ -20,12 +20,12 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
 
 JOURNAL = b"journal."
-"""Keys to which tokens are appended; see `tokens_in`."""
+"""The prefix of the keys to which tokens are appended; see `tokens_in`."""
 TOKENS_PER_JOURNAL = 50
-"""An update carries the whole value: longer journals would make every append dear."""
+"""An update carries the whole value, so longer journals would make every append expensive."""
 SHARED_KEYS = 20
 CLIENTS_PER_KEY_MAX = 10
-"""The search for a linearization is exponential in them."""
+"""The cost of the linearizability check is exponential in the number of clients per key."""
 DEADLINE_MS = 60_000
 QUIET_TIMEOUT_S = 90.0
 _NOT_EXECUTED = frozenset((Outcome.UNAVAILABLE, Outcome.TOO_LARGE, Outcome.SKIPPED))
@@ -33,11 +33,11 @@ _NOT_EXECUTED = frozenset((Outcome.UNAVAILABLE, Outcome.TOO_LARGE, Outcome.SKIPP
 
 @dataclass(frozen=True, slots=True)
 class KeyValueSettings:
-    """One load."""
+    """The settings of a `KeyValueLoad`."""
 
     addresses: Sequence[Address]
     namespace: str
-    """Where the clients are; empty: here."""
+    """The clients' network namespace; empty for the current one."""
     clients: int
     pause_s: float
     seed: int
@@ -45,10 +45,10 @@ class KeyValueSettings:
 
 
 class KeyValueLoad:
-    """Implements `Load`."""
+    """A `Load` of key-value clients with failover."""
 
     def __init__(self, settings: KeyValueSettings, on_note: Callable[[Noted], None]) -> None:
-        """Prepare; `on_note` hears, in the load's thread, what happens to servers."""
+        """Prepare the load. `on_note` is called in the load's thread when a connection to a server changes."""
         self.tally = Tally(time.monotonic())
         self.ledger = Ledger()
         self.settings = settings
@@ -82,7 +82,7 @@ class KeyValueLoad:
     def _require_answer(self, payload: bytes) -> None:
         outcome = self._thread.call(self._ask_once(payload))
         if outcome is not Outcome.ANSWERED:
-            raise LoadFailed(f"a request of the runner was answered {outcome.name.lower()}")
+            raise LoadFailed(f"a request from the chaos runner failed: {outcome.name.lower()}")
 
     async def _ask_once(self, payload: bytes) -> Outcome:
         session = await self._client.open_session()
@@ -106,7 +106,7 @@ class KeyValueLoad:
 
 
 class _Client:
-    """One client: one request after another."""
+    """One client, which sends one request at a time."""
 
     def __init__(self, load: KeyValueLoad, index: int, stopping: asyncio.Event) -> None:
         self._load = load
@@ -119,7 +119,7 @@ class _Client:
         self._lives = 0
 
     async def run(self, client: FailoverClient) -> None:
-        """Send until told to stop; after a request whose outcome is unknown, under a new id."""
+        """Send requests until the load stops. After a failed request, continue with a new client id."""
         while not self._stopping.is_set():
             try:
                 session = await client.open_session()
@@ -151,7 +151,7 @@ class _Client:
         return False
 
     def _draw(self) -> tuple[bytes, str]:
-        """Return a request and its token, if it is a write that is counted; no value is written twice."""
+        """Return a random request and its token, which is empty except for appends. No value is written twice."""
         self._serial += 1
         value = b"%d.%d;" % (self._index, self._serial)
         key = self._random.choice(self._keys)
@@ -165,6 +165,6 @@ class _Client:
 
 
 def tokens_in(entries: Sequence[tuple[bytes, bytes]]) -> list[str]:
-    """Return the tokens that a store with these keys and values holds, as often as it holds them.  Pure."""
+    """Return the tokens in these keys and values, including duplicates. Pure."""
     journals = [value for key, value in entries if key.startswith(JOURNAL)]
     return [token.decode() for value in journals for token in value.split(b";") if token]

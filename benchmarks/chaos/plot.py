@@ -1,4 +1,4 @@
-"""Draws the throughput of a chaos run over time, with the faults marked; needs the extra `bench` (matplotlib)."""
+"""Plots the throughput of a chaos run over time and marks the faults. Needs the extra `bench` (matplotlib)."""
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,7 +9,7 @@ from benchmarks.harness.report import pyplot, save_figure
 
 
 def draw(document: Mapping[str, Any], path: Path) -> None:
-    """Draw the report `document` to `path`, a PNG.
+    """Plot the report `document` to the PNG file `path`.
 
     Raises:
         PlotUnavailable: matplotlib is not installed.
@@ -26,12 +26,12 @@ def draw(document: Mapping[str, Any], path: Path) -> None:
     for at_s, label in _labels(document["faults"]):
         axes.text(at_s, top, f" {label}", rotation=90, va="top", fontsize=7)
     axes.set(xlabel="seconds", ylabel="replies per second", ylim=(0, top * 1.05))
-    axes.set_title(f"{document['schedule']}: from a fault (line) to full redundancy (end of the band)")
+    axes.set_title(f"{document['schedule']}: faults (lines) and the time until full redundancy (bands)")
     save_figure(figure, path)
 
 
 def _labels(faults: Sequence[Mapping[str, Any]]) -> Iterator[tuple[float, str]]:
-    """Yield one label per step: faults at a time would write over each other."""
+    """Yield one label per step, because the labels of simultaneous faults would overlap."""
     for _, group in itertools.groupby(faults, key=lambda fault: fault["step"]):
         together = list(group)
         yield together[0]["at_s"], " + ".join(f"{fault['kind']} {fault['target']}" for fault in together)

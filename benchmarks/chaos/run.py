@@ -1,4 +1,4 @@
-"""A run: start the cell, load it, go through the steps, settle the accounts, write the report."""
+"""Runs a schedule: starts the cell and the load, injects the faults, checks all writes, and writes the report."""
 
 import math
 import time
@@ -36,54 +36,54 @@ from replica_manager.protocol.control_errors import ControlError
 POLL_S = 0.1
 LOOK_S = 0.4
 CALM_S = 2.0
-"""So long the cell must be whole, and repair nothing: a repair begins a moment after what it is for."""
+"""How long the cell must have full redundancy and no repair. A repair starts shortly after its cause."""
 TELL_S = 10.0
 CHECKPOINT_S = 600.0
 DURABLE_S = 120.0
 CHECKPOINT_TRIES = 5
 STOP_S, INTERRUPTED_S = 30.0, 0.5
-"""Patience with the load at the end, and after Ctrl-C."""
-GO_ON = "the steps behind it were left out: the cell could not have borne them"
+"""How long to wait for the load to stop: at the normal end, and after an error or Ctrl-C."""
+GO_ON = "the remaining steps were skipped, because the cell might not tolerate more faults"
 
 
 class ChaosFailed(Exception):
-    """Raised when a run found something that must not be; the report says what."""
+    """Raised when a check of the run has failed. The report lists the problems."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChaosSettings:
-    """One run."""
+    """The settings of one run."""
 
     schedule: Schedule
     directory: Path
     images: Path
     plot: bool | None = None
-    """Whether to draw the throughput; None: if matplotlib is there."""
+    """Whether to plot the throughput. None: only if matplotlib is installed."""
     skips_passed: bool = False
-    """Whether a report that says that this schedule has passed with these sources is as good as a run."""
+    """Whether to return the existing report if this schedule has already passed with the same code."""
 
     @property
     def report_file(self) -> Path:
-        """Where the outcome is written."""
+        """The path of the report."""
         return self.directory / "report.json"
 
 
 def run_chaos(settings: ChaosSettings, report: Report) -> dict[str, Any]:
-    """Run a schedule; return the report, which is also written.
+    """Run a schedule; write and return the report.
 
     Raises:
-        ChaosFailed: something is wrong with the cell, or a fault did not take effect.
-        DirectoryInUse: another run uses this directory.
+        ChaosFailed: the cell failed a check, or a fault did not take effect.
+        DirectoryInUse: another run is using this directory.
         ControlError, ImageError, NetworkError: the cell cannot be started; nothing is left behind.
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
     with alone_in(settings.directory):
         if settings.skips_passed and (passed := passed_report(settings.report_file, settings.schedule, commit())):
-            report("this schedule has passed with these sources; it is not run again")
+            report("this schedule has already passed with the same code; skipping the run")
             return passed
         _build_images(settings, report)
         if settings.report_file.exists():
-            # It must not speak for this run, if that ends without a report.
+            # If this run ends without a report, the old one must not be mistaken for its result.
             settings.report_file.replace(settings.report_file.with_suffix(".former.json"))
         return _conclude(settings, _run(settings, report))
 
@@ -126,7 +126,7 @@ def _conclude(settings: ChaosSettings, document: dict[str, Any]) -> dict[str, An
 
 
 class _Run:
-    """One run on a cell that serves."""
+    """One run of a schedule on a cell that is already serving."""
 
     def __init__(self, settings: ChaosSettings, cell: CellUnderTest, report: Report) -> None:
         self._settings = settings
@@ -194,7 +194,7 @@ class _Run:
 
     def _go_through(self) -> None:
         for number, step in enumerate(self._schedule.step, 1):
-            names = ", ".join(f"{fault.kind} of {fault.target}" for fault in step.fault)
+            names = ", ".join(f"{fault.kind} on {fault.target}" for fault in step.fault)
             left_s = sum(one.lead_s + one.redundancy_s for one in self._schedule.step[number - 1 :])
             head = f"step {number} of {len(self._schedule.step)}"
             self._report(f"{head}: {names} (at most {left_s / 60:.0f} min left)")
@@ -206,7 +206,7 @@ class _Run:
                 return
 
     def _take_step(self, number: int, step: StepPart) -> str:
-        """Return why the run cannot go on, or an empty text."""
+        """Run one step. Return the reason why the run cannot continue, or an empty string."""
         view = self._cell.look()
         try:
             targets = [self._cell.resolve(part.target, view) for part in step.fault]
@@ -215,21 +215,21 @@ class _Run:
                 struck.append(self._injector.inject(part, target, view))
                 self._struck.append((number, struck[-1]))
         except (LookupError, ControlError, LoadFailed, OSError) as error:
-            return f"a fault could not be brought about: {error}"
+            return f"a fault could not be injected: {error}"
         limit_s = time.monotonic() + step.evidence_s
         self._wait(struck, limit_s, lambda: self._has_shown(struck))
         self._tell_evidence(struck)
         limit_s = struck[0].at_s + step.redundancy_s
         self._whole_since_s = math.inf
         if not self._wait(struck, limit_s, lambda: self._is_redundant(struck)):
-            return f"no full redundancy within {step.redundancy_s:g} s: {self._standing_in_words()}"
+            return f"full redundancy was not restored within {step.redundancy_s:g} s ({self._standing_in_words()})"
         for one in struck:
             one.restored_s, one.last_event = round(self._whole_since_s - one.at_s, 2), len(self._tail.events)
-        self._report(f"  full redundancy {self._whole_since_s - struck[0].at_s:.1f} s after the fault")
+        self._report(f"  full redundancy restored {self._whole_since_s - struck[0].at_s:.1f} s after the fault")
         return ""
 
     def _wait(self, struck: Sequence[Injected], deadline_s: float, condition: Callable[[], bool]) -> bool:
-        """Take back what is due until `condition` holds; tell whether it does."""
+        """Wait for `condition`, undoing faults as they become due. Return false if the deadline passes first."""
         told_s = time.monotonic()
         while True:
             for one in struck:
@@ -245,23 +245,25 @@ class _Run:
                 return False
             if now_s - told_s >= TELL_S:
                 told_s = now_s
-                self._report(f"  {self._standing_in_words()}; {deadline_s - now_s:.0f} s left for this")
+                self._report(f"  {self._standing_in_words()}; waiting up to {deadline_s - now_s:.0f} s more")
             time.sleep(POLL_S)
 
     def _note_ended(self, struck: Sequence[Injected]) -> None:
-        """A server that nobody ended has a mistake of ours; the keeper starts it again, so the run goes on."""
-        # Such a server ends itself, and says so before it has ended: by then the fault may have been taken back.
+        """Record unexpected server exits, which indicate a bug. The supervisor restarts them, so the run continues."""
+        # A server with a full disk is expected to exit. It logs that first, so the fault may already be undone when the
+        # exit is seen.
         may_end = {one.target.server for one in struck if KINDS[one.part.kind].ends_when_shown}
         for server in self._cell.servers:
             if self._cell.has_ended_by_itself(server) and server not in may_end:
                 self._tail.record("server_ended", server=f"s{server}")
-                self._report(f"  s{server} has ended by itself; see {self._cell.paths.log('server', server)}")
-                self._ended.append(f"server {server} ended by itself")
+                self._report(f"  s{server} exited unexpectedly; see {self._cell.paths.log('server', server)}")
+                self._ended.append(f"server {server} exited unexpectedly")
 
     def _has_shown(self, struck: Sequence[Injected]) -> bool:
         unseen = [one for one in struck if not self._effect(one).evidence]
         if any(KINDS[one.part.kind].means is Means.ORDER and one.part.target.endswith(".passive") for one in unseen):
-            # The order comes with one refresh and acts at the next one: so many writes may take the users minutes.
+            # A passive replica receives the fault command in one refresh and acts on it in the next. The users alone
+            # could need minutes for that many writes.
             try:
                 self._load.write_once()
             except LoadFailed as error:
@@ -275,11 +277,15 @@ class _Run:
     def _tell_evidence(self, struck: Sequence[Injected]) -> None:
         for one in struck:
             effect = self._effect(one)
-            shown = f"shown by {effect.evidence[0]} after {effect.detected_ms:g} ms" if effect.evidence else "NOT SHOWN"
-            self._report(f"  {one.part.kind} of {one.target.name}: {shown}")
+            shown = (
+                f"detected after {effect.detected_ms:g} ms (event {effect.evidence[0]})"
+                if effect.evidence
+                else "NOT DETECTED"
+            )
+            self._report(f"  {one.part.kind} on {one.target.name}: {shown}")
 
     def _is_redundant(self, struck: Sequence[Injected]) -> bool:
-        """Whether everything is as before the faults, for some time now."""
+        """Return whether the cell has had full redundancy for at least `CALM_S`."""
         if not self._is_whole(struck):
             self._whole_since_s = math.inf
             return False
@@ -295,18 +301,19 @@ class _Run:
             return False
         present = {row["domain"] for row in view.domains() if row["role"] in ("active", "passive")}
         waiting = [domain for one in struck for domain in one.to_be_replaced if domain in present]
-        # A sleeper that has executed requests counts, and is replaced: whoever struck it now might strike nobody.
+        # A passive replica that has executed requests counts as present, but a repair is about to replace it. A fault
+        # injected into it now might have no effect.
         is_repairing = any(answer.get("repair") for answer in view.answers.values())
         return not waiting and not is_repairing and len(present) == 2 * len(self._cell.servers)
 
     def _standing_in_words(self) -> str:
         view = self._cell.look()
         servers = ", ".join(f"s{number} {answer.get('state')}" for number, answer in view.answers.items())
-        silent = "".join(f", s{number} silent" for number in view.silent)
+        silent = "".join(f", s{number} not responding" for number in view.silent)
         domains = ", ".join(f"{row['domain']} {row['role']}" for row in view.domains() if row["role"] != "retired")
         return f"{servers}{silent}; {domains}"
 
-    # -- the end -----------------------------------------------------------------------------------------------
+    # -- final checks ------------------------------------------------------------------------------------------
 
     def _settle(self) -> dict[str, Any]:
         digests: Mapping[str, str] = {}
@@ -319,7 +326,7 @@ class _Run:
             self._report(f"reading the disks of {len(digests)} domains")
             accounts = self._load.ledger.settle(self._count(sorted(digests)))
         except (ControlError, LoadFailed, OSError, AssertionError) as error:
-            self._given_up.append(f"the databases cannot be compared: {error}")
+            self._given_up.append(f"the databases could not be compared: {error}")
         self._tail.read()
         is_linearizable, words = self._judge_history()
         tally = self._load.tally
@@ -343,7 +350,7 @@ class _Run:
         return report_of([self._row(number, one) for number, one in self._struck], outcome)
 
     def _checkpoint(self) -> Checkpoint:
-        """Compare all states; another checkpoint may be open, or a repair under way."""
+        """Compare the states of all domains. Retry, because another checkpoint or a repair may be in progress."""
         for attempt in range(CHECKPOINT_TRIES):
             try:
                 point = take_checkpoint(self._cell.config, CHECKPOINT_S)
@@ -352,18 +359,20 @@ class _Run:
                 if attempt + 1 == CHECKPOINT_TRIES:
                     raise
                 time.sleep(1.0)
-        self._report(f"checkpoint at {point.point}: {'states equal' if point.is_equal else 'STATES DIFFER'}")
+        self._report(
+            f"checkpoint at position {point.point}: {'all states are identical' if point.is_equal else 'STATES DIFFER'}"
+        )
         return point
 
     def _wait_until_durable(self, point: int) -> None:
         def is_durable() -> bool:
-            # A sleeper is made durable behind its next refresh, which takes writes.
+            # A passive replica syncs its state only after its next refresh, and that needs more writes.
             self._load.write_once()
             rows = self._cell.look().newest.get("servers", ())
             return bool(rows) and all(row["durable"] >= point for row in rows)
 
         if not wait_for(is_durable, DURABLE_S, 0.05):
-            raise ControlError(f"not every domain has what is before {point} on its disk")
+            raise ControlError(f"not all domains have synced their state up to position {point} to disk")
 
     def _count(self, domains: Sequence[str]) -> Mapping[str, Mapping[str, int]]:
         if self._schedule.cell.service == "rubis":
@@ -375,7 +384,7 @@ class _Run:
     def _judge_history(self) -> tuple[bool | None, str]:
         if not isinstance(self._load, KeyValueLoad):
             return None, "not recorded"
-        self._report("judging the recorded history")
+        self._report("checking that the recorded history is linearizable")
         verdict = check(read_history(self._load.settings.history), KeyValueModel())
         return verdict.is_proven, verdict.explain()
 
@@ -397,4 +406,4 @@ class _Run:
 
 
 def _hear_nothing(_note: Noted) -> None:
-    """Which server a client talks to is its own affair."""
+    """Ignore a client's notice about its connections; the run does not check them."""

@@ -1,4 +1,4 @@
-"""Reads a schedule and finds every mistake in it at once, with line numbers."""
+"""Reads a schedule and reports all its errors at once, with line numbers."""
 
 import re
 from collections.abc import Sequence
@@ -19,11 +19,11 @@ _DOMAIN = re.compile(r"s(?P<server>\d+)\.(?P<role>active|passive)")
 _SERVER = re.compile(r"s(?P<server>\d+)|leader|follower")
 _FORMS = {Place.DOMAIN: _DOMAIN, Place.SERVER: _SERVER}
 _PASSIVE_TOO = frozenset(("crash", "hang", "slow", "stop-domain"))
-"""What a sleeping domain can do when it is refreshed; it gives no replies that could be wrong."""
+"""The faults that can affect a passive replica. It only applies updates, so it has no replies to falsify."""
 
 
 def find_schedule(name: str) -> Path:
-    """Return the file `name`, or the shipped schedule of that name."""
+    """Return the file `name` if it exists, otherwise the shipped schedule of that name."""
     shipped = SHIPPED / f"{name}.toml"
     return shipped if not Path(name).exists() and shipped.exists() else Path(name)
 
@@ -32,13 +32,13 @@ def load_schedule(path: Path) -> Schedule:
     """Return the schedule in `path`.
 
     Raises:
-        ConfigError: the file cannot be read or has mistakes; all of them are in `findings`.
+        ConfigError: the file cannot be read or is invalid; `findings` lists all errors.
     """
     text = read_text(path)
     if isinstance(text, Finding):
         if not path.exists():
             shipped = ", ".join(sorted(file.stem for file in SHIPPED.glob("*.toml")))
-            text = replace(text, suggestion=f"name a file, or one of the shipped schedules: {shipped}")
+            text = replace(text, suggestion=f"specify a file, or one of the shipped schedules: {shipped}")
         raise ConfigError(str(path), [text])
     schedule, report = examine(text)
     if report.findings:
@@ -47,7 +47,7 @@ def load_schedule(path: Path) -> Schedule:
 
 
 def examine(text: str) -> tuple[Schedule, Report]:
-    """Return what `text` says, and everything that is wrong with it.  Pure."""
+    """Parse `text`; return the schedule and all its errors. Pure."""
     parsed = parse(text, Schedule)
     report = Report(
         positions=find_positions(parsed.text),
@@ -57,13 +57,17 @@ def examine(text: str) -> tuple[Schedule, Report]:
     )
     schedule = decode_as(Schedule, parsed.values, report)
     if not re.fullmatch(CELL_NAME_PATTERN, schedule.name):
-        report.error(("name",), f"{schedule.name!r} is no name of a cell", "at most 24 of a-z, 0-9, inner -")
+        report.error(
+            ("name",),
+            f"{schedule.name!r} is not a valid cell name",
+            "use at most 24 characters: a-z, 0-9, and hyphens between them",
+        )
     if not schedule.step:
-        report.error(("step",), "a schedule needs a step", "write [[step]] and below it [[step.fault]]")
+        report.error(("step",), "a schedule needs a step", "add [[step]], followed by [[step.fault]]")
     if schedule.cell.driver == "subprocess" and schedule.cell.service == "rubis":
-        report.error(("cell", "driver"), "the auction site needs virtual machines", 'driver = "libvirt"')
+        report.error(("cell", "driver"), "RUBiS needs virtual machines", 'driver = "libvirt"')
     if schedule.cell.driver == "libvirt" and schedule.cell.service == "key-value":
-        message = "the stores of a key-value cell are read where child processes have them, not in virtual machines"
+        message = "the key-value service needs child processes, because its data cannot be read from virtual machines"
         report.error(("cell", "driver"), message, 'driver = "subprocess"')
     for index, step in enumerate(schedule.step):
         _check_step(schedule, ("step", index), step.fault, report)
@@ -72,9 +76,9 @@ def examine(text: str) -> tuple[Schedule, Report]:
 
 def _check_step(schedule: Schedule, path: KeyPath, faults: Sequence[FaultPart], report: Report) -> None:
     if not faults:
-        report.error(path, "a step needs a fault", "write [[step.fault]] below it")
+        report.error(path, "a step needs a fault", "add [[step.fault]] below it")
     if len(faults) > schedule.cell.f:
-        message = f"{len(faults)} faults at a time in a cell that tolerates {schedule.cell.f}"
+        message = f"the step has {len(faults)} simultaneous faults, but the cell tolerates {schedule.cell.f}"
         report.error(path, message, "spread them over more steps", uses=(("cell", "f"),))
     targets = [fault.target for fault in faults]
     for index, fault in enumerate(faults):
@@ -82,33 +86,41 @@ def _check_step(schedule: Schedule, path: KeyPath, faults: Sequence[FaultPart], 
         _check_target(schedule, fault, fault_path, report)
         _check_needs(schedule, fault, fault_path, report)
         if fault.target in targets[:index]:
-            report.error((*fault_path, "target"), f"{fault.target} is struck twice in this step")
+            report.error((*fault_path, "target"), f"{fault.target} is the target of two faults in this step")
 
 
 def _check_target(schedule: Schedule, fault: FaultPart, path: KeyPath, report: Report) -> None:
     place = KINDS[fault.kind].place
     match = _FORMS[place].fullmatch(fault.target)
     if match is None:
-        report.error((*path, "target"), f"`{fault.kind}` strikes {place.value}, not {fault.target!r}")
+        report.error((*path, "target"), f"the target of `{fault.kind}` must be {place.value}, not {fault.target!r}")
         return
     server = match["server"]
     if server is not None and int(server) > schedule.cell.f:
-        message = f"there is no server {server}: a cell with f = {schedule.cell.f} has {schedule.cell.f + 1}"
-        report.error((*path, "target"), message, "the first is s0", uses=(("cell", "f"),))
+        message = f"there is no server {server}: a cell with f = {schedule.cell.f} has {schedule.cell.f + 1} servers"
+        report.error((*path, "target"), message, "servers are numbered from s0", uses=(("cell", "f"),))
     if fault.target.endswith(".passive") and fault.kind not in _PASSIVE_TOO:
-        report.error((*path, "target"), f"a passive domain has no occasion for `{fault.kind}`", "strike an active one")
+        report.error((*path, "target"), f"`{fault.kind}` cannot affect a passive replica", "choose an active domain")
 
 
 def _check_needs(schedule: Schedule, fault: FaultPart, path: KeyPath, report: Report) -> None:
     means = KINDS[fault.kind].means
     if means is Means.DISK and not schedule.cell.state_disk_mib:
-        hint = "put state_disk_mib = 64 or more into [cell]"
-        report.error((*path, "kind"), f"`{fault.kind}` needs servers with disks of their own", hint)
+        hint = "set state_disk_mib = 64 or more in [cell]"
+        report.error((*path, "kind"), f"`{fault.kind}` needs a separate disk for each server", hint)
     if means is not Means.IMAGE:
         return
     if schedule.cell.service != "rubis":
-        report.error((*path, "kind"), f"`{fault.kind}` is a variant of the auction site", 'service = "rubis"')
+        report.error((*path, "kind"), f"`{fault.kind}` is available only for RUBiS", 'service = "rubis"')
     if path[1] != 0:
-        report.error((*path, "kind"), f"`{fault.kind}` has to be in the first step", "the server boots with it")
+        report.error(
+            (*path, "kind"),
+            f"`{fault.kind}` must be in the first step",
+            "move it there: the fault is present from the server's first boot",
+        )
     if not fault.target.startswith("s"):
-        report.error((*path, "target"), "which server boots the variant is decided before there is a leader", "s1")
+        report.error(
+            (*path, "target"),
+            "the target must be a numbered server, because the image is chosen before a leader is elected",
+            "s1",
+        )

@@ -1,4 +1,4 @@
-"""The report of a run, and what in it must not be.  Pure."""
+"""Builds the report of a run, and lists the checks that failed. Pure."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -7,29 +7,29 @@ from typing import Any
 from benchmarks.chaos.accounts import Accounts
 
 NAMED_MAX = 20
-"""Writes named in the report; their number is always there."""
+"""The most writes of each category that the report lists. The counts are always complete."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """Everything that was found, besides the faults."""
+    """The results of a run, apart from the effects of the faults."""
 
     requests: int
     failures: Mapping[str, int]
     accounts: Accounts | None
-    """None: the databases could not be read."""
+    """None if the databases could not be read."""
     wrong_convictions: Sequence[Mapping[str, Any]]
     state_digests: Mapping[str, str]
     domains_wanted: int
     linearizable: bool | None
-    """Whether it is proven; a search that was given up proves nothing.  None: not recorded."""
+    """Whether linearizability is proven; false also if the search was aborted. None if no history was recorded."""
     linearizability: str
     given_up: Sequence[str]
-    """Why the run ended before its schedule."""
+    """Errors of the run itself: why it was aborted, and servers that exited unexpectedly."""
 
 
 def report_of(faults: Sequence[Mapping[str, Any]], outcome: Outcome) -> dict[str, Any]:
-    """Return the report, with `problems`: a sentence for each thing that must not be."""
+    """Return the report. Its key `problems` has one sentence for each failed check."""
     accounts = outcome.accounts
     document = {
         "requests": outcome.requests,
@@ -64,9 +64,9 @@ def _named(accounts: Accounts) -> dict[str, list[str]]:
 def _fault_problems(faults: Sequence[Mapping[str, Any]]) -> list[str]:
     found = []
     for fault in faults:
-        name = f"{fault['kind']} of {fault['target']}"
+        name = f"{fault['kind']} on {fault['target']}"
         if not fault["evidence"]:
-            found.append(f"nothing shows that {name} took effect")
+            found.append(f"no event shows that {name} took effect")
         if fault["redundancy_restored_s"] is None:
             found.append(f"redundancy was not restored after {name}")
     return found
@@ -75,18 +75,17 @@ def _fault_problems(faults: Sequence[Mapping[str, Any]]) -> list[str]:
 def _problems(document: Mapping[str, Any], outcome: Outcome) -> list[str]:
     present = len(outcome.state_digests)
     checks = {
-        "the load sent nothing": document["requests"] > 0,
+        "the clients sent no requests": document["requests"] > 0,
         f"{document['failed_requests']} requests failed": document["failed_requests"] == 0,
         "the databases could not be read": outcome.accounts is not None,
         "no write was acknowledged": document["acknowledged_writes"] != 0,
-        f"{document['lost_writes']} acknowledged writes are lost": not document["lost_writes"],
+        f"{document['lost_writes']} acknowledged writes were lost": not document["lost_writes"],
         f"{document['doubled_writes']} writes were executed twice": not document["doubled_writes"],
         f"{document['revived_writes']} refused writes were executed": not document["revived_writes"],
-        f"domains were convicted wrongly: {_domains(outcome)}": not outcome.wrong_convictions,
+        f"correct domains were declared faulty: {_domains(outcome)}": not outcome.wrong_convictions,
         "the states of the domains differ": document["state_digests_equal"],
-        f"{present} of {outcome.domains_wanted} domains gave their state": present == outcome.domains_wanted,
-        f"the replies are not shown to be those of one execution: {outcome.linearizability}": outcome.linearizable
-        is not False,
+        f"only {present} of {outcome.domains_wanted} domains sent a snapshot": present == outcome.domains_wanted,
+        f"the replies are not proven linearizable: {outcome.linearizability}": outcome.linearizable is not False,
     }
     return [problem for problem, is_good in checks.items() if not is_good]
 
@@ -96,7 +95,7 @@ def _domains(outcome: Outcome) -> str:
 
 
 def summary_lines(document: Mapping[str, Any]) -> list[str]:
-    """Return the report for people."""
+    """Return the summary that the command prints."""
     writes = (
         f"{document['acknowledged_writes']} writes acknowledged, {document['lost_writes']} lost, "
         f"{document['doubled_writes']} doubled"

@@ -1,8 +1,8 @@
-"""`spare demo`: a site on a one-machine cell of virtual machines or containers, under emulated users.
+"""`spare demo`: serves a site from a one-machine cell to emulated users.
 
-Builds the image if it is not there, starts the cell (f = 1: two servers, a witness, four domains), has
-emulated users browse, bid and sell, compares the databases of all domains at one agreed position before and after,
-stops everything, and writes `report.json` and `summary.txt`.
+The demo builds the image if needed and starts a cell with f = 1: two servers, a witness and four domains. It compares
+the states of all domains at a checkpoint before the load and at another after it. Then it stops everything and writes
+`report.json` and `summary.txt`.
 
 The site is RUBiS, or one of the example services, whose users are in `benchmarks.sites`.
 """
@@ -35,14 +35,14 @@ IMAGE = "rubis-mariadb"
 CHECKPOINT_TIMEOUT_S = 600.0
 POLL_S = 0.2
 USERS_TIMEOUT_S = 5.0
-"""For the users to go when the demo is interrupted; they look up once a second."""
+"""How long to wait for the users to stop after an interruption. They check for it once a second."""
 FULL_SESSION_S = 120
 WRITES_MIN, REFRESHES_MIN = 100, 3
-"""What a session of full length must show: modifying requests, and refreshes of each passive replica."""
+"""A full-length session must have this many writes, and this many refreshes of each passive replica."""
 SESSION_S_MAX = 1800.0
 """A session with too few writes is repeated for longer, up to this length."""
 DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "groups of child processes"}
-"""What the drivers make, in words."""
+"""How the report names the domains of each driver."""
 
 _CELL_FILE = """# Made by `spare demo`; `spare cell down -c` this file removes everything after a crash of the command.
 [cell]
@@ -70,12 +70,12 @@ CELL_FILE = _CELL_FILE.replace("%(service)s", f'image = "{IMAGE}"\nclock_start_u
 
 
 class DemoFailed(Exception):
-    """Raised when the demo ran and something that it is to show is not so; the report says what."""
+    """Raised when the demo ran but failed one of its checks. The report lists the problems."""
 
 
 @dataclass(frozen=True)
 class DemoSettings:
-    """How long and how much."""
+    """The settings of one demo."""
 
     directory: Path
     images: Path
@@ -85,23 +85,23 @@ class DemoSettings:
     think_time_scale: float = 0.5
     seed: int = 1
     refresh_updates_max: int = 20
-    """Updates per refresh of a passive domain."""
+    """Updates per refresh of a passive replica."""
     driver: Literal["libvirt", "lxc", "subprocess"] = "libvirt"
-    """Virtual machines, containers at the host's speed, or child processes without isolation."""
+    """Virtual machines, containers that run at the host's speed, or child processes without isolation."""
     publish: str = ""
-    """`address:port` of this machine where a browser finds the site while the demo runs."""
+    """An `address:port` of this machine at which a browser can reach the site while the demo runs."""
     cell_name: str = "demo"
-    """Cells with different names and directories do not get in each other's way."""
+    """Demos with different cell names and directories can run at the same time."""
     service: str = RUBIS
-    """Or an example service, a key of `demo_site.TITLES`; its users have no up-ramp."""
+    """`RUBIS`, or an example service from `demo_site.TITLES`. The users of example services have no up-ramp."""
 
 
 def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
-    """Run the demo; return the report, which is also written.
+    """Run the demo; write and return the report.
 
     Raises:
-        DemoFailed: a reply failed, or databases differ.
-        DirectoryInUse: another demo runs in this directory.
+        DemoFailed: a check failed, for example because a request failed or the states differ.
+        DirectoryInUse: another demo is running in this directory.
         ControlError, ImageError, NetworkError: the cell cannot be started; nothing is left behind.
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
@@ -150,16 +150,16 @@ def _cell_text(settings: DemoSettings, image: str) -> str:
 def _serve(settings: DemoSettings, cell: LocalCell, report: Report) -> dict[str, Any]:
     before = environment()
     first = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
-    report(f"checkpoint at {first.point}: {'all databases equal' if first.is_equal else 'DATABASES DIFFER'}")
+    report(f"checkpoint at position {first.point}: {'all states are identical' if first.is_equal else 'STATES DIFFER'}")
     emulation, window = _run_load(settings, cell, report)
     while needs_longer_session(settings, emulation | window):
         # New users are named after the seed, and a name can be registered only once.
         factor = max(2.0, 1.3 * WRITES_MIN / emulation["modifying_requests"])
         settings = replace(settings, session_s=min(SESSION_S_MAX, factor * settings.session_s), seed=settings.seed + 1)
-        report(f"this machine is busy and served too few writes; repeating with {settings.session_s:.0f} s")
+        report(f"this machine is busy and served too few writes; repeating the session for {settings.session_s:.0f} s")
         emulation, window = _run_load(settings, cell, report)
     last = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
-    report(f"checkpoint at {last.point}: {'all databases equal' if last.is_equal else 'DATABASES DIFFER'}")
+    report(f"checkpoint at position {last.point}: {'all states are identical' if last.is_equal else 'STATES DIFFER'}")
     return {
         **before,
         **emulation,
@@ -193,22 +193,22 @@ def _faults(cell: LocalCell) -> dict[str, list[str]]:
 
 
 class _Abandoned(Exception):
-    """Raised in the emulation when the demo was interrupted."""
+    """Raised inside the emulation to stop it when the demo is interrupted."""
 
 
 class _Phases:
-    """Hears the emulation's progress; the main thread looks at the cell when the runtime session begins and ends."""
+    """Tracks the emulation's progress, so that the main thread can sample the cell at both ends of the session."""
 
     def __init__(self, report: Report) -> None:
         self._report = report
         self.session_began = threading.Event()
         self.session_ended = threading.Event()
         self.is_abandoned = False
-        """Set by the main thread: the users go home."""
+        """Set by the main thread to stop the users."""
         self._told_s = -10.0
 
     def hear(self, progress: Progress) -> None:
-        """Called by the emulation once a second."""
+        """Receive the progress; the emulation calls this once a second."""
         if self.is_abandoned:
             raise _Abandoned
         if progress.phase is not Phase.UP_RAMP:
@@ -245,12 +245,12 @@ def _run_load(settings: DemoSettings, cell: LocalCell, report: Report) -> tuple[
         while thread.is_alive():
             thread.join(POLL_S)
     except BaseException:
-        # Ctrl-C too: users of a cell that is stopped would only report its end as failures.
+        # Stop the users first, also on Ctrl-C. Otherwise they would report the cell's shutdown as failed requests.
         phases.is_abandoned = True
         thread.join(USERS_TIMEOUT_S)
         raise
     if "report" not in outcome:
-        raise DemoFailed("the client emulator ended without a report; see the lines above")
+        raise DemoFailed("the client emulator exited without a report; see the output above")
     return outcome["report"], window_figures(began, ended)
 
 
@@ -280,7 +280,7 @@ def _look_after(event: threading.Event, cell: LocalCell) -> Moment:
     return look_now(cell)
 
 
-# -- the conclusion --------------------------------------------------------------------------------------------
+# -- checks and summary ----------------------------------------------------------------------------------------
 
 
 def _conclude(settings: DemoSettings, document: dict[str, Any]) -> dict[str, Any]:
@@ -300,15 +300,15 @@ def _problems(document: dict[str, Any]) -> "list[str]":
     start = set(document["replica_state_digests_at_start"].values())
     checks = {
         f"{document['failed_requests']} requests failed": document["failed_requests"] == 0,
-        "the databases of the domains differ": len(digests) == 1 and len(start) == 1,
-        "the databases did not change": digests != start,
-        f"only {len(document['replica_state_digests'])} domains gave their state": len(
+        "the states of the domains differ": len(digests) == 1 and len(start) == 1,
+        "the load did not change the state": digests != start,
+        f"only {len(document['replica_state_digests'])} of 4 domains sent a snapshot": len(
             document["replica_state_digests"]
         )
         == 4,
-        f"convicted: {', '.join(document['convictions'])}": not document["convictions"],
-        f"replicas disagreed: {document['disputed_requests'][:3]}": not document["disputed_requests"],
-        f"left behind: {document['left_behind']}": not document["left_behind"],
+        f"domains were proven faulty: {', '.join(document['convictions'])}": not document["convictions"],
+        f"replicas disagreed on requests: {document['disputed_requests'][:3]}": not document["disputed_requests"],
+        f"the cell left resources on this machine: {document['left_behind']}": not document["left_behind"],
     }
     if document["service"] != RUBIS:
         checks |= demo_site.checks(document)
@@ -318,15 +318,20 @@ def _problems(document: dict[str, Any]) -> "list[str]":
 
 
 def _load_checks(document: dict[str, Any]) -> dict[str, bool]:
-    """What only a session of full length is sure to show."""
+    """Return the checks that only a full-length session is expected to pass."""
     expected, visited = document["expected_interactions"], document["interactions"]
     missed = sorted(name for name, count in expected.items() if count >= 10 and not visited.get(name))
     return {
-        f"never visited: {', '.join(missed)}": not missed,
-        f"{document['sorry_share']:.0%} of the pages found nothing": document["sorry_share"] <= 0.2,
-        f"only {document['modifying_requests']} modifying requests": document["modifying_requests"] >= WRITES_MIN,
-        f"refreshes {document['refreshes']}": min(document["refreshes"].values()) >= REFRESHES_MIN,
-        f"passive domains used {document['passive_cpu_share']:.1%}": document["passive_cpu_share"] < 0.05,
+        f"the users never visited these pages: {', '.join(missed)}": not missed,
+        f"{document['sorry_share']:.0%} of the pages had an empty result": document["sorry_share"] <= 0.2,
+        f"only {document['modifying_requests']} requests changed the database": document["modifying_requests"]
+        >= WRITES_MIN,
+        f"the passive replicas were refreshed too rarely: {document['refreshes']}": min(document["refreshes"].values())
+        >= REFRESHES_MIN,
+        f"passive replicas used {document['passive_cpu_share']:.1%} of the CPU time of active ones": document[
+            "passive_cpu_share"
+        ]
+        < 0.05,
     }
 
 
@@ -335,7 +340,7 @@ def _rubis_lines(document: dict[str, Any]) -> "list[str]":
     counts = f"{document['failed_requests']} failed, {document['modifying_requests']} changed the database"
     return [
         f"  requests            {rate}, {counts}",
-        f"  nothing found       {100 * document['sorry_share']:.1f} % of the pages",
+        f"  empty results       {100 * document['sorry_share']:.1f} % of the pages",
     ]
 
 
@@ -343,21 +348,27 @@ def _summary_lines(document: dict[str, Any]) -> "list[str]":
     is_rubis, users = document["service"] == RUBIS, document["settings"]["clients"]
     title = "RUBiS" if is_rubis else demo_site.TITLES[document["service"]]
     digests = sorted(set(document["replica_state_digests"].values()))
-    equality = f"all equal: {digests[0][:16]}" if len(digests) == 1 else "DIFFERENT"
+    equality = f"identical (digest {digests[0][:16]})" if len(digests) == 1 else "DIFFERENT"
     percentiles = ", ".join(f"{name} {document['latency_ms'][name]:.0f} ms" for name in ("p50", "p90", "p99"))
     lines = [
-        f"{title} on a cell of 2 servers, 1 witness and 4 {document['domains']}, {users} users",
+        (
+            f"{title} on a cell of 2 servers, 1 witness and 4 domains ({document['domains']}), with {users} emulated "
+            "users"
+        ),
         *(_rubis_lines(document) if is_rubis else demo_site.summary_lines(document)),
         f"  latency             {percentiles}",
-        f"  {'databases' if is_rubis else 'states':<20}{len(document['replica_state_digests'])} domains, {equality}",
+        (
+            f"  {'databases' if is_rubis else 'states':<20}{len(document['replica_state_digests'])} domains compared, "
+            f"{equality}"
+        ),
         f"  convictions         {len(document['convictions'])}",
         f"  disputed requests   {len(document['disputed_requests'])}",
-        f"  passive domains     {100 * document['passive_cpu_share']:.1f} % of the active ones' CPU time",
+        f"  passive replicas    used {100 * document['passive_cpu_share']:.1f} % of the CPU time of the active ones",
     ]
     for name, role in sorted(document["roles"].items()):
         asleep = document["suspended_seconds"].get(name)
-        sleep = f", suspended {asleep:.0f} of {document['window_s']:.0f} s" if asleep is not None else ""
-        lines.append(f"    {name} {role:<8} {document['cpu_seconds'][name]:7.1f} CPU s{sleep}")
+        sleep = f", paused for {asleep:.0f} of {document['window_s']:.0f} s" if asleep is not None else ""
+        lines.append(f"    {name} {role:<8} {document['cpu_seconds'][name]:7.1f} s of CPU time{sleep}")
     for server, count in sorted(document["refreshes"].items()):
-        lines.append(f"    {server} refreshed its passive domain {count} times")
+        lines.append(f"    {server} refreshed its passive replica {count} times")
     return lines

@@ -1,4 +1,4 @@
-"""What a cell used between two moments: CPU, refreshes, time asleep."""
+"""Measures what a cell used between two moments: CPU time, disk writes, refreshes, and time paused."""
 
 import time
 from dataclasses import dataclass
@@ -7,7 +7,7 @@ from typing import Any
 from replica_manager.lab.cell import LocalCell, own_domains
 
 OBSERVATION_AGE_S = 1.2
-"""Managers ask the hypervisor once a second: after this long their answer is of now."""
+"""Managers query the hypervisor once a second, so after this delay their figures are current."""
 
 
 @dataclass(frozen=True)
@@ -19,19 +19,19 @@ class Moment:
 
     @property
     def domains(self) -> dict[str, dict[str, Any]]:
-        """What each server says of its own domains."""
+        """The status of each domain, as reported by its own server."""
         return own_domains(self.statuses)
 
 
 def look_now(cell: LocalCell) -> Moment:
-    """Ask every server."""
+    """Return the current counters of all servers."""
     time.sleep(OBSERVATION_AGE_S)
     statuses = cell.statuses()
     return Moment(time.monotonic(), tuple(statuses))
 
 
 def window_figures(before: Moment, after: Moment) -> dict[str, Any]:
-    """Return the difference of two moments."""
+    """Return the resources used between two moments."""
     domains = {}
     for name, row in after.domains.items():
         old = before.domains.get(name, {})
@@ -69,7 +69,7 @@ def _difference(row: dict[str, Any], old: dict[str, Any], key: str) -> float:
 
 
 def _passive_share(domains: dict[str, dict[str, Any]]) -> float:
-    """CPU of the passive domains as a share of the active ones'."""
+    """Return the CPU time of the passive replicas as a fraction of that of the active ones."""
     sums = {"active": 0.0, "passive": 0.0}
     for figures in domains.values():
         if figures["role"] in sums:

@@ -1,7 +1,7 @@
-"""What a batch of updates costs a domain that has nothing else to do: no cell, no clients, nobody to agree with.
+"""Measures how long an otherwise idle domain, without a cell or clients, takes to apply a batch of updates.
 
-One domain executes writes, then a fresh one of the same image is given their updates in batches, as a passive domain
-gets them.  Beside the latency of fault handling it says how much of that is the service's own work.
+One domain executes writes. A fresh domain of the same image then applies their updates in batches, as a passive replica
+does. The result shows how much of the fault-handling latency is the service's own work.
 """
 
 import asyncio
@@ -18,25 +18,25 @@ from benchmarks.harness.single_domain import DomainFailed, DomainSource, FreshDo
 from exec_wrapper.protocol.wire import Applied, ApplyUpdates, Execute, Executed
 
 BATCHES = 3
-"""Of each size; the first batch of all is not counted: caches, first connections."""
+"""Measured batches of each size."""
 WARM_UP = 20
-"""Updates in that one."""
+"""Updates in an initial batch that warms up caches and connections and is not measured."""
 Updates = Sequence[tuple[int, bytes]]
 
 
 def measure_batches(
     directory: Path, source: DomainSource, service: FaultService, sizes: Sequence[int]
 ) -> list[dict[str, Any]]:
-    """Return a row per value of `U_max`: milliseconds for the `U_max - 1` updates that wait in the worst case.
+    """Return one row per value of `U_max`: the time in ms to apply the worst-case backlog of `U_max - 1` updates.
 
     Args:
-        directory: for the domains' files; removed afterwards.
-        source: what the domains are.
-        service: whose writes they are.
-        sizes: values of `U_max`.
+        directory: for the domains' files, which are removed afterwards.
+        source: how to boot the domains.
+        service: provides the writes.
+        sizes: the values of `U_max`.
 
     Raises:
-        DomainFailed, HypervisorError, ImageError: a domain does not boot, or ends.
+        DomainFailed, HypervisorError, ImageError: a domain does not boot, or exits.
     """
     counts = [WARM_UP, *(size - 1 for size in sizes for _ in range(BATCHES))]
     updates = asyncio.run(_updates(directory, source, service, sum(counts)))
@@ -50,7 +50,7 @@ def measure_batches(
 
 
 def batches_of(updates: Updates, counts: Sequence[int]) -> list[Updates]:
-    """Cut `updates` into batches of these sizes, in order.  Pure."""
+    """Split `updates` into consecutive batches of the sizes in `counts`. Pure."""
     batches, begin = [], 0
     for count in counts:
         batches.append(updates[begin : begin + count])
@@ -68,7 +68,7 @@ async def _execute(domain: FreshDomain, service: FaultService, number: int) -> b
     domain.send(Execute(number - 1, number, DATA_SET_START_US + number * 1_000_000, seed, service.write(number)))
     answer = await domain.answer()
     if not isinstance(answer, Executed) or not service.is_right(answer.reply) or not answer.update:
-        raise DomainFailed(f"write {number} was answered with {str(answer)[:200]}")
+        raise DomainFailed(f"the domain answered write {number} with {str(answer)[:200]}")
     return answer.update
 
 
@@ -82,6 +82,6 @@ async def _apply(directory: Path, source: DomainSource, batches: Sequence[Update
             answer = await domain.answer()
             times_ms.append(1000 * (time.perf_counter() - began_s))
             if answer != Applied(up_to):
-                raise DomainFailed(f"updates up to {up_to} were answered with {str(answer)[:200]}")
+                raise DomainFailed(f"the domain answered the updates up to {up_to} with {str(answer)[:200]}")
             previous = up_to
     return times_ms

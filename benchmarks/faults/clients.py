@@ -1,4 +1,4 @@
-"""Clients of a cell for programs without an event loop: one connection per server, one request after another."""
+"""Blocking clients for code without an event loop: one connection per server, one request at a time."""
 
 import asyncio
 import threading
@@ -20,16 +20,16 @@ ResultT = TypeVar("ResultT")
 
 
 class Answer(NamedTuple):
-    """A reply and when it came."""
+    """A reply and its timing."""
 
     reply: bytes
     sent_us: int
-    """Wall clock, microseconds since 1970: the clock of the servers' events, on one machine."""
+    """Wall-clock time in microseconds since 1970. On one machine, this is also the clock of the servers' events."""
     replied_us: int
 
     @property
     def latency_ms(self) -> float:
-        """From sending to the reply."""
+        """The time from sending the request to receiving the reply."""
         return (self.replied_us - self.sent_us) / 1000
 
 
@@ -38,21 +38,21 @@ class _Line:
     connection: FramedClient
     client: ClientId
     number: int = 0
-    """Of the newest request."""
+    """The number of the latest request."""
 
 
 class Pending:
-    """A request on its way."""
+    """A request in flight."""
 
     def __init__(self, future: "Future[Answer]") -> None:
-        """Wait for this."""
+        """Wrap the future that receives the reply."""
         self._future = future
 
     def result(self, timeout_s: float = TIMEOUT_S) -> Answer:
         """Wait for the reply.
 
         Raises:
-            RequestFailed: it does not come, or says that the request was not executed.
+            RequestFailed: no reply arrived in time, or the request failed.
         """
         try:
             return self._future.result(timeout_s)
@@ -61,10 +61,10 @@ class Pending:
 
 
 class CellClients:
-    """A client of every server, on the clients' network; a context manager."""
+    """One client for each server, in the clients' network. Use it as a context manager."""
 
     def __init__(self, cell: MeasuredCell) -> None:
-        """Nothing is connected before `with`."""
+        """Prepare; entering the `with` block opens the connections."""
         self._cell = cell
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(
@@ -88,7 +88,7 @@ class CellClients:
         """Send one request and wait for its reply.
 
         Raises:
-            RequestFailed: the reply does not come, or says that the request was not executed.
+            RequestFailed: no reply arrived in time, or the request failed.
         """
         return self.begin(server, payload).result(timeout_s)
 
@@ -98,7 +98,7 @@ class CellClients:
             self.ask(server, payload)
 
     def begin(self, server: int, payload: bytes) -> "Pending":
-        """Send one request; other things may be done until its reply is asked for."""
+        """Send one request without waiting for its reply."""
         line = self._lines[server]
         line.number += 1
         return Pending(asyncio.run_coroutine_threadsafe(_ask(line, line.number, payload), self._loop))
@@ -107,12 +107,12 @@ class CellClients:
         try:
             return self._run(_open(address))
         except (OSError, ConnectionLost, CellUnavailable) as error:
-            raise RequestFailed(f"{address.host}:{address.port} gave no client id: {error or 'no answer'}") from error
+            raise RequestFailed(f"{address.host}:{address.port} issued no client id: {error or 'no answer'}") from error
 
     async def _hang_up(self) -> None:
         for line in self._lines.values():
             line.connection.close()
-        await asyncio.sleep(0)  # the transports end in the loop's next turn
+        await asyncio.sleep(0)  # the transports close in the next iteration of the loop
 
     def _run(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(TIMEOUT_S)

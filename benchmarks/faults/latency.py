@@ -1,8 +1,8 @@
-"""How long a reply is held up when an active domain lies or dies: the worst case, as in the thesis.
+"""Measures the worst-case delay of a reply when an active domain lies or is killed, as in the thesis.
 
-Before each sample the passive domain that will help is as far behind as it can be: `U_max - 1` updates wait for it and
-the hypervisor has it suspended (or it idles, with `passive_mode = "running"`).  Then an active domain lies about the
-next write, or is killed while it executes it.  After each sample the cell repairs itself completely.
+Before each sample, the passive replica that will be activated is as far behind as possible: it has a backlog of `U_max
+- 1` updates and is paused (or idle, with `passive_mode = "running"`). An active domain then returns a wrong reply to
+the next write, or is killed while executing it. The cell repairs itself completely after each sample.
 
 Source: SPARE §4.11.5.
 """
@@ -26,32 +26,32 @@ from replica_manager.lab.cleanup import kill_at_once
 
 Fault = Literal["lie", "kill"]
 SUSPENDED_S = 1.5
-"""So long the hypervisor must report a sleeper suspended before the fault; it is asked once a second."""
+"""How long the passive replica must be paused before the fault. The hypervisor is queried once a second."""
 KILL_AFTER_S = 0.03
-"""The victim is killed so long after the write was sent: it has it by then, and nobody suspects it yet."""
+"""The delay from sending the write to the kill. By then the victim has received it, but is not yet suspected."""
 FILL_ATTEMPTS = 6
 EXTRA_SAMPLES = 5
-"""Faults beyond the wanted number that may turn out not to be the worst case."""
+"""Additional attempts, because some faults turn out not to be the worst case."""
 SETTLED_S = 30.0
-"""For the events of a fault to come, once the reply is there."""
+"""The time limit for the events of a fault to appear after the reply."""
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One fault."""
+    """The measurement of one fault."""
 
     waiting_updates: int
-    """For the domain that was activated, before the fault."""
+    """The backlog, before the fault, of the domain that was activated."""
     is_worst_case: bool
-    """Whether that one was the sleeper that was made to lag."""
+    """Whether the activated domain had the maximum backlog."""
     whole_again_s: float
-    """Until the cell had its full redundancy again."""
+    """The time until the cell had full redundancy again."""
     timeline: Timeline
 
 
 @dataclass
 class Series:
-    """All samples of one point."""
+    """All samples for one combination of service, fault, `U_max` and passive mode."""
 
     service: ServiceName
     fault: Fault
@@ -59,15 +59,15 @@ class Series:
     passive_mode: str
     samples: list[Sample] = field(default_factory=list)
     void: list[str] = field(default_factory=list)
-    """Why faults gave no sample."""
+    """The reason for each attempt that produced no sample."""
 
     @property
     def worst(self) -> list[Sample]:
-        """The samples that count."""
+        """The worst-case samples; the figures use only these."""
         return [sample for sample in self.samples if sample.is_worst_case]
 
     def row(self) -> dict[str, Any]:
-        """Return figures and all samples as plain values."""
+        """Return the figures and all samples as plain values."""
         timelines = [sample.timeline for sample in self.worst]
         latencies = [timeline.latency_ms for timeline in timelines]
         return {
@@ -85,7 +85,7 @@ class Series:
 
 
 class LatencyRun:
-    """Faults of one kind in one cell."""
+    """Measures the latency of fault handling in one cell."""
 
     def __init__(
         self, cell: MeasuredCell, clients: CellClients, service: ServiceName, updates_max: int, passive_mode: str
@@ -100,10 +100,10 @@ class LatencyRun:
         self._orders = int(time.time()) % 100_000_000
 
     def run(self, fault: Fault, wanted: int, report: Report) -> Series:
-        """Take samples until `wanted` of them are the worst case, or too many were not.
+        """Take samples until `wanted` of them are the worst case, or the extra attempts are used up.
 
         Raises:
-            RequestFailed: a client got no reply, or one that is not right.
+            RequestFailed: a client received no reply, or a wrong one.
         """
         series = Series(self._service.name, fault, self._updates_max, self._passive_mode)
         for _ in range(wanted + EXTRA_SAMPLES):
@@ -117,7 +117,11 @@ class LatencyRun:
                 continue
             series.samples.append(sample)
             count = f"{len(series.worst)}/{wanted}"
-            note = "" if sample.is_worst_case else f", not the worst case: {sample.waiting_updates} updates waited"
+            note = (
+                ""
+                if sample.is_worst_case
+                else f", not the worst case: the backlog was {sample.waiting_updates} updates"
+            )
             report(
                 f"{self._service.name}, {fault}, U_max {self._updates_max}, {self._passive_mode}, {count}: "
                 f"{sample.timeline.latency_ms:.1f} ms{note}"
@@ -126,14 +130,14 @@ class LatencyRun:
 
     def _sample(self, fault: Fault) -> Sample:
         self._cell.wait_until_whole()
-        server = self._cell.leader()  # its offers are ordered first, so that its sleeper is the one to help
+        server = self._cell.leader()  # the leader's offer is ordered first, so its passive replica is activated
         sleeper, victim = self._cell.domain(server, "passive"), self._cell.domain(server, "active")
         self._make_lag(server, sleeper)
         waiting = {name: row.get("waiting_updates", 0) for name, row in self._cell.rows().items()}
         newest = self._cell.newest_events()
         answer = self._lie(server, victim) if fault == "lie" else self._kill(server, victim)
         if not self._service.is_right(answer.reply):
-            raise RequestFailed(f"a client got a reply that is not right: {answer.reply!r}")
+            raise RequestFailed(f"a client received a wrong reply: {answer.reply!r}")
         found: list[Timeline] = []
 
         def has_timeline() -> bool:
@@ -141,7 +145,7 @@ class LatencyRun:
             found.extend([timeline] if timeline else [])
             return bool(found)
 
-        wait_until(has_timeline, f"the events of the fault of {victim}", SETTLED_S)
+        wait_until(has_timeline, f"the servers log the fault of {victim}", SETTLED_S)
         whole_s = self._cell.wait_until_whole()
         helper = found[0].activated
         lagged = waiting.get(helper, 0)
@@ -150,7 +154,7 @@ class LatencyRun:
     # -- before the fault --------------------------------------------------------------------------------------
 
     def _make_lag(self, server: int, sleeper: str) -> None:
-        """Write until `U_max - 1` updates wait for `sleeper` and it sleeps."""
+        """Write until `passive` has a backlog of `U_max - 1` updates and, if the mode requires it, is paused."""
         for _ in range(FILL_ATTEMPTS):
             missing = self._updates_max - 1 - self._waiting(sleeper)
             self._clients.ask_all(server, [self._write() for _ in range(missing)])
@@ -158,13 +162,15 @@ class LatencyRun:
                 return
             if self._passive_mode == "suspended" and self._is_asleep_and_lagging(sleeper):
                 return
-        raise NotInTime(f"{sleeper} did not come to lag by {self._updates_max - 1} updates")
+        raise NotInTime(f"{sleeper} did not reach a backlog of {self._updates_max - 1} updates")
 
     def _is_asleep_and_lagging(self, sleeper: str) -> bool:
-        """Whether the hypervisor reports it suspended all the time while we look."""
-        wait_until(lambda: self._cell.rows()[sleeper].get("hypervisor_state") == "suspended", f"{sleeper} sleeps", 30)
+        """Return whether the domain stays paused for `SUSPENDED_S` and still has the maximum backlog."""
+        wait_until(
+            lambda: self._cell.rows()[sleeper].get("hypervisor_state") == "suspended", f"{sleeper} is paused", 30
+        )
         before = self._cell.rows()[sleeper]
-        time.sleep(SUSPENDED_S)  # a length of time is what is measured here
+        time.sleep(SUSPENDED_S)  # a fixed duration is part of the measurement
         after = self._cell.rows()[sleeper]
         slept_s = after["suspended_seconds"] - before["suspended_seconds"]
         is_idle = after["cpu_seconds"] == before["cpu_seconds"] and after["hypervisor_state"] == "suspended"
@@ -192,7 +198,7 @@ class LatencyRun:
 
     def _kill(self, server: int, victim: str) -> Answer:
         process = self._cell.domain_process(victim)
-        # It holds the write until it is killed.
+        # The victim hangs on the next write, so that the kill happens during its execution.
         self._clients.ask(server, self._order(victim, FaultKind.HANG))
         pending = self._clients.begin(server, self._write())
         time.sleep(KILL_AFTER_S)
@@ -201,6 +207,6 @@ class LatencyRun:
 
 
 def worst_medians(rows: Sequence[dict[str, Any]]) -> dict[tuple[str, str, int, str], float | None]:
-    """Return the median of each point by `(service, fault, U_max, passive mode)`."""
+    """Return the median latency by `(service, fault, U_max, passive mode)`."""
     points = ((row["service"], row["fault"], row["updates_max"], row["passive_mode"]) for row in rows)
     return dict(zip(points, (row["median_ms"] for row in rows), strict=True))

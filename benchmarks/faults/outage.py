@@ -1,9 +1,7 @@
-"""How long clients are without service when a whole server fails: it dies, it freezes, or it is cut off.
+"""Measures how long clients are without service when a whole server is killed, frozen or cut off from the network.
 
-Clients with failover write at a modest rate through it.  What counts is what they see: the longest time without any
-reply, and the longest that one of them waited.
-
-Source: design "Server crash, leave, join".
+Clients with failover write at a moderate rate throughout. The results are what they observe: the longest time without
+any reply, and the longest latency.
 """
 
 import signal
@@ -31,7 +29,7 @@ PRIVATE_LINK = "private"
 
 
 def measure_outage(cell: MeasuredCell, kind: Outage, server: int, report: Report) -> dict[str, Any]:
-    """Return what clients saw, or why it is not known; `server` fails, and is mended afterwards."""
+    """Make `server` fail and then restore it. Return what the clients observed, or why the measurement failed."""
     row: dict[str, Any] = {"outage": kind, "server": server}
     try:
         cell.wait_until_whole()
@@ -47,7 +45,7 @@ def _strike(cell: MeasuredCell, kind: Outage, server: int, report: Report) -> di
     strike, heal_partitions = _means(cell, kind, server)
     was_leader = cell.leader() == server
     with failover_load(cell.addresses, cell.among_clients, CLIENTS, RATE_RPS, BEFORE_S + AFTER_S) as load:
-        time.sleep(BEFORE_S)  # a length of time is what is measured here
+        time.sleep(BEFORE_S)  # a fixed duration is part of the measurement
         struck_us = now_us()
         try:
             strike()
@@ -56,15 +54,14 @@ def _strike(cell: MeasuredCell, kind: Outage, server: int, report: Report) -> di
             heal_partitions()
     row = {"was_leader": was_leader, **outage_figures(result, struck_us, struck_us + int(1e6 * AFTER_S))}
     report(
-        f"server {server} {kind}: {row['without_service_ms']:.0f} ms without any reply, "
-        f"longest wait {row['longest_latency_ms']:.0f} ms, "
-        f"{row['failed_requests']} failed, {row['unsent_requests']} never sent"
+        f"server {server} {kind}: {row['without_service_ms']:.0f} ms without any reply, longest wait "
+        f"{row['longest_latency_ms']:.0f} ms, {row['failed_requests']} failed, {row['unsent_requests']} never sent"
     )
     return row
 
 
 def _means(cell: MeasuredCell, kind: Outage, server: int) -> tuple[Callable[[], object], Callable[[], object]]:
-    """Return what hurts the server, and what ends that."""
+    """Return one function that injects the outage and one that ends it."""
     if kind == "killed":
         own = [row["domain"] for row in cell.status(server)["domains"] if row["server"] == server]
         victims = [cell.manager_process(server), *map(cell.domain_process, own)]
@@ -82,9 +79,10 @@ def _set_link(place: str, state: str) -> None:
 
 
 def outage_figures(result: LoadResult, struck_us: int, until_us: int) -> dict[str, Any]:
-    """Return what clients saw from `struck_us` until at least `until_us`.  Pure.
+    """Return what the clients observed from `injected_us` until at least `until_us`. Pure.
 
-    They ask until then, and wait for their last replies behind it: service that never came back is a silence, too.
+    Clients send until `until_us` and then wait for their last replies. If the service never returns, the time up to
+    `until_us` counts as time without service.
     """
     last_us = max([until_us, *result.replied_us[-1:]])
     return {

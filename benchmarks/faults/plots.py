@@ -1,4 +1,4 @@
-"""Pictures of a fault report, beside it; needs the extra `bench` (matplotlib)."""
+"""Plots a fault report. Needs the extra `bench` (matplotlib)."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -10,7 +10,7 @@ WORDS = {"lie": "an active domain lies", "kill": "an active domain is killed"}
 
 
 def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
-    """Write the pictures of what the report has; return their files."""
+    """Write a plot for each measured part into `directory`; return the files."""
     files = []
     if document.get("latency"):
         files.append(_plot_latency(document["latency"], document.get("alone", ()), directory / "latency.png"))
@@ -20,12 +20,12 @@ def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
 
 
 def latency_lines(rows: Iterable[Mapping[str, Any]]) -> dict[str, list[tuple[int, float, list[float]]]]:
-    """Return `(U_max, median, all samples)` of every series of one service by its title.  Pure."""
+    """Return `(U_max, median, all samples)` for each series of one service, by title. Pure."""
     lines: dict[str, list[tuple[int, float, list[float]]]] = {}
     for row in sorted(rows, key=lambda row: row["updates_max"]):
         if row["median_ms"] is None:
             continue
-        title = f"{WORDS[row['fault']]}, passive domains {row['passive_mode']}"
+        title = f"{WORDS[row['fault']]}, passive replicas {row['passive_mode']}"
         samples = [s["timeline"]["latency_ms"] for s in row["all_samples"] if s["is_worst_case"]]
         lines.setdefault(title, []).append((row["updates_max"], row["median_ms"], samples))
     return lines
@@ -42,7 +42,7 @@ def _plot_latency(rows: Sequence[Mapping[str, Any]], alone: Sequence[Mapping[str
         batches = [(row["updates_max"], row["median_ms"]) for row in alone if row["service"] == service]
         if batches:
             sizes, times_ms = zip(*sorted(batches), strict=True)
-            axes.plot(sizes, times_ms, "k:", marker="x", label="the updates that wait, in a domain alone")
+            axes.plot(sizes, times_ms, "k:", marker="x", label="applying the backlog, without a cell")
         axes.set(xlabel="updates per refresh (U_max)", ylabel="from detection to the reply, ms", ylim=(0, None))
         axes.set_title(f"Fault handling, {service}, worst case: median and all samples")
         axes.legend()
@@ -58,7 +58,7 @@ def _plot_throughput(throughput: Mapping[str, Any], file: Path) -> Path:
         name = run["load"]
         seconds, replies = zip(*run["per_second"], strict=True)
         label = f"{name} load" if name not in named else None
-        # Steps of the last second, too, are as long as a second.
+        # Add a final edge, so that the last step is also one second wide.
         axes.stairs(replies, [*seconds, seconds[-1] + 1], baseline=None, color=colors[name], alpha=0.7, label=label)
         named.add(name)
     axes.axvline(0, color="black", linestyle=":")

@@ -1,10 +1,10 @@
-"""`spare bench faults`: how long clients wait when something fails, and what throughput is left meanwhile.
+"""`spare bench faults`: measures how long clients wait after a failure, and how much throughput remains.
 
-Three parts, each with a cell of its own, or one per point: the latency of fault handling in its worst case, throughput
-after the crash of an active domain, time without service when a whole server fails.  And what every helper begins
-with, without a cell: how long a domain takes to wake up.
+Three parts each use their own cells: the worst-case latency of fault handling, the throughput after an active domain
+crashes, and the time without service when a whole server fails. A fourth part needs no cell: the time to pause a domain
+and to resume it, which is the first step of every activation.
 
-Source: SPARE §4.11.5; design "Numbers to reach".
+Source: SPARE §4.11.5.
 """
 
 import time
@@ -36,7 +36,7 @@ LATENCY_BARS_MS = {"suspended": 60.0, "running": 40.0}
 BAR_RECOVERED_MS = 1000
 BAR_WAKE_UP_MS = 5.0
 STALL_START_MS = 250
-"""The least time by which a domain must lag behind another one before it is suspected."""
+"""The minimum time that a domain must lag behind another before it is suspected."""
 
 
 @dataclass(frozen=True)
@@ -48,29 +48,29 @@ class FaultSettings:
     driver: Driver = "libvirt"
     parts: tuple[Part, ...] = PARTS
     services: tuple[ServiceName, ...] = ("key-value", "rubis")
-    """Of the first part; the others have the key-value service."""
+    """For the part `latency`. The other parts always use the key-value service."""
     sizes: tuple[int, ...] = (100, 200, 500)
     """Values of `U_max`."""
     modes: tuple[PassiveMode, ...] = ("suspended", "running")
     faults: tuple[Fault, ...] = ("lie", "kill")
     samples: int = 5
-    """Per point."""
+    """Worst-case samples per fault and cell."""
     throughput: ThroughputSettings = field(default_factory=ThroughputSettings)
     outages: tuple[Outage, ...] = ("killed", "frozen", "cut")
 
     @property
     def points(self) -> list[tuple[ServiceName, PassiveMode, int]]:
-        """The cells of the first part.  Child processes have the key-value service alone."""
+        """The cells of the part `latency`. Child processes run only the key-value service."""
         services = [one for one in self.services if one == "key-value" or self.driver != "subprocess"]
         points = [(service, mode, size) for service in services for mode in self.modes for size in self.sizes]
         return points if "latency" in self.parts else []
 
 
 class FaultBenchmark:
-    """One run of the command.  The report is written after every part: what is measured is not lost."""
+    """One run of the command. The report is written after every step, so an interruption loses no finished result."""
 
     def __init__(self, settings: FaultSettings, report: Report) -> None:
-        """Prepare."""
+        """Prepare the run."""
         self._settings = settings
         self._report = report
         self._began_s = time.monotonic()
@@ -80,18 +80,18 @@ class FaultBenchmark:
         self.document: dict[str, Any] = {**environment(), "settings": _plain(settings), "alone": [], "latency": []}
 
     def run(self) -> dict[str, Any]:
-        """Measure everything; return the report, which is also written.
+        """Run all parts; write and return the report.
 
         Raises:
             ControlError, ImageError, NetworkError: a cell cannot be started; nothing is left behind.
-            RequestFailed, LoadFailed: clients were not served.
+            RequestFailed, LoadFailed: the clients were not served.
         """
         settings = self._settings
         settings.directory.mkdir(parents=True, exist_ok=True)
         if settings.driver != "subprocess":
             self._build_images()
         if "wake-up" in settings.parts:
-            self._report("how long a domain takes to sleep and to wake up")
+            self._report("measuring the time to pause and resume a domain")
             self.document["wake_up"] = measure_wake_up(settings.directory / "alone", self._sound_domain("key-value"))
             self._step_done()
         for name in dict.fromkeys(service for service, _, _ in settings.points):
@@ -125,7 +125,7 @@ class FaultBenchmark:
 
     def _batches_alone(self, service: ServiceName) -> None:
         settings = self._settings
-        self._report(f"{service}: what a domain alone needs for its updates")
+        self._report(f"{service}: measuring the time to apply updates without a cell")
         source = self._sound_domain(service)
         rows = measure_batches(settings.directory / "alone", source, SERVICES[service], settings.sizes)
         self.document["alone"] += rows
@@ -147,7 +147,7 @@ class FaultBenchmark:
     def _outages(self) -> None:
         rows = self.document["outages"] = []
         for kind in _possible(self._settings):
-            # A cell for each: no failure meets what the one before has left.
+            # Use a new cell for each outage, so that the previous one cannot affect it.
             with self._cell() as cell:
                 rows.append(measure_outage(cell, kind, cell.leader(), self._report))
             self._write()
@@ -189,7 +189,7 @@ def cell_plan(settings: FaultSettings, service: ServiceName, mode: PassiveMode, 
 
 
 def _possible(settings: FaultSettings) -> tuple[Outage, ...]:
-    """Child processes have no network of their own that could be cut."""
+    """Return the outages that the driver supports. Child processes have no network of their own to cut."""
     return tuple(kind for kind in settings.outages if kind != "cut" or settings.driver != "subprocess")
 
 
@@ -202,12 +202,12 @@ def _plain(settings: FaultSettings) -> dict[str, Any]:
 
 
 def time_left_s(done: int, total: int, elapsed_s: float) -> float:
-    """Return how long the rest takes if its steps take as long as those so far."""
+    """Estimate the remaining time from the mean duration of the finished steps."""
     return elapsed_s / max(1, done) * (total - done)
 
 
 def bars(document: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return what was to be reached, what was measured, and whether it is reached; of what was measured only."""
+    """Return the timing targets of the measured parts, each with its measured value and whether it is met."""
     found = []
     for row in document.get("wake_up", ()):
         value = row["median_ms"]
@@ -221,17 +221,17 @@ def bars(document: dict[str, Any]) -> list[dict[str, Any]]:
     if half:
         late_ms = [BAR_RECOVERED_MS + 1 if run["recovered_ms"] is None else run["recovered_ms"] for run in half]
         value = median(late_ms)
-        name = f"half load: {SHARE_WANTED:.0%} of the throughput after ms"
+        name = f"half load: ms to regain {SHARE_WANTED:.0%} of the throughput"
         found.append(_bar(name, value, BAR_RECOVERED_MS, is_met=value <= BAR_RECOVERED_MS))
     return found
 
 
 def client_bars(document: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the bars that hold whatever the driver: every failure was borne, and no client saw an error."""
+    """Return the targets that apply to every driver: the cell recovered from each failure, and no request failed."""
     rows = [*document.get("throughput", {}).get("runs", ()), *document.get("outages", ())]
     counts = {
         "failed requests": sum(row.get("failed_requests", 0) for row in rows),
-        "failures after which the cell was not whole in time": sum("void" in row for row in rows),
+        "failures after which redundancy was not restored in time": sum("void" in row for row in rows),
     }
     return [_bar(name, count, 0, is_met=not count) for name, count in counts.items()] if rows else []
 
@@ -264,7 +264,7 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
             f"{middle:>8} {most:>8} {'-' if batch_ms is None else f'{batch_ms:.1f}':>8}   {steps}"
         )
     if alone:
-        lines.append("  alone: what a domain without a cell needs for the updates that wait")
+        lines.append("  alone: the time that a domain without a cell needs to apply the same backlog")
     return [*lines, *_throughput_lines(document), *_outage_lines(document), *map(_bar_line, document.get("bars", ()))]
 
 
@@ -275,9 +275,9 @@ def _throughput_lines(document: dict[str, Any]) -> list[str]:
     lines = [f"throughput after a crash; saturation {found['saturation_rps']:.0f}/s, load {found['load_rps']:.0f}/s"]
     for run in found["runs"]:
         lines.append(
-            f"  {run['load']:<10} {run['before_rps']:>7.0f}/s before, first second {run['first_second_share']:.0%}, "
-            f"80 % after {run['recovered_ms']} ms, longest silence {run['silence_ms']:.0f} ms, "
-            f"{run['failed_requests']} failed, {run['unsent_requests']} never sent"
+            f"  {run['load']:<10} {run['before_rps']:>7.0f}/s before, first second "
+            f"{run['first_second_share']:.0%}, 80 % after {run['recovered_ms']} ms, longest gap "
+            f"{run['silence_ms']:.0f} ms, {run['failed_requests']} failed, {run['unsent_requests']} never sent"
         )
     return lines
 
@@ -298,4 +298,4 @@ def _outage_lines(document: dict[str, Any]) -> list[str]:
 
 def _bar_line(bar: dict[str, Any]) -> str:
     value = "without a sample" if bar["value"] is None else f"{bar['value']:.4g}"
-    return f"{'reached' if bar['is_met'] else 'MISSED'}: {bar['name']} {value}, bar {bar['bar']:g}"
+    return f"{'reached' if bar['is_met'] else 'MISSED'}: {bar['name']} {value}, target {bar['bar']:g}"

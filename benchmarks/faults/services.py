@@ -1,4 +1,4 @@
-"""The services that `spare bench faults` hurts: their images, their writes, and the orders to lie about them.  Pure."""
+"""The services of `spare bench faults`: their images, their writes, and their fault commands. Pure."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -19,23 +19,23 @@ FAULTY_COMMAND = (*treacherous_command(*KEY_VALUE_PROGRAM),)
 
 @dataclass(frozen=True)
 class FaultService:
-    """One service."""
+    """A service that can misbehave on command."""
 
     name: ServiceName
     image: str
-    """A variant that obeys orders."""
+    """The fault-injecting variant of the image."""
     settings: str
-    """More lines of `[service]`."""
+    """Additional lines for `[service]`."""
     write: Callable[[int], bytes]
-    """The request that makes the write of this number."""
+    """Returns the write request with the given number."""
     order: Callable[[FaultOrder], bytes]
-    """A request that changes nothing and gives active domains an order."""
+    """Returns a read-only request that carries a fault command to the active domains."""
     is_right: Callable[[bytes], bool]
-    """Whether this is a reply to `write`."""
+    """Returns whether a reply to `write` is correct."""
 
     @property
     def sound_image(self) -> str:
-        """The image without the layer that obeys."""
+        """The same image without fault injection."""
         return self.image.partition("+")[0]
 
     @property
@@ -49,7 +49,7 @@ def _set(number: int) -> bytes:
 
 
 def _comment(number: int) -> bytes:
-    """A comment is stored, and the user that it is about has another rating: two tables in one transaction."""
+    """Store a comment and change its subject's rating, which updates two tables in one transaction."""
     form = {"itemId": 1000, "to": 1 + number % DATA_SET.users, "from": 2, "rating": 5}
     return http_form(COMMENT_PAGE, {**form, "comment": f"{number:0{VALUE_BYTES}d}"}, "order")
 

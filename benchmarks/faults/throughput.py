@@ -1,8 +1,8 @@
-"""Throughput, second by second, while an active domain is killed.
+"""Measures the throughput in each second around the kill of an active domain.
 
-At half of what the cell can do, measured first in the same run, and beside it with as many requests as it can take.
+The run first measures the saturation throughput. It then injects the fault at half of that load, and at saturation.
 
-Source: SPARE §4.11.5 (45 % right after the crash, 5 s until it is as before).
+Source: SPARE §4.11.5 (45 % immediately after the crash, and 5 s to recover fully).
 """
 
 import time
@@ -18,12 +18,12 @@ from replica_manager.lab.cleanup import kill_at_once
 
 SHARE_WANTED = 0.8
 EDGE_S = 1
-"""Left out at the beginning: connections and caches warm up."""
+"""The start of each load is not measured, because connections and caches are warming up."""
 
 
 @dataclass(frozen=True)
 class ThroughputSettings:
-    """How long and how often."""
+    """The load, the durations, and the number of rounds."""
 
     clients: int = 64
     saturation_s: float = 6.0
@@ -36,8 +36,8 @@ def measure_throughput(cell: MeasuredCell, settings: ThroughputSettings, report:
     """Return `saturation_rps`, `load_rps` and all runs as plain values.
 
     Raises:
-        NotInTime: the cell does not become whole between two crashes.
-        LoadFailed: the clients ended early.
+        NotInTime: the cell did not regain full redundancy between two crashes.
+        LoadFailed: the clients exited early.
     """
     cell.wait_until_whole()
     saturation_rps = _saturation_rps(cell, settings)
@@ -50,8 +50,8 @@ def measure_throughput(cell: MeasuredCell, settings: ThroughputSettings, report:
             runs.append({"load": name, **run})
             report(
                 f"{name} load, round {number + 1}: {run['before_rps']:.0f}/s before, "
-                f"{100 * run['first_second_share']:.0f} % in the first second, at 80 % after {run['recovered_ms']} ms, "
-                f"longest silence {run['silence_ms']:.0f} ms"
+                f"{100 * run['first_second_share']:.0f} % in the first second, at 80 % after "
+                f"{run['recovered_ms']} ms, longest gap {run['silence_ms']:.0f} ms"
             )
     return {"saturation_rps": saturation_rps, "load_rps": load_rps, "runs": runs}
 
@@ -73,7 +73,7 @@ def _crash_run(cell: MeasuredCell, settings: ThroughputSettings, rate_rps: float
     with failover_load(
         cell.addresses, cell.among_clients, settings.clients, rate_rps, before_s + settings.after_s
     ) as load:
-        time.sleep(before_s)  # a length of time is what is measured here
+        time.sleep(before_s)  # a fixed duration is part of the measurement
         crash_us = now_us()
         kill_at_once([process])
         result = load.result()
@@ -81,10 +81,10 @@ def _crash_run(cell: MeasuredCell, settings: ThroughputSettings, rate_rps: float
 
 
 def crash_figures(result: LoadResult, crash_us: int, before_s: int, after_s: int) -> dict[str, Any]:
-    """Return rates before and after the crash.  Pure.
+    """Return the reply rates before and after the crash. Pure.
 
-    Where requests are sent at a fixed rate, replies to those that had waited make up for a silence within the second in
-    which it ends; so what lasted longer than any silence before counts as time without service.
+    At a fixed request rate, a burst of delayed replies can hide a gap in the same second. `first_second_share`
+    therefore counts a gap as time without service, as far as it exceeds the longest gap before the crash.
     """
     replied_us = result.replied_us
     before_rps = count_between(replied_us, crash_us - before_s * 1_000_000, crash_us) / before_s

@@ -1,8 +1,8 @@
-"""From the events of all servers to how long each step of handling one fault took.  Pure.
+"""Derives from the servers' events how long each step of handling one fault took. Pure.
 
-Every event bears the wall clock of its server; all servers of the benchmark are on one machine and share it.
+Each event carries its server's wall-clock time. In a benchmark, all servers run on one machine and share that clock.
 
-Source: SPARE §4.11.5 (fault handling from suspicion to the stable reply); design "Stalled verification".
+Source: SPARE §4.11.5 (fault handling from the suspicion to the stable reply).
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,7 +13,7 @@ from typing import Any
 Event = Mapping[str, Any]
 
 STEPS = ("round", "offer", "activated", "awake", "applied", "voted", "answered")
-"""Milestones in the order in which they usually come; `awake` and `applied` run beside the three before them."""
+"""The milestones in their usual order. `awake` and `applied` happen concurrently with the first three."""
 
 
 @dataclass(frozen=True)
@@ -26,26 +26,26 @@ class Request:
 
 @dataclass(frozen=True)
 class Timeline:
-    """One fault, from its detection to the reply."""
+    """The handling of one fault, from its detection to the reply."""
 
     latency_ms: float
-    """From the first suspicion or detection on any server until the client has the stable reply."""
+    """The time from the first detection on any server until the client has the stable reply."""
     unnoticed_ms: float
-    """From sending the request until then."""
+    """The time from sending the request to that detection."""
     activated: str
-    """The domain whose vote was missing."""
+    """The passive replica that was activated to supply the missing vote."""
     applied_updates: int
-    """Updates that it applied first."""
+    """The number of updates that it had to apply first."""
     milestones_ms: dict[str, float]
-    """When each of `STEPS` was reached, after the detection; a step that was not needed is missing."""
+    """The time from the detection to each of `STEPS`. Steps that were not needed are omitted."""
 
 
 def timeline_of(events: Sequence[Event], request: Request) -> Timeline | None:
-    """Return what happened; None: no fault was handled, or the reply did not need it.
+    """Return the timeline of the fault, or None if no fault was handled before the reply.
 
     Args:
-        events: of all servers, since before the request.
-        request: the one that stalled.
+        events: the events of all servers, starting before the request.
+        request: the request that stalled.
     """
     later = [event for event in events if event["at_us"] >= request.sent_us]
     detected_us = _first(later, lambda e: e["kind"] in ("stall_began", "domain_gone"))

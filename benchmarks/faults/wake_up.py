@@ -1,6 +1,6 @@
-"""How long it takes to suspend a domain and to wake it up: what a refresh costs beside its updates.
+"""Measures the time to pause and to resume a domain, which a refresh needs in addition to applying its updates.
 
-Asked as a manager asks it.  Source: design "Numbers to reach".
+The hypervisor is called in the same way as by a replica manager.
 """
 
 import asyncio
@@ -17,15 +17,15 @@ ACTIONS = (PowerAction.SUSPEND, PowerAction.RESUME)
 
 
 def measure_wake_up(directory: Path, source: DomainSource, rounds: int = ROUNDS) -> list[dict[str, Any]]:
-    """Return a row for suspending and one for resuming, with milliseconds; `low_ms` and `high_ms`: 95 %.
+    """Return one row for pausing and one for resuming, in ms. `low_ms` and `high_ms` bound the 95 % interval.
 
     Args:
-        directory: for the domain's files; removed afterwards.
-        source: what the domain is.
-        rounds: how often it is suspended.
+        directory: for the domain's files, which are removed afterwards.
+        source: how to boot the domain.
+        rounds: how often to pause and resume it.
 
     Raises:
-        DomainFailed, HypervisorError, ImageError: it does not boot, or ends.
+        DomainFailed, HypervisorError, ImageError: the domain does not boot, or exits.
     """
     times_ms = asyncio.run(_measure(directory, source, rounds))
     return [_row(action, samples) for action, samples in times_ms.items()]

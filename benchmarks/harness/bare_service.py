@@ -1,8 +1,8 @@
-"""A service without any replication, behind the same client protocols: what SPARE is compared with.
+"""The unreplicated baseline: a service behind the same client protocols as a cell.
 
-One process, one event loop, one request at a time.  Run as a module, it is the key-value
-store behind the framed protocol, executed in the event loop itself; `… rubis DIRECTORY` is the auction site behind
-HTTP, with its tiers as child processes; both print the port that they listen on.
+It is one process with one event loop, and executes one request at a time. Run as a module, it serves the key-value
+store over the framed protocol and executes requests in the event loop. With `rubis DIRECTORY`, it serves RUBiS over
+HTTP, with the tiers as child processes. Both print the port that they listen on.
 """
 
 import argparse
@@ -29,20 +29,20 @@ CONNECTIONS_MAX = 8192
 
 
 class BareService:
-    """An `IntakePort` that executes by itself."""
+    """An `IntakePort` that executes requests directly."""
 
     def __init__(self, adapter: ServiceAdapter, clock_start_us: int = 0) -> None:
-        """Serve with `adapter`; its clock shows `clock_start_us` now, or the present."""
+        """Serve with `adapter`. Its clock starts at `clock_start_us`; 0 selects the real time."""
         self._adapter = adapter
         self._sequence = 0
         self._clock_offset_us = clock_start_us - now_us() if clock_start_us else 0
 
     def open_client(self, sink: ReplySink, token: int) -> None:
-        """Issue an id."""
+        """Issue a client id."""
         sink.client_opened(token, ClientId(os.urandom(24)))
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
-        """Execute and answer."""
+        """Execute a request and send its reply."""
         self.answer(sink, submission, self.execute(submission.payload))
 
     def execute(self, payload: bytes) -> bytes:
@@ -52,15 +52,15 @@ class BareService:
         return self._adapter.execute(payload, context).reply
 
     def answer(self, sink: ReplySink, submission: Submission, reply: bytes) -> None:
-        """Give a reply to whoever asked."""
+        """Send a reply to the client that submitted the request."""
         sink.replied(submission.client, submission.number, Outcome.ANSWERED, reply)
 
     def forget(self, sink: ReplySink) -> None:
-        """Nothing is kept per connection."""
+        """Do nothing: this service keeps no state per connection."""
 
 
 class BareSite(BareService):
-    """Executes in a thread, in order, so that requests arrive and replies leave meanwhile, as with any web server."""
+    """Executes requests in order in one thread, so that network I/O continues meanwhile, as in any web server."""
 
     def __init__(self, adapter: ServiceAdapter, clock_start_us: int) -> None:
         """See `BareService`."""
@@ -68,7 +68,7 @@ class BareSite(BareService):
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="execution")
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
-        """Execute when it is its turn, and answer."""
+        """Queue a request, and send its reply when it has been executed."""
         future = asyncio.get_running_loop().run_in_executor(self._thread, self.execute, submission.payload)
         future.add_done_callback(lambda done: self.answer(sink, submission, done.result()))
 
@@ -78,7 +78,7 @@ def _complain(reason: str) -> None:
 
 
 async def serve(protocol: Callable[[], asyncio.Protocol], options: argparse.Namespace) -> None:
-    """Serve until SIGTERM, Ctrl-C, or the end of whoever started it; prints the port that it listens on."""
+    """Print the listening port, and serve until SIGTERM, Ctrl-C or, if requested, the end of standard input."""
     ending = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -119,11 +119,11 @@ def main() -> None:
     """Run from the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("service", nargs="?", choices=("key-value", "rubis"), default="key-value")
-    parser.add_argument("directory", nargs="?", type=Path, help="of the auction site; its database is in `data`")
-    parser.add_argument("--cache-mib", type=int, default=32, help="page cache of its database")
+    parser.add_argument("directory", nargs="?", type=Path, help="the directory of RUBiS, with its database in `data`")
+    parser.add_argument("--cache-mib", type=int, default=32, help="page cache of the database")
     parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--port", type=int, default=0)
-    parser.add_argument("--until-stdin-closes", action="store_true", help="end with the process that holds the pipe")
+    parser.add_argument("--until-stdin-closes", action="store_true", help="exit when standard input is closed")
     options = parser.parse_args()
     if options.service == "key-value":
         _serve_store(options)

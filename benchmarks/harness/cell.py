@@ -25,7 +25,7 @@ PassiveMode = Literal["suspended", "running"]
 
 HEADER = "# Written by a benchmark. If it crashes, `spare cell down -c` with this file removes the cell.\n"
 BOOT_MS = 600_000
-"""Emulated machines boot for minutes on a busy host."""
+"""Emulated machines take minutes to boot on a busy host."""
 DATA_SET_START_US = 1_700_000_000_000_000
 """The time at which the data set of the RUBiS images begins. Its auctions end one to seven days later."""
 KEY_VALUE_PROGRAM = ("exec_wrapper", "--link", "unix:{channel}", "exec_wrapper.examples.key_value")
@@ -34,15 +34,15 @@ KEY_VALUE_PROGRAM = ("exec_wrapper", "--link", "unix:{channel}", "exec_wrapper.e
 
 @dataclass(frozen=True)
 class MeasuredService:
-    """What runs in the domains of a cell that is measured."""
+    """What the domains of a measured cell run."""
 
     listen: Literal["framed", "http"]
     command: tuple[str, ...] = ()
-    """The wrapper's, for child processes; empty: it runs in machines alone."""
+    """The wrapper command for child processes; empty if the service runs only from an image."""
     image: str = ""
-    """For machines."""
+    """The image for virtual machines and containers."""
     settings: str = ""
-    """More lines of `[service]`."""
+    """Additional lines for `[service]`."""
     injects_faults: bool = False
     """Whether its domains misbehave on command. The cell then needs `fault_injection`."""
 
@@ -53,25 +53,25 @@ KEY_VALUE = MeasuredService("framed", (*python_command(*KEY_VALUE_PROGRAM),), "k
 
 @dataclass(frozen=True)
 class MeasuredPlan:
-    """Which cell: systems that are compared differ in `mode` alone."""
+    """Describes a cell to measure. Systems that are compared differ only in `mode`."""
 
     directory: Path
-    """For configuration and state; removed afterwards but for the configuration.  Two cells need two."""
+    """For the configuration and the state; the state is removed afterwards. Each cell needs its own directory."""
     mode: ModeName = "spare"
     f: int = 1
     driver: Driver = "subprocess"
     service: MeasuredService = KEY_VALUE
     durability: Durability = "sync"
     images: Path = field(default_factory=lambda: data_directory() / "images")
-    """Of machines."""
+    """The image directory, for virtual machines and containers."""
     name: str = "bench"
-    """What the cell's name begins with."""
+    """The prefix of the cell's name."""
     network: Literal["loopback", "namespaces"] = "loopback"
-    """Of child processes; machines have namespaces."""
+    """Applies to child processes. Virtual machines and containers always use namespaces."""
     refresh_updates_max: int = 0
-    """`U_max`; 0: the configuration's default, and for modes without passive domains."""
+    """`U_max`. Use 0 for the configuration's default, and for modes without passive replicas."""
     stall_start_ms: int = 0
-    """0: the configuration's default."""
+    """0 selects the configuration's default."""
     passive_mode: PassiveMode = "suspended"
     is_supervised: bool = False
     """Whether a supervisor restarts members that exit."""
@@ -111,21 +111,21 @@ class MeasuredCell(LocalCell):
 
 
 def directory_mark(directory: Path) -> str:
-    """Return eight digits that tell directories apart: two runs on one machine must not end each other's processes."""
+    """Return eight hex digits that identify a directory, so that two runs never stop each other's processes."""
     return f"{zlib.crc32(bytes(directory.resolve())):08x}"
 
 
 @contextmanager
 def measured_cell(plan: MeasuredPlan, report: Callable[[str], None]) -> Iterator[MeasuredCell]:
-    """Run a new cell; end it and remove its state afterwards.
+    """Run a new cell; stop it and remove its state afterwards.
 
-    It serves when this is entered; `addresses` of what it gives are where clients connect, `leader` says which of them
-    saves a hop, `cpu_seconds` and `statuses` are what is counted.  The service alone, unreplicated, behind the same
-    client protocol is `benchmarks.harness.bare_service`.
+    The cell is serving when the block is entered. Clients connect to its `addresses`, and save a hop at the one of
+    `leader`. `cpu_seconds` and `statuses` return its counters. For the unreplicated service behind the same client
+    protocol, see `benchmarks.harness.bare_service`.
 
     Args:
-        plan: which cell.
-        report: takes progress lines.
+        plan: the cell to run.
+        report: receives progress lines.
 
     Raises:
         ControlError, ImageError, NetworkError: the cell cannot be started.
@@ -177,6 +177,6 @@ def null_cell(
     durability: Durability = "sync",
     mode: ModeName = "spare",
 ) -> Iterator[MeasuredCell]:
-    """Run a new cell of child processes with the key-value service; end it and remove its state afterwards."""
+    """Run a new cell of child processes with the key-value service; stop it and remove its state afterwards."""
     with measured_cell(MeasuredPlan(directory, mode, f, durability=durability), report) as cell:
         yield cell

@@ -39,7 +39,7 @@ def now_us() -> int:
 
 
 def environment() -> dict[str, Any]:
-    """Return commit, command and the state of the machine right now."""
+    """Return the commit, the command line, and the current state of the machine."""
     return {
         "commit": commit(),
         "command": " ".join([Path(sys.argv[0]).name, *sys.argv[1:]]),
@@ -52,19 +52,20 @@ def environment() -> dict[str, Any]:
 
 
 def checkout_of(label: str) -> Path:
-    """Return the checkout that `NAME@CHECKOUT` names, this one for `NAME`.
+    """Return the checkout that `NAME@CHECKOUT` names, or the current one for a plain `NAME`.
 
     Raises:
-        ValueError: that is no checkout.  Python would take the installed code instead, and compare it with itself.
+        ValueError: the path is not a checkout. Python would silently import the installed code instead, and the
+            benchmark would compare that with itself.
     """
     root = Path(label.partition("@")[2] or PROJECT).resolve()
     if not (root / "replica_manager" / "__init__.py").is_file():
-        raise ValueError(f"{label}: {root} is no checkout of this project")
+        raise ValueError(f"{label}: {root} is not a checkout of this project")
     return root
 
 
 def labelled_checkout(label: str) -> str:
-    """Return `label` if `checkout_of` takes it: the type of an argument."""
+    """An argparse type: return `label` if `checkout_of` accepts it."""
     try:
         checkout_of(label)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""The image of a benchmark's machines, built if it is not there; with progress for people."""
+"""Builds the image for a benchmark's domains if needed, and shows the progress."""
 
 from pathlib import Path
 
@@ -6,16 +6,16 @@ from benchmarks.harness.report import Report
 
 
 def build_image(recipe: str, images: Path, report: Report) -> str:
-    """Build what is missing, minutes the first time; return the image's full name.
+    """Build the image unless it exists, which takes minutes; return its full name.
 
     Raises:
-        ImageError: it cannot be built.
+        ImageError: the image cannot be built.
     """
     from images.build import build
     from images.catalog import Catalog
     from replica_manager.cli.image import ProgressLine
 
-    report(f"image {recipe}: building what is missing")
+    report(f"image {recipe}: building it if needed")
     image_id = build(recipe, Catalog(images), ProgressLine().show).image_id
     report(f"image {image_id}")
     return image_id

@@ -1,8 +1,8 @@
-"""The journal of a measurement: what has been measured, on the disk before anything else is begun.
+"""The journal of a measurement, which syncs each result to disk so that an interrupted run can resume.
 
-`samples.jsonl` begins with a header; every further line is one point.  The same command finds it and goes on.  Another
-commit or other settings move it aside, to `samples.1.jsonl`, `samples.2.jsonl`, …, and whoever comes back to the former
-ones gets it back.
+`samples.jsonl` starts with a header, and every further line is one sample. A run with the same commit and settings
+resumes the journal. Any other run renames it to `samples.1.jsonl`, `samples.2.jsonl` and so on. A later run with the
+earlier commit and settings restores it.
 """
 
 import json
@@ -20,30 +20,30 @@ NAME = "samples.jsonl"
 
 
 class SourcesChanged(Exception):
-    """Raised when a sample was measured with other sources than those that the journal names."""
+    """Raised when the code has changed since the journal's header was written."""
 
 
 class JournalDamaged(Exception):
-    """Raised when a line before the last one is no record: somebody changed the file; move it away to begin anew."""
+    """Raised when a line other than the last is not a valid record. Move the file away to start again."""
 
 
 @dataclass(frozen=True)
 class Content:
-    """What stands in a journal."""
+    """The parsed content of a journal."""
 
     header: Mapping[str, Any] | None = None
-    """None: nothing stands in it."""
+    """None if the journal is empty."""
     samples: dict[str, Any] = field(default_factory=dict)
-    """By the key of the point."""
+    """The samples by key."""
     intact_bytes: int = 0
-    """What lies behind is the rest of a line that was never finished."""
+    """The length of the valid records. Anything after it is an incomplete last line."""
 
 
 def parse(raw: bytes) -> Content:
-    """Read a journal.  Pure.
+    """Parse a journal. Pure.
 
     Raises:
-        JournalDamaged: a line that was finished is no record.
+        JournalDamaged: a line other than the last is not a valid record.
     """
     header: Mapping[str, Any] | None = None
     samples: dict[str, Any] = {}
@@ -52,8 +52,10 @@ def parse(raw: bytes) -> Content:
         is_last = intact_bytes + len(line) == len(raw)
         record = _record(line)
         if record is None and not is_last:
-            raise JournalDamaged(f"no record at byte {intact_bytes}: {line[:60]!r}")
-        # A power cut may leave a whole line of zero bytes, too: what is not a record at the end was never written.
+            raise JournalDamaged(
+                f"the journal has an invalid record at byte {intact_bytes}: {line[:60]!r}; use --fresh to start again"
+            )
+        # A power cut may also leave a complete line of zero bytes, so any invalid last line counts as never written.
         if record is None:
             break
         if header is None:
@@ -76,7 +78,7 @@ def _record(line: bytes) -> dict[str, Any] | None:
 
 
 class Journal:
-    """An open journal; a context manager.  One run at a time has the directory to itself meanwhile."""
+    """An open journal. Use it as a context manager; it locks the directory against other runs."""
 
     def __init__(
         self,
@@ -86,29 +88,29 @@ class Journal:
         is_fresh: bool = False,
         commit_now: Callable[[], str] | None = None,
     ) -> None:
-        """Nothing is opened before `with`.
+        """Prepare; entering the `with` block opens the file.
 
         Args:
-            directory: where `samples.jsonl` lies, or will lie.
-            header: plain values; a journal with an equal one is gone on with.
-            is_fresh: begin anew all the same, and keep that one aside.
-            commit_now: tells the commit, which has to be that of the header whenever something is recorded.
+            directory: the directory of `samples.jsonl`.
+            header: plain values. A journal with an equal header is resumed.
+            is_fresh: start a new journal even then, and keep the old one under another name.
+            commit_now: returns the current commit, which must equal the header's whenever a sample is recorded.
         """
         self._path = directory / NAME
         self._header = json.loads(json.dumps(header))
         self._is_fresh = is_fresh
         self._commit_now = commit_now
         self.samples: dict[str, Any] = {}
-        """What was measured, by key; earlier ones too."""
+        """All samples by key, including those of earlier runs."""
         self.set_aside: Path | None = None
-        """Where earlier samples were moved that are not gone on with."""
+        """The new path of an earlier journal that this run does not resume."""
 
     def __enter__(self) -> Self:
-        """Open, and read what is there.
+        """Open the journal and read its samples.
 
         Raises:
-            DirectoryInUse: another run has the directory; nothing was touched.
-            JournalDamaged: see there.
+            DirectoryInUse: another run is using the directory; nothing was changed.
+            JournalDamaged: the journal contains an invalid record.
         """
         self._path.parent.mkdir(parents=True, exist_ok=True)
         with ExitStack() as stack:
@@ -123,7 +125,7 @@ class Journal:
         self._open.close()
 
     def _find(self) -> None:
-        """Put aside what this run does not go on with, and back what it does."""
+        """Rename a journal that this run cannot resume, and restore an earlier one that it can."""
         line = _first_line(self._path)
         if line and (self._is_fresh or not self._is_own(line)):
             numbers = [_number(file) for file in _files_aside(self._path)]
@@ -136,7 +138,7 @@ class Journal:
 
     def _is_own(self, line: bytes) -> bool:
         record = _record(line)
-        # Nobody can say that two unknown ones are the same.
+        # Two unknown commits may be different code.
         return record is not None and record.get("header") == self._header and self._header.get("commit") != UNKNOWN
 
     def _read(self) -> None:
@@ -147,23 +149,26 @@ class Journal:
             self._append({"header": self._header})
 
     def record(self, key: str, sample: Any) -> None:
-        """Keep a sample, instead of an earlier one with this key; it is on the disk when this returns.
+        """Store a sample, replacing any earlier one with this key. It is on disk when this method returns.
 
         Raises:
-            SourcesChanged: it cannot be said what was measured; it is not kept.
+            SourcesChanged: the code has changed, so the sample was discarded.
         """
         if self._commit_now is not None and (now := self._commit_now()) != self._header["commit"]:
             was = self._header["commit"]
-            raise SourcesChanged(f"sources were changed during the measurement ({was}, now {now}); {key} is not kept")
+            raise SourcesChanged(
+                f"the code changed during the measurement (from {was} to {now}), so {key} was discarded; run the "
+                "command again"
+            )
         self._append({"key": key, "sample": sample})
         self.samples[key] = sample
 
     def record_next(self, kind: str, sample: Any) -> None:
-        """Keep one more sample of a kind: its key is `kind` and a number."""
+        """Store a sample under the key `kind`, followed by the next number."""
         self.record(f"{kind}{sum(key.startswith(kind) for key in self.samples)}", sample)
 
     def forget(self, keys: Iterable[str]) -> None:
-        """Drop samples that are about to be measured again; on the disk they are until then."""
+        """Drop samples that will be measured again. They stay on disk until they are replaced."""
         for key in keys:
             self.samples.pop(key, None)
 
@@ -174,7 +179,7 @@ class Journal:
 
 
 def _first_line(path: Path) -> bytes:
-    """Return the first line if it was finished; otherwise nothing stands in the file."""
+    """Return the first line, or no bytes if the file is missing or the line is incomplete."""
     if not path.exists():
         return b""
     with path.open("rb") as file:
@@ -183,12 +188,12 @@ def _first_line(path: Path) -> bytes:
 
 
 def _files_aside(path: Path) -> list[Path]:
-    """Return the journals that were moved aside, oldest first."""
+    """Return the renamed earlier journals, oldest first."""
     found = path.parent.glob(f"{path.stem}.*{path.suffix}")
     return sorted((file for file in found if _number(file)), key=_number)
 
 
 def _number(aside: Path) -> int:
-    """Return the number in the name of a journal that was moved aside; 0: it is none."""
+    """Return the number in the name of a renamed journal, or 0 for any other file."""
     word = aside.stem.rpartition(".")[2]
     return int(word) if word.isdecimal() else 0

@@ -1,7 +1,8 @@
-"""What a group of processes has used, from looks at all processes of the machine.  Pure.
+"""Sums the resource use of a group of processes from samples of the machine's process table. Pure.
 
-The kernel adds what an ended process has used to the parent that waits for it; so the sum over living processes, each
-with what it has waited for, misses nothing but processes that nobody of the group waited for.  Those are remembered.
+The kernel adds the use of an exited process to the parent that waits for it. The sum over the living processes and the
+children that they waited for therefore misses only processes that no member of the group waited for. The ledger keeps
+the last sample of those.
 
 Source: proc(5), `cutime` and `cstime` of /proc/pid/stat; Linux, kernel/exit.c (`ioac` of a waited-for child).
 """
@@ -11,12 +12,12 @@ from typing import NamedTuple
 
 
 class Use(NamedTuple):
-    """Sums since the beginning."""
+    """Cumulative resource use."""
 
     cpu_s: float = 0.0
     """User and system time."""
     write_bytes: int = 0
-    """Bytes that were sent to a disk, or are in the page cache to be."""
+    """Bytes written to a disk, including dirty pages that are still in the page cache."""
 
     def __add__(self, other: object) -> "Use":
         assert isinstance(other, Use)
@@ -27,30 +28,30 @@ class Use(NamedTuple):
 
 
 class Process(NamedTuple):
-    """One process at one look."""
+    """One sample of one process."""
 
     pid: int
     parent: int
     session: int
     started: int
-    """Clock ticks since the machine's boot; tells processes apart that had the same id."""
+    """The start time in clock ticks since boot. It distinguishes processes with the same pid."""
     own: Use
     waited_for: Use
-    """Of children that ended and were waited for; CPU time alone, bytes are in `own`."""
+    """The CPU time of exited children that this process waited for. Their bytes are included in `own`."""
 
     @property
     def identity(self) -> tuple[int, int]:
-        """What no other process has."""
+        """A pair that is unique to this process."""
         return self.pid, self.started
 
     @property
     def total(self) -> Use:
-        """Everything that is booked on it."""
+        """The use of this process and of the children that it waited for."""
         return self.own + self.waited_for
 
 
 def family_of(root: int, processes: Mapping[int, Process]) -> set[int]:
-    """Return a domain's processes: the session that it leads, and all descendants, also in sessions of their own."""
+    """Return a domain's processes: the session that `root` leads, and all descendants, even in other sessions."""
     children: dict[int, list[int]] = {}
     for process in processes.values():
         children.setdefault(process.parent, []).append(process.pid)
@@ -65,15 +66,15 @@ def family_of(root: int, processes: Mapping[int, Process]) -> set[int]:
 
 
 class FamilyLedger:
-    """The use of one family over many looks; never falls, whoever ends."""
+    """Accumulates the use of one process family across samples. The sum does not decrease when processes exit."""
 
     def __init__(self) -> None:
-        """Nobody was seen yet."""
+        """Start with no samples."""
         self._last: dict[tuple[int, int], Process] = {}
         self._lost = Use()
 
     def record(self, members: Iterable[Process]) -> Use:
-        """Take one look at all living members; return the sum so far."""
+        """Record one sample of all living members; return the total so far."""
         now = {process.identity: process for process in members}
         living = {process.pid for process in now.values()}
         for identity, process in self._last.items():
@@ -83,7 +84,7 @@ class FamilyLedger:
         return sum((process.total for process in now.values()), self._lost)
 
     def _is_booked(self, ended: Process, living: set[int]) -> bool:
-        """Whether an ancestor lives that has waited for it, or for who had waited for it."""
+        """Return whether a living ancestor has inherited the use of an exited process, directly or through others."""
         parents = {process.pid: process.parent for process in self._last.values()}
         pid: int | None = ended.parent
         while pid in parents:

@@ -1,4 +1,4 @@
-"""Records what a cell agrees on while emulated users shop and bid: the material of `benchmarks.replay`."""
+"""Records the agreed log of a cell under the RUBiS bidding mix, as input for `benchmarks.replay`."""
 
 import asyncio
 import threading
@@ -21,46 +21,46 @@ from rubis_adapter.client_emulator.settings import EmulatorSettings, Progress
 
 CHECKPOINT_TIMEOUT_S = 600.0
 DISAGREEMENTS = ("vote_contradicts", "vote_diverged", "vote_exceeded", "state_vote_exceeded", "domain_misbehaved")
-"""Events of a domain that said something else than the others, or what no correct one says."""
+"""Events which show that a domain disagreed with the others or violated the protocol."""
 TOLD_EVERY_S = 10.0
 RECORDINGS = "recordings"
-"""Directory of the recordings, beside the cell's file."""
+"""The directory of the recordings, next to the cell's configuration file."""
 CPU_WEIGHT_BACKGROUND = HypervisorSection().cpu_weight_background
 
 
 class LiveRecordingFailed(Exception):
-    """Raised when the cell did not serve the wanted number of requests: there is nothing to replay."""
+    """Raised when the cell did not serve the requested number of requests."""
 
 
 @dataclass(frozen=True)
 class LiveSettings:
-    """How many users, and how much of them."""
+    """The load to record."""
 
     clients: int = 20
     requests: int = 5000
-    """Users stop when so many are answered, or a second's worth more; never before the first checkpoint."""
+    """The users stop within about a second of this many replies, but never before the first checkpoint."""
     first_checkpoint_requests: int = 300
-    """A first checkpoint is taken, while users go on, when so many are answered."""
+    """After this many replies, the first checkpoint is taken while the load continues."""
     seed: int = 1
     session_s_max: float = 3600.0
-    """Longest time for all requests; emulated machines take ten minutes for 5,000."""
+    """The time limit for all requests. Emulated machines need about ten minutes for 5,000."""
     think_time_scale: float = 0.0
-    """0: users wait for replies alone, so that requests of all of them contend for their order."""
+    """With 0, users wait only for replies, so the requests of all users compete to be ordered."""
 
 
 @dataclass(frozen=True)
 class LiveSession:
-    """What was recorded."""
+    """The result of a recording."""
 
     recordings: tuple[Path, ...]
-    """One per server."""
+    """One file per server."""
     checkpoints: tuple[Checkpoint, ...]
     requests: int
     failed_requests: int
     disagreements: Mapping[str, int]
-    """Events of the kinds `DISAGREEMENTS`, in the logs of all servers; empty: every domain always said the same."""
+    """The count of each of `DISAGREEMENTS` in the logs of all servers. Empty if all domains always agreed."""
     images: Mapping[str, str]
-    """What each domain said that it was booted from, by domain; empty texts for child processes."""
+    """The image that each domain reported, by domain. Child processes report an empty name."""
     session_s: float
 
 
@@ -73,7 +73,7 @@ def native_cell(
     stall_start_ms: int = TimeoutsSection().stall_start_ms,
     cpu_weight_background: float = CPU_WEIGHT_BACKGROUND,
 ) -> Config:
-    """Return a cell of child processes on this machine, whose files are below `directory`; an empty `record`: none."""
+    """Configure a cell of child processes with its files in `directory`. An empty `record` disables recording."""
     document = _document(name, "loopback", record, passive_mode)
     document["service"]["command"] = rubis.command()
     document["hypervisor"] = {
@@ -94,16 +94,16 @@ def machine_cell(
     driver: str = "libvirt",
     cpu_weight_background: float = CPU_WEIGHT_BACKGROUND,
 ) -> Config:
-    """Return a cell of virtual machines or containers, each member in a network namespace of its own.
+    """Configure a cell of virtual machines or containers, with one network namespace per member.
 
     Args:
-        directory: for its files.
-        server_images: the image of each server's machines.
+        directory: for the cell's files.
+        server_images: the image of each server's domains.
         images: the image directory.
-        name: of the cell; cells with different names do not get in each other's way.
-        record: directory of the recordings; empty: none.
-        driver: of the hypervisor.
-        cpu_weight_background: share of a busy processor for domains that nobody waits for.
+        name: the cell's name. Cells with different names can run at the same time.
+        record: the directory of the recordings. Empty disables recording.
+        driver: the hypervisor driver.
+        cpu_weight_background: the share of a busy processor for domains that no client is waiting for.
     """
     document = _document(name, "namespaces", record, "suspended")
     document["hypervisor"] = {"driver": driver, "image_dir": images, "cpu_weight_background": cpu_weight_background}
@@ -127,17 +127,17 @@ def _document(name: str, network: str, record: str, passive_mode: PassiveMode) -
 def record_live(
     config: Config, settings: LiveSettings, report: Report, under_load: Callable[[Config], None] | None = None
 ) -> LiveSession:
-    """Run a new cell under load, record it, and end it; its state is removed, its recordings stay.
+    """Run a new cell under load, record it, and stop it. Its state is removed; the recordings are kept.
 
     Args:
-        config: of the cell.
-        settings: how much load.
-        report: gets lines of progress.
-        under_load: called when the wanted number of requests is answered; users go on until it returns.
+        config: the cell's configuration.
+        settings: the load.
+        report: receives progress lines.
+        under_load: called after the requested number of replies. The load continues until it returns.
 
     Raises:
-        LiveRecordingFailed: the users ended before the wanted number of requests.
-        ControlError: the cell cannot be started, or a checkpoint cannot be taken.
+        LiveRecordingFailed: the users stopped before the requested number of replies.
+        ControlError: the cell cannot be started, or a checkpoint failed.
     """
     cell = LocalCell(config)
     cell.down(report, purge=True)
@@ -146,7 +146,7 @@ def record_live(
         session = _serve(cell, settings, report, under_load)
     finally:
         cell.down(report)
-    cell.down(report, purge=True)  # not after a failure: the logs show its cause
+    cell.down(report, purge=True)  # skipped after a failure, to keep the logs
     return session
 
 
@@ -166,7 +166,7 @@ def _serve(
         users.end_when_enough()
         users.join()
     if users.requests < settings.requests:
-        raise LiveRecordingFailed(f"the users ended after {users.requests} of {settings.requests} requests")
+        raise LiveRecordingFailed(f"the users stopped after {users.requests} of {settings.requests} requests")
     checkpoints.append(take_checkpoint(config, CHECKPOINT_TIMEOUT_S))
     directory = Path(config.service.record)
     recordings = tuple(recording_path(directory, server.id) for server in config.server)
@@ -184,13 +184,13 @@ def _serve(
 
 
 class _Users:
-    """The emulated users, in a thread beside the one that looks after the cell."""
+    """The emulated users. They run in their own thread while the main thread controls the cell."""
 
     def __init__(self, cell: LocalCell, settings: LiveSettings, report: Report) -> None:
         self.first_part = threading.Event()
-        """Enough requests for the first checkpoint are answered, or the users have ended."""
+        """Set when there are enough replies for the first checkpoint, or the users have stopped."""
         self.wanted_part = threading.Event()
-        """All wanted requests are answered, or the users have ended."""
+        """Set when the requested number of replies is reached, or the users have stopped."""
         self.has_ended = False
         self.requests = 0
         self.failed_requests = 0
@@ -201,17 +201,17 @@ class _Users:
         self._told_s = 0.0
         self._may_end = threading.Event()
         self._requests_before_end = 0
-        # A daemon: Ctrl-C in the main thread ends the command without waiting for the users.
+        # A daemon thread, so that Ctrl-C exits without waiting for the users.
         self._thread = threading.Thread(target=self._run, name="emulated-users", daemon=True)
         self.start = self._thread.start
 
     def end_when_enough(self) -> None:
-        """Let the users end from now on: after one more reply at least, so that a later checkpoint is another one."""
+        """Allow the users to stop after at least one more reply, so that the next checkpoint has a new position."""
         self._requests_before_end = max(self._settings.requests, self.requests + 1)
         self._may_end.set()
 
     def join(self) -> None:
-        """Wait until the users have ended; Ctrl-C is heard meanwhile."""
+        """Wait for the users to stop, without blocking Ctrl-C."""
         while self._thread.is_alive():
             self._thread.join(0.2)
 

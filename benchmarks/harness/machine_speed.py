@@ -1,7 +1,7 @@
-"""How fast this machine computes, over time.
+"""Samples the computing speed of this machine over time.
 
-A virtual processor whose core a neighbour uses too takes up to twice as long for the same work, and the kernel counts
-no stolen time for it.  A rate that was half of saturation is then nearly all of it.
+A virtual processor that shares its core with another tenant needs up to twice as long for the same work, and the kernel
+reports no steal time for that. A load that was half of saturation can then nearly saturate the cell.
 """
 
 import statistics
@@ -15,11 +15,11 @@ from benchmarks.harness.load.results import Window
 
 INTERVAL_S = 0.25
 ADDITIONS = 50_000
-"""About a millisecond: the probe takes half a percent of a processor."""
+"""This takes about a millisecond, so the probes use half a percent of one processor."""
 
 
 class Probe(NamedTuple):
-    """The same work, done once."""
+    """The CPU time of one run of a fixed computation."""
 
     at_us: int
     """Microseconds since 1970."""
@@ -27,7 +27,7 @@ class Probe(NamedTuple):
 
 
 def slowdown(probes: Sequence[Probe], window: Window, reference: Window) -> float | None:
-    """Return how many times as long work took in `window` as in `reference`; None if either has no probe.  Pure."""
+    """Return the mean probe time in `window` divided by that in `reference`; None if either has no probe. Pure."""
     then, before = (
         [probe.cpu_s for probe in probes if span.begin_us <= probe.at_us < span.end_us] for span in (window, reference)
     )
@@ -35,10 +35,10 @@ def slowdown(probes: Sequence[Probe], window: Window, reference: Window) -> floa
 
 
 class MachineSpeed:
-    """Probes in a thread for as long as it is entered."""
+    """A context manager that takes probes in a background thread."""
 
     def __init__(self) -> None:
-        """Begin nothing yet."""
+        """Prepare; entering the `with` block starts the thread."""
         self.probes: list[Probe] = []
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="machine-speed", daemon=True)
@@ -53,7 +53,7 @@ class MachineSpeed:
 
     def _run(self) -> None:
         while not self._is_over.wait(INTERVAL_S):
-            # The thread's own time: waiting for a processor that the cell uses is not the machine's slowness.
+            # Use the thread's CPU time: waiting for a processor that the cell is using does not mean a slow machine.
             begin_s = time.thread_time()
             sum(range(ADDITIONS))
             self.probes.append(Probe(now_us(), time.thread_time() - begin_s))

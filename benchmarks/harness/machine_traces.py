@@ -1,4 +1,4 @@
-"""What a cell could leave behind on a machine: seen before and after, the two must be equal."""
+"""Lists the resources that a cell could leave behind on a machine, to compare them before and after a run."""
 
 import json
 import re
@@ -7,16 +7,16 @@ from pathlib import Path
 
 TRACES = ("processes", "namespaces", "links", "nftables", "mounts", "loop_devices", "control_groups")
 PLACE_OF_CELL = re.compile(r"spare-(.+)-(?:switch|clients|[sw][0-9]+)$")
-"""Names of the namespaces of a cell, and of their mounts."""
+"""Matches the names of a cell's network namespaces and of their mounts."""
 
 
 def machine_traces(mark: str, cell: str) -> dict[str, list[str]]:
-    """Return what is there; without what other cells and other programs make and remove meanwhile, as they like.
+    """Return the current resources by kind, omitting those that are known to belong to other cells or programs.
 
     Args:
-        mark: the cell's directory.  Processes with it in their command line count, and mounts and loop devices of
-            files below it.
-        cell: the cell's name; mounts on a path with a directory of that name count too.
+        mark: the cell's directory. It selects processes that have it in their command line, and mounts and loop devices
+            of files below it.
+        cell: the cell's name. It also selects mounts whose path contains a directory of that name.
     """
 
     def is_own(path: str) -> bool:
@@ -46,7 +46,7 @@ def _mount_points() -> list[str]:
 
 
 def _loop_devices() -> list[tuple[str, str]]:
-    """Return each with the file behind it."""
+    """Return each loop device with its backing file."""
     rows = [
         line.split(maxsplit=1) for line in _run("losetup", "--noheadings", "--output", "NAME,BACK-FILE").splitlines()
     ]
@@ -54,7 +54,7 @@ def _loop_devices() -> list[tuple[str, str]]:
 
 
 def left_behind(before: dict[str, list[str]], after: dict[str, list[str]]) -> dict[str, list[str]]:
-    """Return what is there after and was not before, by kind; empty: nothing."""
+    """Return the resources that are in `after` but not in `before`, by kind; empty if there are none."""
     found = {kind: sorted(set(after[kind]) - set(before[kind])) for kind in TRACES}
     return {kind: names for kind, names in found.items() if names}
 

@@ -1,7 +1,7 @@
-"""RUBiS in child processes: a data set that is made once, and the command of a domain that begins with a copy of it.
+"""Runs RUBiS in child processes: creates a data set once, and starts each domain with a copy of it.
 
-`python -m benchmarks.harness.native_rubis DATABASE DIRECTORY DOMAIN CHANNEL [SIZE]`
-copies the data set and becomes the domain.
+`python -m benchmarks.harness.native_rubis DATABASE DIRECTORY DOMAIN CHANNEL [SIZE]` copies the data set and then
+executes the domain's wrapper.
 """
 
 import os
@@ -24,25 +24,26 @@ from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfigura
 DATA_SET = "tiny"
 SEED = 1
 START_TIME_US = 1_700_000_000_000_000
-"""Data set, seed and start are those of the images of RUBiS: the states of all are the same."""
+"""The data set, seed and start time match those of the RUBiS images, so that the initial states are equal."""
 CACHE_MIB = {"tiny": 32, "small": 512, "large": 1024}
-"""By data set.  A database that reads from its disk all the time costs every mode so much that they seem to cost the
-same.  The large one does not fit: a dozen replicas share one machine."""
+"""The database cache for each data set. Constant disk reads would dominate the cost and hide the differences between
+modes. The large data set does not fit into its cache, because a dozen replicas share one machine.
+"""
 
 
 @dataclass(frozen=True)
 class NativeRubis:
-    """Where the data set of one database and the domains that began with it are."""
+    """The directory with one data set and the domains that were started from it."""
 
     kind: DatabaseKind
     directory: Path
-    """Databases run as accounts of their own, which have to reach it: not below a directory that is closed to them."""
+    """Databases run under their own accounts, which must be able to enter every parent of this directory."""
     size: str = DATA_SET
     """Name of the data set."""
 
     @property
     def data_set(self) -> Path:
-        """The database's files as they were filled."""
+        """The directory with the initial database files."""
         return self.directory / f"data-set-{self.kind}"
 
     @property
@@ -51,10 +52,10 @@ class NativeRubis:
         return CACHE_MIB[self.size]
 
     def create(self) -> None:
-        """Make and fill the data set.
+        """Create the database and load the data set.
 
         Raises:
-            MissingProgram, ProcessFailed: the database cannot be run here.
+            MissingProgram, ProcessFailed: the database cannot run on this machine.
         """
         server = database_server(
             ServiceConfiguration(self.kind, self.data_set, self.directory / "filling", self.cache_mib)
@@ -70,47 +71,48 @@ class NativeRubis:
             server.stop()
 
     def command(self, cell: str = "") -> list[str]:
-        """Return the wrapper command for `[service] command`; `cell` tells the domains of several cells apart."""
+        """Return the wrapper command for `[service] command`. `cell` distinguishes the domains of several cells."""
         module = [sys.executable, "-P", "-m", "benchmarks.harness.native_rubis"]
         return [*module, str(self.kind), str(self.directory), f"{cell}{{domain}}", "{channel}", self.size]
 
     def place_of(self, domain: str) -> Path:
-        """Return the directory of a domain: `data` and `run` of its database and web site."""
+        """Return a domain's directory, which contains `data` and `run`."""
         return self.directory / f"{self.kind}-{domain}"
 
     def database_of(self, domain: str) -> DatabaseServer:
-        """Return the database server of a domain, to look into it; the domain runs it."""
+        """Return a handle for inspecting the database server that a domain runs."""
         place = self.place_of(domain)
         return database_server(ServiceConfiguration(self.kind, place / "data", place / "run"))
 
     def become(self, domain: str, channel: str) -> None:
-        """Replace this process by the domain `domain`, with the data set as it was made."""
+        """Replace this process with the wrapper of `domain`, on a fresh copy of the data set."""
         place = self.copy(domain)
         guest = [sys.executable, "-P", "-m", "rubis_adapter.guest", "--link", f"unix:{channel}"]
         files = ["--database", str(self.kind), "--data-dir", str(place / "data"), "--run-dir", str(place / "run")]
         os.execv(sys.executable, [*guest, *files, "--cache-mib", str(self.cache_mib)])  # noqa: S606
 
     def copy(self, name: str) -> Path:
-        """Make a directory with the data set as it was made, in `data`, and return it."""
+        """Create and return a directory with a fresh copy of the data set in `data`."""
         place = self.place_of(name)
         shutil.rmtree(place, ignore_errors=True)
         place.mkdir(mode=0o711)
-        # Only `cp` keeps owners, holes and, where the file system can, shares the blocks.
+        # Unlike `shutil`, `cp` preserves owners and holes, and shares blocks if the file system supports it.
         subprocess.run(["cp", "-a", "--reflink=auto", str(self.data_set), str(place / "data")], check=True)
         return place
 
 
 @contextmanager
 def native_rubis(kind: DatabaseKind, size: str = DATA_SET, directory: Path | None = None) -> Iterator[NativeRubis]:
-    """Make the data set `size`; it and its domains' files are gone afterwards.
+    """Create the data set `size`; remove it and its domains' files afterwards.
 
     Args:
-        kind: which database.
-        size: name of the data set.
-        directory: for all of it, instead of a new one; whatever a run that was killed has left there goes first.
+        kind: the database.
+        size: the name of the data set.
+        directory: used instead of a temporary directory. Its previous content, such as that of a killed run, is
+            deleted.
 
     Raises:
-        MissingProgram, ProcessFailed: the database cannot be run here.
+        MissingProgram, ProcessFailed: the database cannot run on this machine.
     """
     if directory is None:
         directory = Path(tempfile.mkdtemp(prefix="spare-rubis-"))

@@ -7,10 +7,10 @@ from pathlib import Path
 from benchmarks.harness.ledger import Process, family_of
 
 Sums = Mapping[str, float]
-"""By name."""
+"""Totals by name."""
 WRAPPER, APPLICATION_SERVER = "wrapper", "application server"
 KINDS: Mapping[str, str] = {"nginx": "web server", "python": APPLICATION_SERVER, "mariadbd": "database"}
-"""By the beginning of the process's name; the wrapper, another Python, leads the session."""
+"""The kind of a process by the prefix of its name. The wrapper is also Python, but is the session leader."""
 
 
 def cpu_by_kind(leader: int, processes: Mapping[int, Process]) -> Sums:
@@ -19,7 +19,7 @@ def cpu_by_kind(leader: int, processes: Mapping[int, Process]) -> Sums:
 
 
 def kind_of(pid: int, leader: int) -> str:
-    """Return what a process is in the domain whose wrapper is `leader`."""
+    """Return the kind of a process in the domain whose wrapper is `leader`."""
     if pid == leader:
         return WRAPPER
     try:
@@ -30,7 +30,7 @@ def kind_of(pid: int, leader: int) -> str:
 
 
 def added(sums: Iterable[Sums]) -> Sums:
-    """Return the sums of sums."""
+    """Add up the values of each name."""
     found: defaultdict[str, float] = defaultdict(float)
     for one in sums:
         for name, value in one.items():
@@ -39,5 +39,5 @@ def added(sums: Iterable[Sums]) -> Sums:
 
 
 def difference(after: Sums, before: Sums) -> Sums:
-    """Return what has been added since `before`."""
+    """Return the increase of each value since `before`."""
     return {name: value - before.get(name, 0.0) for name, value in after.items()}

@@ -1,4 +1,4 @@
-"""Output of every benchmark: progress lines, JSON reports, and pictures.
+"""The output of every benchmark: progress lines, JSON reports, and plots.
 
 matplotlib is optional. Only `pyplot` imports it, so a benchmark without it still writes its report.
 """
@@ -15,12 +15,12 @@ Report = Callable[[str], None]
 
 DOTS_PER_INCH = 120
 PRINT_DOTS_PER_INCH = 200
-"""For the small pictures that are laid out like those of a paper."""
+"""For small plots that are laid out like the figures of a paper."""
 PLOT_HINT = "pip install 'spare-replication[bench]'"
 
 
 class PlotUnavailable(Exception):
-    """Raised when the operator asks for a picture and matplotlib is not installed."""
+    """Raised when the operator asks for a plot and matplotlib is not installed."""
 
     hint = PLOT_HINT
 

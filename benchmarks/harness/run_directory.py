@@ -1,4 +1,4 @@
-"""The directory in which a command starts a cell of its own: for one run at a time, and one cell after the other."""
+"""Manages the directory in which a command runs its cell: one run at a time, and one cell after another."""
 
 import fcntl
 import shutil
@@ -12,70 +12,70 @@ from replica_manager.config.schema import Config
 from replica_manager.lab.cell import LocalCell, ignore, write_config
 
 CELL_FILE = "cell.toml"
-DATABASES = Path("/var/tmp")  # noqa: S108  (a name that somebody else has taken there is refused, not followed)
-"""Source: FHS 3.0, section 5.15: it outlasts a reboot, so it is on a disk."""
+DATABASES = Path("/var/tmp")  # noqa: S108  (a name that another user has taken there is refused, not followed)
+"""It survives a reboot, so it is on a disk. Source: FHS 3.0, section 5.15."""
 
 
 class DirectoryInUse(Exception):
-    """Raised when another run uses the directory: the operator's mistake; that run goes on."""
+    """Raised when another run is using the directory. That run is not affected."""
 
 
 @contextmanager
 def alone_in(directory: Path) -> Iterator[None]:
-    """Keep a second run from taking this one's cell down.
+    """Lock the directory, so that a second run cannot stop this run's cell.
 
     Raises:
-        DirectoryInUse: this is the second one.
+        DirectoryInUse: another run holds the lock.
     """
     with (directory / "lock").open("w") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            message = f"another run uses {directory}: wait for it, or name another --directory"
+            message = f"another run uses {directory}: wait for it to finish, or choose another --directory"
             raise DirectoryInUse(message) from error
         yield
 
 
 def replace_cell(directory: Path, text: str, report: Callable[[str], None]) -> Config:
-    """Write the file of a new cell; the cell of the run before goes with its state, whatever its name was.
+    """Remove the previous run's cell and state, whatever its name was, and write the configuration of a new cell.
 
     Args:
-        directory: for the file.
-        text: its content.
-        report: takes progress lines.
+        directory: for the configuration file.
+        text: the file's content.
+        report: receives progress lines.
 
     Raises:
-        ControlError: the former cell cannot be taken down.
+        ControlError: the previous cell cannot be stopped.
     """
     remove_cell(directory, report)
     return write_config(directory / CELL_FILE, text)
 
 
 def remove_cell(directory: Path, report: Callable[[str], None]) -> None:
-    """Take down the cell whose file is in `directory`, if there is one, and remove its state: its run may be killed.
+    """Stop the cell that is configured in `directory`, if any, and remove its state. A killed run leaves one behind.
 
     Raises:
-        ControlError: it cannot be taken down.
+        ControlError: the cell cannot be stopped.
     """
     file = directory / CELL_FILE
-    # An empty one was not on the disk yet when the power was cut, which ended the cell too.
+    # An empty file was not yet synced at a power cut, which also stopped the cell.
     if file.exists() and file.stat().st_size:
         LocalCell(load(file)).down(report, purge=True)
 
 
 def databases_of(directory: Path) -> Path:
-    """Return where the databases of a run in `directory` are; another run in it finds them after a kill.
+    """Return the database directory of a run in `directory`. It is fixed, so the next run can clean up after a kill.
 
-    Not below it: databases run as accounts of their own, which cannot enter `/root`, and sockets need short names.
+    It is not below `directory`: databases run under accounts that cannot enter `/root`, and socket paths must be short.
     """
     return DATABASES / f"spare-rubis-{directory_mark(directory)}"
 
 
 def remove_run(directory: Path) -> None:
-    """Remove a run's directory with its cell and its databases, whatever of it a kill has left.
+    """Remove a run's directory, cell and databases, including whatever a killed run has left behind.
 
     Raises:
-        ControlError: the cell cannot be taken down.
+        ControlError: the cell cannot be stopped.
     """
     remove_cell(directory, ignore)
     shutil.rmtree(databases_of(directory), ignore_errors=True)

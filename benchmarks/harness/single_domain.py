@@ -1,4 +1,4 @@
-"""One fresh domain that recorded requests are executed in: booted by a hypervisor driver, fed over a wrapper link."""
+"""Runs one fresh domain without a cell: a hypervisor driver boots it, and a wrapper link sends it requests."""
 
 import asyncio
 import os
@@ -30,24 +30,24 @@ from replica_manager.server.domains.wrapper_session import WrapperLimits
 SERVER = 0
 DOMAIN = domain_id(SERVER, 1)
 ANSWER_TIMEOUT_S = 300.0
-"""Emulated machines on a busy host take seconds for one request."""
+"""An emulated machine on a busy host can take seconds for one request."""
 
 
 class DomainFailed(Exception):
-    """Raised when the domain ends, hangs, is not fresh, or answers what it was not asked."""
+    """Raised when the domain exits, hangs, is not fresh, or sends an unexpected answer."""
 
 
 @dataclass(frozen=True)
 class MachineSource:
-    """A virtual machine, or a container, of an image."""
+    """A virtual machine or container that boots an image."""
 
     image: str
     images: Path
     driver: str = "libvirt"
-    """Or `lxc`: a container of the image."""
+    """`libvirt` for a virtual machine, `lxc` for a container."""
 
     def sections(self) -> dict[str, Any]:
-        """Return the sections of the configuration that select it."""
+        """Return the configuration sections for this kind of domain."""
         hypervisor = {"driver": self.driver, "image_dir": self.images.resolve()}
         return {"service": {"image": self.image}, "hypervisor": hypervisor}
 
@@ -59,7 +59,7 @@ class ProcessSource:
     command: tuple[str, ...]
 
     def sections(self) -> dict[str, Any]:
-        """Return the sections of the configuration that select it."""
+        """Return the configuration sections for this kind of domain."""
         return {"service": {"command": self.command}, "hypervisor": {"driver": "subprocess", "isolation": "none"}}
 
 
@@ -67,10 +67,10 @@ DomainSource = MachineSource | ProcessSource
 
 
 class FreshDomain:
-    """A booted domain; a `DomainHandler` whose frames are asked for one by one."""
+    """One domain. As a `DomainHandler`, it queues the domain's frames, which `answer` returns one at a time."""
 
     def __init__(self) -> None:
-        """Nothing is booted yet."""
+        """Prepare; `boot` starts the domain."""
         self.hello: WrapperHello | None = None
         self.boot_s = 0.0
         self._frames: asyncio.Queue[FromWrapper | None] = asyncio.Queue()
@@ -79,11 +79,11 @@ class FreshDomain:
         self._domains: LocalDomains | None = None
 
     async def boot(self, config: Config, domains: LocalDomains) -> None:
-        """Boot the domain and take its Hello.
+        """Boot the domain and wait for its `Hello`.
 
         Raises:
-            DomainFailed: no wrapper answers, or one that has executed something already.
-            HypervisorError: it does not boot.
+            DomainFailed: no wrapper responds, or it has already executed requests.
+            HypervisorError: the domain does not boot.
         """
         self._domains = domains
         started_s = time.monotonic()
@@ -104,22 +104,22 @@ class FreshDomain:
         """Return the next frame.
 
         Raises:
-            DomainFailed: the domain has ended, or says nothing for `ANSWER_TIMEOUT_S`.
+            DomainFailed: the domain has stopped, or sent nothing for `ANSWER_TIMEOUT_S`.
         """
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 frame = await self._frames.get()
         except TimeoutError as error:
-            raise DomainFailed(f"no answer within {ANSWER_TIMEOUT_S:.0f} s") from error
+            raise DomainFailed(f"the domain did not answer within {ANSWER_TIMEOUT_S:.0f} s") from error
         if frame is None:
             raise DomainFailed(self._end)
         return frame
 
     async def power(self, action: PowerAction) -> None:
-        """Have the hypervisor suspend or resume the domain; return when it has.
+        """Pause or resume the domain, and wait until the hypervisor has done so.
 
         Raises:
-            DomainFailed: it refuses, or the domain has ended.
+            DomainFailed: the hypervisor refused, or the domain has stopped.
         """
         assert self._domains is not None, "not booted"
         self._domains.power(DOMAIN, action)
@@ -146,18 +146,18 @@ class FreshDomain:
         self._powered.put_nowait(action)
 
     def on_domain_event(self, kind: str, domain: DomainId, **data: Any) -> None:
-        """See `DomainHandler`; nothing that the report does not say."""
+        """See `DomainHandler`. The report does not need these events."""
 
 
 @asynccontextmanager
 async def fresh_domain(
     directory: Path, source: DomainSource, head: RecordingHead | None = None
 ) -> AsyncIterator[FreshDomain]:
-    """Boot a domain of `source` with the limits of a recorded cell, if any; it and its files are gone afterwards.
+    """Boot a domain of `source`, with the limits in `head` if given; remove it and its files afterwards.
 
     Raises:
-        ConfigError, ImageError: there is no such image.
-        DomainFailed, HypervisorError: it does not boot.
+        ConfigError, ImageError: the image does not exist.
+        DomainFailed, HypervisorError: the domain does not boot.
     """
     config = _configuration(directory, source, head)
     paths = CellPaths.of(config)
@@ -182,7 +182,7 @@ def _configuration(directory: Path, source: DomainSource, head: RecordingHead | 
     config = write_config(directory / "replay.toml", config_text({"cell": cell, **source.sections()}))
     if head is None:
         return config
-    # Only these two of the recorded cell's limits are known, and only they matter to one domain.
+    # A recording contains only these two limits, and no others affect a single domain.
     limits = msgspec.structs.replace(
         config.limits, state_part_bytes_max=head.state_part_bytes_max, frame_bytes_max=head.frame_bytes_max
     )

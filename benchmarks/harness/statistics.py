@@ -17,7 +17,7 @@ CONFIDENCE = 0.95
 
 
 class Interval(NamedTuple):
-    """A median and its bootstrap interval of 95 %."""
+    """An estimate and its 95 % confidence interval."""
 
     value: float
     low: float
@@ -25,7 +25,7 @@ class Interval(NamedTuple):
 
 
 def percentile(values: Sequence[float], quantile: float) -> float:
-    """Return the smallest value that so large a share of the values does not exceed (nearest rank).
+    """Return the smallest value that at least the share `quantile` of the values do not exceed (nearest rank).
 
     Args:
         values: at least one.
@@ -42,16 +42,16 @@ def paired_ratios(numerators: Sequence[float], denominators: Sequence[float]) ->
 
 
 def ratio_interval(pairs: Sequence[tuple[float, float]]) -> Interval:
-    """Return the ratio of two sums and its bootstrap interval, for what comes in bursts: a median would miss them.
+    """Return the ratio of two sums and its bootstrap interval. Use it for bursty costs, which a median would miss.
 
     Args:
-        pairs: above and below of every round; at least one, and something below.
+        pairs: the numerator and denominator of each round. At least one denominator must not be zero.
     """
     generator = random.Random(SEED)
     drawn = (generator.choices(pairs, k=len(pairs)) for _ in range(RESAMPLES))
     low, high = _middle(sorted(_ratio(resample) for resample in drawn))
     value = _ratio(pairs)
-    # The value lies within, but for resamples of rounds that had nothing below.
+    # Resamples whose denominators are all zero count as 0, and could move the interval away from the value.
     return Interval(value, min(low, value), max(high, value))
 
 
@@ -61,19 +61,19 @@ def _ratio(pairs: Sequence[tuple[float, float]]) -> float:
 
 
 def _middle(ascending: Sequence[float]) -> tuple[float, float]:
-    """Return what leaves as much of the rest below as above."""
+    """Return the bounds of the central `CONFIDENCE` share of the values."""
     tail = round((1 - CONFIDENCE) / 2 * len(ascending))
     return ascending[tail], ascending[len(ascending) - 1 - tail]
 
 
 def median_interval(values: Sequence[float]) -> Interval:
-    """Return the median and its interval; the same values give the same one.
+    """Return the median and its confidence interval. The result is deterministic.
 
     Args:
         values: at least one.
 
-    Source: Efron, Tibshirani: An Introduction to the Bootstrap, chapter 13; for order statistics David, Nagaraja: Order
-    Statistics, section 7.1.
+    Source: Efron, Tibshirani: An Introduction to the Bootstrap, chapter 13; for order statistics, David, Nagaraja:
+            Order Statistics, section 7.1.
     """
     generator = random.Random(SEED)
     medians = sorted(median(generator.choices(values, k=len(values))) for _ in range(RESAMPLES))
@@ -83,7 +83,7 @@ def median_interval(values: Sequence[float]) -> Interval:
 
 
 def _left_out(count: int) -> int:
-    """Return how many values may be left out at each end for the rest to hold the median with `CONFIDENCE`."""
+    """Return how many values can be dropped at each end while the rest contain the median with `CONFIDENCE`."""
     outside, left_out = 2 / 2**count, 0
     while (outside := outside + 2 * comb(count, left_out + 1) / 2**count) <= 1 - CONFIDENCE:
         left_out += 1
@@ -98,7 +98,7 @@ def balanced_orders(count: int) -> Sequence[Sequence[int]]:
 
     Source: E. J. Williams, "Experimental Designs Balanced for the Estimation of Residual Effects of Treatments" (1949).
     """
-    # 0, 1, -1, 2, -2, …: no two neighbours have the same distance.
+    # 0, 1, -1, 2, -2, …: the differences between neighbours are all distinct.
     zigzag = [(place + 1) // 2 * (1 if place % 2 else -1) for place in range(count)]
     orders = [[(number + shift) % count for number in zigzag] for shift in range(count)]
     return orders + [order[::-1] for order in orders] if count % 2 else orders

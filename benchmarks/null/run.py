@@ -1,9 +1,11 @@
-"""`spare bench null`: what replication costs when the service costs nothing.
+"""`spare bench null`: measures the cost of replication with a service that does almost no work.
 
-Subprocess domains with the key-value service, f = 1, one witness, everything on one machine, 128-byte requests and
-replies, mutual TLS between members, the agreement log synced before anything is acknowledged.  Beside it, in the same
-run and interleaved: the same client against the bare service, and if asked for cells that sync less, or that replicate
-as one of the baselines.
+The cell runs on one machine with f = 1 and one witness; its domains are child processes with the key-value service.
+Requests and replies have 128 bytes, members use mutual TLS, and the agreed log is synced before anything is
+acknowledged.
+
+The same client also measures the unreplicated service, in interleaved rounds. Optionally, it measures cells with weaker
+durability or in a baseline mode.
 """
 
 import statistics
@@ -29,23 +31,23 @@ MEMORY_SAMPLES = 10
 
 @dataclass(frozen=True)
 class NullSettings:
-    """How long and how often."""
+    """The settings of one run."""
 
     directory: Path
     session_s: float = 8.0
     warm_up_s: float = 2.0
     rounds: int = 3
     memory_requests: int = 1_000_000
-    """0: leave the memory out."""
+    """Requests for the memory measurement; 0 skips it."""
     durabilities: tuple[Durability, ...] = (SYNC,)
-    """A cell for each: `sync`, `async`, `none`."""
+    """Any of `sync`, `async` and `none`."""
     modes: tuple[ModeName, ...] = ("spare",)
-    """And for each of these."""
+    """One cell is measured for each combination of mode and durability."""
 
 
 @dataclass
 class Sample:
-    """One run of one system with one number of clients."""
+    """One session of one system with one number of clients."""
 
     load: dict[str, Any]
     cpu_us_per_request: dict[str, float] = field(default_factory=dict)
@@ -53,11 +55,11 @@ class Sample:
 
 
 def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]:
-    """Run everything; write and return the report.
+    """Run the benchmark; write and return the report.
 
     Raises:
-        ControlError: the cell does not start.
-        NotOnDisk: the directory would make syncs free.
+        ControlError: a cell cannot be started.
+        NotOnDisk: the directory is in memory, where syncs cost nothing.
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
     require_real_disk(settings.directory)
@@ -132,7 +134,7 @@ def _tell(report: Report, samples: dict[tuple[str, int], list[Sample]], total: i
 def _spare_sample(settings: NullSettings, cell: MeasuredCell, address: str, clients: int) -> Sample:
     cpu, counters = cell.cpu_seconds(), cell.counters()
     load = _load(address, clients, settings.warm_up_s, settings.session_s)
-    time.sleep(1.1)  # the hypervisor is asked for CPU times once a second
+    time.sleep(1.1)  # managers query the hypervisor for CPU times once a second
     after_cpu, after = cell.cpu_seconds(), cell.counters()
     requests = load["requests_sent"]
     per_request = {name: _us(after_cpu[name] - cpu.get(name, 0.0), requests) for name in after_cpu}
@@ -158,7 +160,7 @@ def _load(address: str, clients: int, warm_up_s: float, session_s: float, **opti
 
 
 def _memory_run(settings: NullSettings, cell: MeasuredCell, report: Report) -> dict[str, Any]:
-    """Send many requests from many client ids and watch the managers' memory."""
+    """Send many requests from many client ids, and sample the managers' memory."""
     samples: list[dict[str, Any]] = [{"requests": 0, "manager_mib": _mib(cell)}]
     share = settings.memory_requests // MEMORY_SAMPLES
     sent = 0
@@ -175,7 +177,7 @@ def _mib(cell: MeasuredCell) -> list[float]:
 
 
 def _rows(samples: dict[tuple[str, int], list[Sample]]) -> list[dict[str, Any]]:
-    """One row per system and number of clients: medians over the rounds."""
+    """Return one row per system and number of clients, with the medians over the rounds."""
     rows = []
     for (system, clients), group in sorted(samples.items()):
         components = sorted({name for sample in group for name in sample.cpu_us_per_request})

@@ -1,8 +1,8 @@
-"""Recoveries of both kinds with one of the thesis's data sets, while a few users go on shopping and bidding.
+"""Measures a lightweight and a resilient recovery with one of the thesis's data sets, under a light RUBiS load.
 
-At native speed: domains are child processes, for images carry the tiny data set.
+The domains are child processes, because the images contain only the tiny data set.
 
-Source: SPARE §4.5, §4.11.1; design "Proactive recovery".
+Source: SPARE §4.5, §4.11.1.
 """
 
 from collections.abc import Callable, Mapping
@@ -25,17 +25,17 @@ SEED = 1
 
 @dataclass(frozen=True)
 class DataSetSettings:
-    """Which data, and what is asked of the cell meanwhile."""
+    """The data set and the load."""
 
     data_set: str = "small"
     rate_rps: float = 5.0
     users: int = 16
     interval_s: float = 90.0
-    """Load before each recovery, to compare it with."""
+    """How long the load runs before each recovery, as a baseline."""
 
 
 class _Used(NamedTuple):
-    """What managers have used so far, by name."""
+    """The resources that each manager has used so far, by name."""
 
     peer_bytes: dict[str, int]
     cpu_s: dict[str, float]
@@ -61,18 +61,18 @@ class _Recovered(NamedTuple):
 def measure_data_set(
     cell: MeasuredCell, settings: DataSetSettings, report: Report, save: Callable[[dict[str, Any]], None]
 ) -> None:
-    """Renew all domains of a cell twice, with sleepers' states and with everybody's, under a light load.
+    """Run a lightweight and then a resilient recovery under a light load.
 
     Args:
-        cell: its domains hold the data set.
-        settings: what is asked of it.
-        report: takes progress lines.
-        save: takes what is known so far, whenever there is more.
+        cell: a cell whose domains contain the data set.
+        settings: the load.
+        report: receives progress lines.
+        save: receives the results so far, each time there are new ones.
 
     Raises:
-        NotInTime: the cell does not become whole.
-        LoadFailed: the users ended.
-        ControlError: a recovery or the checkpoint cannot be ordered, or does not end in time.
+        NotInTime: the cell does not reach full redundancy.
+        LoadFailed: the users stopped.
+        ControlError: a recovery or the checkpoint was refused, or did not finish in time.
     """
     wait_until_at_rest(cell)
     done: list[_Recovered] = []

@@ -1,4 +1,4 @@
-"""How long a recovery takes when the state is large, and how much memory that costs the managers."""
+"""Measures how long a recovery of a large state takes, and how much memory the managers need for it."""
 
 import asyncio
 import random
@@ -26,25 +26,25 @@ POLL_S = 0.2
 
 @dataclass(frozen=True)
 class StateSettings:
-    """How large."""
+    """The size of the state."""
 
     values: int = 65_536
-    """Each of `VALUE_BYTES` random bytes: 256 MiB."""
+    """Each value has `VALUE_BYTES` random bytes, so the default is 256 MiB."""
 
 
 def measure_large_state(cell: MeasuredCell, settings: StateSettings, report: Report) -> dict[str, Any]:
-    """Fill the cell and renew its domains once; return phases and the managers' memory.
+    """Write the state and run one recovery; return its phases and the managers' peak memory.
 
     Raises:
-        NotInTime: the cell does not become whole.
-        LoadFailed: a value was not taken.
-        ControlError: the recovery cannot be ordered, or does not end in time.
+        NotInTime: the cell does not reach full redundancy.
+        LoadFailed: a write failed.
+        ControlError: the recovery was refused, or did not finish in time.
     """
     wait_until_at_rest(cell)
     filled_s = fill(cell, settings.values, VALUE_BYTES, report)
     wait_until_at_rest(cell)
     peak_before = cell.manager_peak_bytes()
-    report(f"{settings.values} values in {filled_s:.0f} s; recovery begins")
+    report(f"wrote {settings.values} values in {filled_s:.0f} s; starting the recovery")
     steps = run_recovery(cell, report)
     return {
         "values": settings.values,
@@ -57,10 +57,10 @@ def measure_large_state(cell: MeasuredCell, settings: StateSettings, report: Rep
 
 
 def fill(cell: MeasuredCell, values: int, value_bytes: int, report: Report) -> float:
-    """Write values of random bytes; return the seconds that it took.  Written again they are the same ones.
+    """Write pseudo-random values, the same in every call; return the duration in seconds.
 
     Raises:
-        LoadFailed: a value was not taken.
+        LoadFailed: a write failed.
     """
     filling = _Filling(cell.client_addresses, values, value_bytes)
     thread = LoadThread(filling.work, cell.clients_namespace)
@@ -72,24 +72,24 @@ def fill(cell: MeasuredCell, values: int, value_bytes: int, report: Report) -> f
             time.sleep(POLL_S)
             if time.monotonic() - told_s >= TOLD_EVERY_S:
                 told_s = time.monotonic()
-                report(f"{filling.done} of {values} values")
+                report(f"wrote {filling.done} of {values} values")
         return time.monotonic() - began_s
     finally:
-        thread.stop(0.0)  # nothing is under way any more, or nobody wants to know what becomes of it
+        thread.stop(0.0)  # all writes have finished, or their outcome no longer matters
 
 
 class _Filling:
-    """Clients that write values, each one once."""
+    """Clients that together write each value once."""
 
     def __init__(self, addresses: list[Address], values: int, value_bytes: int) -> None:
         self.done = 0
-        """Values that the cell has."""
+        """The number of acknowledged writes."""
         self._addresses = addresses
         generator = random.Random(SEED)
         self._commands = (encode_set(b"value %d" % n, generator.randbytes(value_bytes)) for n in range(values))
 
     async def work(self, phases: Phases) -> None:
-        """Write everything, and wait for the end."""
+        """Write all values, then wait until the thread is stopped."""
         async with FailoverClient(self._addresses) as client, asyncio.TaskGroup() as group:
             for session in [await client.open_session() for _ in range(SESSIONS)]:
                 group.create_task(self._write(session, self._commands))
@@ -100,5 +100,5 @@ class _Filling:
         for command in commands:
             outcome, _ = await session.request(command)
             if outcome is not Outcome.ANSWERED:
-                raise RequestFailed(f"a value was not taken: {outcome.name.lower()}")
+                raise RequestFailed(f"a write failed: {outcome.name.lower()}")
             self.done += 1

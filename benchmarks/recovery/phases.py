@@ -1,7 +1,7 @@
-"""From the events of all servers to how long each phase of one proactive recovery took.  Pure.
+"""Derives from the servers' events how long each phase of one proactive recovery took. Pure.
 
-Every event bears the wall clock of its server; all servers of the benchmark are on one machine and share it.
-A phase of the recovery ends when the last server is through with it, so that phases follow each other and add up.
+Each event carries its server's wall-clock time. In a benchmark, all servers run on one machine and share that clock. A
+phase ends when the last server has finished it, so the phases are consecutive and add up to the total.
 
 Source: docs/reference/events.md.
 """
@@ -29,7 +29,7 @@ KINDS = (
     "recovery_complete",
     "recovery_incomplete",
 )
-"""Events that tell of the steps."""
+"""The events that mark the steps of a recovery."""
 INCIDENTS = (
     "stall_began",
     "domain_suspected",
@@ -42,91 +42,93 @@ INCIDENTS = (
     "leader_changed",
     "membership_changed",
 )
-"""Events that a recovery does not need: what else happened tells why it took long, or clients had to wait."""
+"""Events that are not part of a normal recovery. They can explain why it was slow, or why clients had to wait."""
 PHASES = ("boot", "refresh and take", "fill", "switch", "old one gone")
-"""In their order; each from the end of the one before."""
+"""The phases in order; each starts when the previous one ends. The names are keys in the report."""
 STREAM = {
     "take": ("recovery_ordered", "state_given"),
     "vote": ("filling_began", "repair_state_agreed"),
     "transfer": ("filling_began", "state_handed_over"),
     "set": ("filling_began", "next_filled"),
 }
-"""What happens to the parts of a state, each from its first event of one kind to its last one of another.
+"""The stages of the snapshot transfer. Each lasts from the first event of one kind to the last of another.
 
-These overlap: the first part is agreed on, and goes into the next generation, while later ones are still taken.
+The stages overlap: the first part is agreed on and loaded into the new domain while the donors still send later ones.
 """
 ENDS = ("recovery_complete", "recovery_incomplete")
 
 
 @dataclass(frozen=True)
 class ServerSteps:
-    """One server's part in seconds; None: it has not got so far, or what it needed was there already."""
+    """The steps of one server in seconds. None if the server did not reach a step, or did not need it."""
 
     server: int
     fresh: str
-    """The domain that sleeps at the end; empty: none was filled."""
+    """The new passive replica; empty if no domain received the snapshot."""
     boot_s: float | None
-    """From the order to boot its next generation until its wrapper said Hello."""
+    """From the command to boot the new domain until its wrapper sent `Hello`."""
     take_s: float | None
-    """From the point until enough sleepers had given the same state."""
+    """From ordering the snapshot position until enough donors had sent matching snapshots."""
     fill_s: float | None
-    """From then until the cell knew that its next generation holds that state."""
+    """From then until the cell recorded that the new domain had loaded the snapshot."""
     switch_s: float | None
-    """From then until its sleeper was active: other servers' switches come first."""
+    """From then until the former passive replica was active. This includes waiting for other servers to switch."""
     old_gone_s: float | None
-    """From then until the domain that was active before was given up."""
+    """From then until the former active domain was retired."""
 
 
 @dataclass(frozen=True)
 class RecoverySteps:
-    """One recovery."""
+    """The timing of one recovery."""
 
     number: int
     kind: str
-    """`lightweight`, or `resilient`: what it became when its point was ordered."""
+    """`lightweight` or `resilient`, as decided when the snapshot position was ordered."""
     is_complete: bool
     """Whether every server was renewed."""
     began_us: int
     ended_us: int
     parts: int
-    """Of the state that was agreed on; 0: nobody tells."""
+    """The number of parts of the agreed snapshot; 0 if no event reports it."""
     phases_s: dict[str, float]
-    """Seconds by `PHASES`; a phase that nobody came through is missing."""
+    """The seconds of each of `PHASES`. A phase that no server finished is omitted."""
     stream_s: dict[str, tuple[float, float]]
-    """Begin and end by `STREAM`, seconds after the point; what nobody came through is missing."""
+    """The start and end of each stage in `STREAM`, in seconds after the snapshot position was ordered. A stage that no
+    server finished is omitted.
+    """
     servers: list[ServerSteps]
     incidents: list[str]
-    """What else happened since its begin, in a line each."""
+    """One line for each event in `INCIDENTS` since the recovery started."""
 
     @property
     def duration_s(self) -> float:
-        """From the first server that heard of the begin to the last one that heard of the end."""
+        """The time from the first server's start event to the last server's end event."""
         return seconds(self.began_us, self.ended_us)
 
     def row(self) -> dict[str, Any]:
-        """Return everything as plain values."""
+        """Return all fields and the duration as plain values."""
         return {**asdict(self), "duration_s": self.duration_s}
 
 
 class NoRecovery(Exception):
-    """Raised when the events do not tell of a recovery from its begin to its end: there is nothing to measure."""
+    """Raised when the events lack the start or the end of a recovery, so that it cannot be measured."""
 
 
 def steps_of(events: Iterable[Event], number: int) -> RecoverySteps:
-    """Return what happened in the recovery `number`.
+    """Return the timing of recovery `number`.
 
     Args:
-        events: of all servers, in any order, of `KINDS` and `INCIDENTS`; others are passed over.
-        number: of a recovery that has ended.
+        events: the events of all servers, in any order. Only those in `KINDS` and `INCIDENTS` are used.
+        number: a recovery that has finished.
 
     Raises:
-        NoRecovery: its begin or its end is missing.
+        NoRecovery: its start or end event is missing.
     """
     ordered = sorted(events, key=lambda event: event["at_us"])
     begins = [event for event in ordered if event["kind"] == "recovery_began" and event["data"]["number"] == number]
     ends = [event for event in ordered if event["kind"] in ENDS and event["data"]["number"] == number]
     if not begins or not ends:
-        raise NoRecovery(f"no server tells begin and end of recovery {number}")
+        raise NoRecovery(f"the events lack the start or the end of recovery {number}")
     began_us, ended_us = begins[0]["at_us"], ends[-1]["at_us"]
     inside = [event for event in ordered if began_us <= event["at_us"] <= ended_us]
     own = [_own_steps(inside, server, number) for server in sorted({event["server"] for event in begins})]
@@ -145,7 +147,7 @@ def steps_of(events: Iterable[Event], number: int) -> RecoverySteps:
 
 
 def boundaries_us(steps: Mapping[str, Any]) -> list[tuple[str, int, int]]:
-    """Return `(phase, begin, end)` of the row of a recovery, for a picture."""
+    """Return `(phase, start, end)` for each phase in the report row of a recovery, for plotting."""
     found, at_us = [], int(steps["began_us"])
     for phase in PHASES:
         if phase in steps["phases_s"]:
@@ -166,7 +168,7 @@ def _incident(event: Event, began_us: int) -> str:
 
 @dataclass(frozen=True)
 class _Moments:
-    """When a server came to each step, microseconds; None: never."""
+    """When a server reached each step, in microseconds since 1970; None if it never did."""
 
     server: int
     fresh: str
@@ -186,7 +188,7 @@ class _Moments:
 
 
 def _own_steps(events: Sequence[Event], server: int, number: int) -> _Moments:
-    """What a server says of itself: others hear of the same entries a little earlier or later."""
+    """Return a server's steps from its own events. Other servers apply the same entries at slightly different times."""
     own = [event for event in events if event["server"] == server]
 
     def last(is_meant: Callable[[Event], bool]) -> Event | None:
@@ -199,7 +201,7 @@ def _own_steps(events: Sequence[Event], server: int, number: int) -> _Moments:
     def is_of_fresh(kind: str) -> Callable[[Event], bool]:
         return lambda event: event["kind"] == kind and event["data"]["domain"] == fresh
 
-    # The last one: a next generation that ends early is followed by another one.
+    # Use the last new domain, because one that stops early is replaced by another.
     newest = last(lambda event: event["kind"] == "next_filled") or last(lambda event: event["kind"] == "next_booting")
     fresh = "" if newest is None else str(newest["data"]["domain"])
     return _Moments(
@@ -236,7 +238,7 @@ def _phases_s(began_us: int, own: Sequence[_Moments], ended_us: int) -> dict[str
     found, at_us = {}, began_us
     for phase, end_us in zip(PHASES, marks, strict=True):
         if end_us is not None:
-            # A server that was left out may have been through a phase later than the others through the next one.
+            # A skipped server may finish a phase after the others have finished the next one.
             found[phase] = seconds(at_us, max(at_us, end_us))
             at_us = max(at_us, end_us)
     return found
@@ -246,7 +248,7 @@ def _stream_s(ordered: Sequence[Event]) -> dict[str, tuple[float, float]]:
     point = next((event for event in ordered if event["kind"] == "recovery_ordered"), None)
     if point is None:
         return {}
-    # A repair or a checkpoint meanwhile has states given at a point of its own; `next_filled` names none.
+    # A concurrent repair or checkpoint has its own snapshot position. `next_filled` carries no position.
     own = [event for event in ordered if event["data"].get("point") in (None, point["data"]["point"])]
     first_s = {event["kind"]: seconds(point["at_us"], event["at_us"]) for event in reversed(own)}
     last_s = {event["kind"]: seconds(point["at_us"], event["at_us"]) for event in own}

@@ -1,4 +1,4 @@
-"""Pictures of a recovery report, beside it: throughput and latency over time with the phases marked."""
+"""Plots a recovery report: throughput and latency over time, with the phases marked."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -10,11 +10,11 @@ from benchmarks.recovery.phases import PHASES, boundaries_us
 
 COLORS = dict(zip(PHASES, ("tab:blue", "tab:purple", "tab:green", "tab:orange", "tab:red"), strict=True))
 MARGIN_S = 30
-"""Before and after a recovery that is drawn alone."""
+"""The time shown before and after a recovery that has its own plot."""
 
 
 def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
-    """Write the pictures of what the report has; return their files."""
+    """Write the plots of the measured parts into `directory`; return the files."""
     files = []
     load = document.get("load", {})
     if "half" in load:
@@ -36,7 +36,7 @@ def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
 
 
 def _span(series: Mapping[str, Any], row: Mapping[str, Any]) -> tuple[int, int]:
-    """Return the first and the last second to be drawn of one recovery."""
+    """Return the first and last second to plot for one recovery."""
     first = (row["began_us"] - series["began_us"]) // SECOND_US - MARGIN_S
     last = (row["ended_us"] - series["began_us"]) // SECOND_US + MARGIN_S
     return max(0, first), min(len(series["by_second"]), last)
@@ -53,12 +53,14 @@ def _draw(series: Mapping[str, Any], first: int, last: int, title: str, file: Pa
     figure.suptitle(title)
     answered = [(second, row) for second, row in zip(seconds, rows, strict=True) if row[0]]
     times = [second + 0.5 for second, _ in answered]
-    below.plot(times, [row[2] for _, row in answered], ".", color="tab:gray", markersize=3, label="slowest of a second")
-    below.plot(times, [row[1] for _, row in answered], color="black", linewidth=0.8, label="median of a second")
+    below.plot(
+        times, [row[2] for _, row in answered], ".", color="tab:gray", markersize=3, label="slowest in each second"
+    )
+    below.plot(times, [row[1] for _, row in answered], color="black", linewidth=0.8, label="median in each second")
     below.set(xlabel="seconds since the load began", ylabel="latency, ms", yscale="log", xlim=(first, last))
     below.yaxis.set_major_formatter(FormatStrFormatter("%g"))
     _mark_phases((above, below), series["recoveries"], series["began_us"])
-    # Below the axes: inside them it would hide what it explains.
+    # Inside the axes, the legend would hide the data.
     handles, labels = (mine + theirs for mine, theirs in zip(*map(_legend, (above, below)), strict=True))
     figure.legend(handles, labels, loc="outside lower center", ncols=len(labels), fontsize=8)
     save_figure(figure, file)
@@ -71,7 +73,7 @@ def _mark_phases(both: Sequence[Any], recoveries: Sequence[Mapping[str, Any]], o
         for phase, begin_us, end_us in boundaries_us(row):
             span = ((begin_us - origin_us) / SECOND_US, (end_us - origin_us) / SECOND_US)
             for axes in both:
-                # A phase of a tenth of a second is seen by its edge alone.
+                # A phase of a tenth of a second is visible only through its edge line.
                 label = None if phase in named else phase
                 axes.axvspan(*span, color=COLORS[phase], alpha=0.25, linewidth=0.5, label=label)
                 named.add(phase)

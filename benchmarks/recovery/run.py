@@ -1,10 +1,10 @@
-"""`spare bench recovery`: what clients notice of proactive recoveries, and how long those take.
+"""`spare bench recovery`: measures how long proactive recoveries take, and how they affect clients.
 
-Parts with a cell of their own: recoveries in a row under the bidding mix, one with a large state, and, if asked for,
-one of each kind with a data set of the thesis.  A part that is complete is kept in a journal.  One that was interrupted
-begins again: what it shows is that one cell lives through all of it.
+Each part uses its own cell: consecutive recoveries under the bidding mix, one recovery of a large state and,
+optionally, one of each kind with a data set of the thesis. Finished parts are kept in a journal. An interrupted part
+restarts from the beginning, because it must show that one cell survives all of it.
 
-Source: SPARE §4.5; design "Proactive recovery".
+Source: SPARE §4.5.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -38,17 +38,19 @@ from rubis_adapter.tiers.service_processes import DatabaseKind
 
 Part = Literal["load", "large-state", "data-set"]
 PARTS: tuple[Part, ...] = ("load", "large-state")
-"""Without being asked; making a large data set takes minutes before anything is measured."""
+"""The default parts. `data-set` is optional, because creating a large data set takes minutes."""
 RUBIS_IMAGE = "rubis-mariadb"
 LARGE_IMAGE = "key-value+large"
 LARGE_UPDATES_MAX = 100
 NAME = "recovery"
 SNAPSHOT_MS = 60_000
-"""The store pauses when it writes all values as a snapshot, which is no fault: who is suspected while the cell is
-filled gets replaced, and what is left of the cell then is another one."""
+"""The stall timeout for the large state. The store pauses while it writes its own snapshot file. With a shorter
+timeout, a correct domain would be suspected and replaced, which would change the cell under measurement.
+"""
 TIMEOUT_MS = 15_000
-"""Times of child processes have no bar, so other programs may share their processors.  A sleeper that is woken because
-of those would turn the next lightweight recovery into a resilient one."""
+"""The stall timeout for child processes. Their times have no target, so other programs may share the processors. If
+that activated a passive replica, the next lightweight recovery would become a resilient one.
+"""
 
 
 @dataclass(frozen=True)
@@ -63,43 +65,43 @@ class RecoverySettings:
     state: StateSettings = field(default_factory=StateSettings)
     data_set: DataSetSettings = field(default_factory=DataSetSettings)
     cpu_weight_background: float = CPU_WEIGHT_BACKGROUND
-    """Of the cells of the auction site: less makes recoveries longer, and replies meanwhile faster."""
+    """For the RUBiS cells. A lower weight makes recoveries longer, and replies during them faster."""
 
 
 class RecoveryBenchmark:
-    """One run of the command.  The report is written after every recovery: what is measured is not lost."""
+    """One run of the command. The report is written after every recovery, so an interruption loses no result."""
 
     def __init__(self, settings: RecoverySettings, report: Report) -> None:
-        """Prepare."""
+        """Prepare the run."""
         self._settings = settings
         self._report = report
         self.document: dict[str, Any] = {**environment(), "settings": _plain(settings)}
 
     def run(self, *, is_fresh: bool = False) -> dict[str, Any]:
-        """Measure the parts that the journal lacks, or all of them afresh; return the report, which is also written.
+        """Measure the parts that the journal lacks, or all of them if `is_fresh`; write and return the report.
 
         Raises:
             ControlError, ImageError, NetworkError: a cell cannot be started; nothing is left behind.
-            DirectoryInUse, JournalDamaged, SourcesChanged: the journal cannot be gone on with.
-            NotInTime: a cell does not become whole again.
-            LoadFailed: clients ended.
+            DirectoryInUse, JournalDamaged, SourcesChanged: the journal cannot be resumed.
+            NotInTime: a cell did not regain full redundancy.
+            LoadFailed: the clients stopped.
         """
         parts = (
             ("load", "load", self._measure_load),
             ("large-state", "large_state", self._measure_large_state),
             ("data-set", "data_set", self._measure_data_set),
         )
-        # Which other parts are asked for changes nothing about one of them.
+        # The result of a part does not depend on which other parts are selected.
         settings = {name: value for name, value in self.document["settings"].items() if name != "parts"}
         header = {"commit": self.document["commit"], "settings": settings}
         with Journal(self._settings.directory, header, is_fresh=is_fresh, commit_now=commit) as journal:
-            # That of a run that was killed, before its databases and its file are replaced.
+            # Remove the cell of a killed run before its databases and configuration are replaced.
             remove_cell(self._settings.directory, self._report)
             for part, key, measure in parts:
                 if part not in self._settings.parts:
                     continue
                 if key in journal.samples:
-                    self._report(f"the part {part} was measured before; --fresh measures anew")
+                    self._report(f"the part {part} was measured before; use --fresh to measure it again")
                 else:
                     before = environment()
                     measure()
@@ -120,7 +122,7 @@ class RecoveryBenchmark:
             self.document["large_state"] = measure_large_state(cell, self._settings.state, self._report)
 
     def _measure_data_set(self) -> None:
-        # Child processes, whatever the driver: images carry the tiny data set.
+        # Always use child processes, because the images contain only the tiny data set.
         with self._native_cell(self._settings.data_set.data_set) as cell:
             measure_data_set(cell, self._settings.data_set, self._report, self._save_data_set)
 
@@ -147,7 +149,7 @@ class RecoveryBenchmark:
     @contextmanager
     def _native_cell(self, size: str) -> Iterator[MeasuredCell]:
         directory = self._settings.directory
-        self._report(f"making the data set {size}")
+        self._report(f"creating the data set {size}")
         with native_rubis(DatabaseKind.MARIADB, size, databases_of(directory)) as rubis:
             config = native_cell(
                 directory,
@@ -221,7 +223,7 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
         size = f"a state of {state['state_bytes'] >> 20} MiB"
         lines.append(f"{size}: {_phases_text(state)}; managers up to {_peak_mib(state)} MiB")
         spans = (f"{name} {begin_s:.1f} to {end_s:.1f}" for name, (begin_s, end_s) in state["stream_s"].items())
-        lines.append(f"  its parts, seconds after the point: {', '.join(spans)}")
+        lines.append(f"  snapshot transfer, in seconds after it was ordered: {', '.join(spans)}")
     lines += _data_set_lines(document.get("data_set"))
     words = {True: "reached", False: "MISSED"}
     return [*lines, *(f"{words[bar['is_met']]}: {bar['sentence']}" for bar in document["bars"])]

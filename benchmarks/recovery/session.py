@@ -1,8 +1,6 @@
-"""Proactive recoveries, one after the other, while users shop, bid and sell; and what they saw of them.
+"""Runs consecutive proactive recoveries under the RUBiS bidding mix, and measures what the users observe.
 
-At half of what the cell can do, measured first in the same run; and one more with as many requests as it can take.
-
-Source: design "Proactive recovery", "Numbers to reach".
+The run first measures the saturation throughput. The recoveries run at half of that load, and one more at saturation.
 """
 
 import time
@@ -22,35 +20,35 @@ from replica_manager.admin.checkpoint import take_checkpoint
 
 CHECKPOINT_TIMEOUT_S = 600.0
 AFTER_S = 10.0
-"""Load behind the last recovery, for the picture."""
+"""How long the load continues after the last recovery, for the plot."""
 SATURATION_WINDOWS_MAX = 6
 RISE = 1.1
-"""Machines that have just booted become faster for minutes; saturation is measured until it rises by less than this."""
+"""Freshly booted machines speed up for minutes. Saturation is measured until it rises by less than this factor."""
 POLL_S = 0.2
 FAILURES_MAX = 20
-"""Failed requests that the report has in words."""
+"""The most failed requests that the report describes individually."""
 
 
 @dataclass(frozen=True)
 class SessionSettings:
-    """How often, and under which load."""
+    """The number of recoveries, and the load."""
 
     recoveries: int = 10
     interval_s: float = 90.0
-    """At least so long after the end of one begins the next."""
+    """The minimum time between the end of one recovery and the start of the next."""
     users: int = 64
     saturation_s: float = 60.0
-    """How long saturation is measured at a time; every load warms up for half of it first."""
+    """The length of one saturation measurement. Every load first warms up for half of this time."""
     recovers_at_saturation: bool = True
-    """Whether one more follows at saturation, where a boot gets little time and takes several times as long."""
+    """Whether to run one more recovery at saturation, where a boot gets little CPU and takes several times as long."""
 
 
 class _Recovered(NamedTuple):
     steps: RecoverySteps
     quiet_since_us: int
-    """When the load had warmed up, or the recovery before had ended."""
+    """When the warm-up or the previous recovery ended."""
     machine_slowdown: float | None
-    """How many times as long the machine took for the same work as when it was saturated."""
+    """How much slower the machine computed than during the saturation measurement, as a factor."""
 
     def row(self, load: LoadResult) -> dict[str, Any]:
         figures = recovery_figures(load, Window(self.steps.began_us, self.steps.ended_us), self.quiet_since_us)
@@ -58,10 +56,10 @@ class _Recovered(NamedTuple):
 
 
 class RecoverySession:
-    """One cell under load."""
+    """A series of recoveries of one cell under load."""
 
     def __init__(self, cell: MeasuredCell, settings: SessionSettings, report: Report, save: Callable[[], None]) -> None:
-        """Prepare; `save` is called whenever there is something new in `document`."""
+        """Prepare the session. `save` is called whenever `document` has new results."""
         self._cell = cell
         self._settings = settings
         self._report = report
@@ -70,16 +68,16 @@ class RecoverySession:
         self._pause_s = settings.interval_s
         self._speed = MachineSpeed()
         self._saturated = Window(0, 0)
-        """When the rate was measured that counts as saturation."""
+        """The window in which the saturation throughput was measured."""
         self.document: dict[str, Any] = {}
 
     def run(self) -> None:
-        """Measure everything.
+        """Measure the saturation throughput and all recoveries.
 
         Raises:
-            NotInTime: the cell does not become whole between two recoveries.
-            LoadFailed: the users ended, or got no reply.
-            ControlError: a recovery or the checkpoint cannot be ordered, or does not end in time.
+            NotInTime: the cell did not regain full redundancy between two recoveries.
+            LoadFailed: the users stopped, or received no reply.
+            ControlError: a recovery or the checkpoint was refused, or did not finish in time.
         """
         with self._speed:
             self._run()
@@ -89,14 +87,15 @@ class RecoverySession:
         veterans = serving_domains(self._cell)
         saturation_rps = self._saturation_rps()
         if not saturation_rps:
-            raise LoadFailed("no user got a reply while saturation was measured")
+            raise LoadFailed("no user received a reply during the saturation measurement")
         load_rps = round(saturation_rps / 2, 1)
         self._report(f"saturation {saturation_rps:.1f}/s, load {load_rps:.1f}/s")
         self.document |= {"saturation_rps": saturation_rps, "load_rps": load_rps, "served_at_start": veterans}
         self._measure("half", load_rps, self._settings.recoveries)
         checkpoint = take_checkpoint(self._cell.config, CHECKPOINT_TIMEOUT_S)
         self._report(
-            f"checkpoint at {checkpoint.point}: {'all states equal' if checkpoint.is_equal else 'THEY DIFFER'}"
+            f"checkpoint at position {checkpoint.point}: "
+            f"{'all states are identical' if checkpoint.is_equal else 'STATES DIFFER'}"
         )
         self.document["checkpoint"] = {"point": checkpoint.point, "digests": dict(checkpoint.digests)}
         self.document["left_of_them"] = remains_of(self._cell, veterans)
@@ -118,7 +117,7 @@ class RecoverySession:
                 go_on(load, self._settings.saturation_s)
                 window = Window(begin_us, now_us())
                 rate = rate_rps(load.result(), window)
-                self._report(f"{rate:.1f}/s with as many requests as the cell takes")
+                self._report(f"{rate:.1f}/s at saturation")
                 if rate > highest:
                     highest, self._saturated = rate, window
                 if highest <= RISE * former:
@@ -132,7 +131,7 @@ class RecoverySession:
             go_on(load, self._settings.saturation_s / 2)
             quiet_since_us = now_us()
             for number in range(1, count + 1):
-                # As long as the longest so far, so that there is an equal time before it to compare it with.
+                # Pause as long as the longest recovery so far, to get a baseline of the same length.
                 self._report(f"{name} load, recovery {number} of {count}: begins in {self._pause_s:.0f} s")
                 go_on(load, self._pause_s)
                 steps = run_recovery(self._cell, self._report)
@@ -151,9 +150,10 @@ class RecoverySession:
     def _tell(self, name: str, done: Sequence[_Recovered], load: LoadResult) -> None:
         row = done[-1].row(load)
         self._report(
-            f"{name} load: {row['duration_s']:.1f} s, {row['throughput_rps']:.1f}/s after "
-            f"{row['throughput_before_rps']:.1f}/s, slowest reply {row['slowest_reply_ms']:.0f} ms, "
-            f"{len(load.failed)} failed; the machine's slowdown since saturation: {row['machine_slowdown']}"
+            f"{name} load: the recovery took {row['duration_s']:.1f} s, {row['throughput_rps']:.1f}/s during it, "
+            f"{row['throughput_before_rps']:.1f}/s before, slowest reply {row['slowest_reply_ms']:.0f} ms, "
+            f"{len(load.failed)} failed; machine slowdown since the saturation measurement: "
+            f"{row['machine_slowdown']}"
         )
         window = Window(done[0].quiet_since_us, done[-1].steps.ended_us)
         self.document[name] = series(load, window, [one.row(load) for one in done])
@@ -161,7 +161,7 @@ class RecoverySession:
 
 
 def go_on(load: MixLoad, duration_s: float) -> None:
-    """Let users go on for a time: a length of time is what is measured here."""
+    """Let the load run for `duration_s`; raise `LoadFailed` if it stops."""
     end_s = time.monotonic() + duration_s
     while (left_s := end_s - time.monotonic()) > 0:
         load.require_running()
@@ -169,7 +169,7 @@ def go_on(load: MixLoad, duration_s: float) -> None:
 
 
 def series(load: LoadResult, window: Window, rows: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return what one load says of its recoveries.  Pure."""
+    """Return the report section for one load and its recoveries. Pure."""
     return {
         "began_us": window.begin_us,
         "requests": len(load.replied_us) + len(load.failed),

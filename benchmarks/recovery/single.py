@@ -1,4 +1,4 @@
-"""One recovery of a running cell: ordered, waited for, and told by the events of all servers."""
+"""Starts one recovery of a running cell, waits for it, and derives its timing from the servers' events."""
 
 import contextlib
 import time
@@ -13,20 +13,20 @@ from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.server.domains.disks import DomainStorage
 
 MARGIN_S = 900.0
-"""For everything beside the boots of all servers, one after the other."""
+"""The time allowed for a recovery in addition to one boot timeout per server."""
 EVENTS_TIMEOUT_S = 30.0
 END_TIMEOUT_S = 30.0
-"""For a domain that is given up to end."""
+"""The time limit for a retired domain to disappear."""
 TOLD_EVERY_S = 10.0
 SERVING = ("active", "passive")
 
 
 def run_recovery(cell: MeasuredCell, report: Report, *, is_resilient: bool = False) -> RecoverySteps:
-    """Renew all domains of a cell that is at rest; return how long that took, when it is at rest again.
+    """Replace all domains of a cell that is at rest. Return the timing once the cell is at rest again.
 
     Raises:
-        ControlError: it cannot be ordered, or does not end in time.
-        NotInTime: the cell does not come to rest, or its servers do not tell the recovery's end.
+        ControlError: the recovery was refused, or did not finish in time.
+        NotInTime: the cell did not come to rest, or not all servers logged the end of the recovery.
     """
     config, newest = cell.config, cell.newest_events()
     limit_s = config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
@@ -37,14 +37,14 @@ def run_recovery(cell: MeasuredCell, report: Report, *, is_resilient: bool = Fal
         told = cell.events_since(newest, ENDS)
         return {event["server"] for event in told if event["data"]["number"] == number} == set(newest)
 
-    # One server has told the end; the others follow with the next entries that they learn.
-    wait_until(is_told, f"all servers tell the end of recovery {number}", EVENTS_TIMEOUT_S)
+    # One server has reported the end. The others log it when they apply the same entries.
+    wait_until(is_told, f"all servers log the end of recovery {number}", EVENTS_TIMEOUT_S)
     wait_until_at_rest(cell)
     return steps_of(cell.events_since(newest, (*KINDS, *INCIDENTS)), number)
 
 
 def seldom(report: Report) -> Report:
-    """Return a function that passes lines on when what stands before their colon is new, or the last one is old."""
+    """Wrap `report` to pass a line only if its stage, the text before the colon, is new, or the last line is old."""
     told_s, told = -TOLD_EVERY_S, ""
 
     def tell(line: str) -> None:
@@ -58,12 +58,15 @@ def seldom(report: Report) -> Report:
 
 
 def wait_until_at_rest(cell: MeasuredCell) -> None:
-    """Wait for full redundancy without any recovery under way: one that left somebody out is followed by another one.
+    """Wait for full redundancy with no recovery in progress. A recovery that skips a server is followed by another.
 
     Raises:
-        NotInTime: the cell does not come to rest.
+        NotInTime: the cell did not come to rest.
     """
-    wait_until(lambda: cell.is_whole() and not any(s["recovery"] for s in cell.statuses()), "the cell is at rest")
+    wait_until(
+        lambda: cell.is_whole() and not any(s["recovery"] for s in cell.statuses()),
+        "the cell has full redundancy and no recovery in progress",
+    )
 
 
 def serving_domains(cell: MeasuredCell) -> list[str]:
@@ -72,9 +75,9 @@ def serving_domains(cell: MeasuredCell) -> list[str]:
 
 
 def remains_of(cell: MeasuredCell, domains: Sequence[str]) -> list[str]:
-    """Return what is left of domains that are to be gone, after some patience: roles, processes, disks."""
+    """Wait for replaced domains to disappear; return the roles, processes and disks that remain after the timeout."""
     with contextlib.suppress(NotInTime):
-        wait_until(lambda: not _remains(cell, domains), "the former domains are gone", END_TIMEOUT_S)
+        wait_until(lambda: not _remains(cell, domains), "the replaced domains are gone", END_TIMEOUT_S)
     return _remains(cell, domains)
 
 

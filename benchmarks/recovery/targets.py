@@ -1,6 +1,6 @@
-"""What `spare bench recovery` has to reach, and a sentence for each bar.  Pure.
+"""The targets of `spare bench recovery`, each with a sentence for the summary. Pure.
 
-Times and rates have bars with virtual machines only: of child processes they say nothing.
+Times and rates have no targets for child processes, for which they are not meaningful.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,11 +12,11 @@ BAR_LARGE_S = 600
 BAR_MANAGER_MIB = 250
 MIB = 1 << 20
 DATA_SET_KINDS = ("lightweight", "resilient")
-"""Recoveries with a data set, in the order in which they are ordered."""
+"""The recoveries of the part `data-set`, in the order in which they run."""
 
 
 def bars(document: Mapping[str, Any], driver: str) -> list[dict[str, Any]]:
-    """Return what was to be reached, what was measured, and whether it is reached; of what was measured only."""
+    """Return the targets of the measured parts, each with its measured value and whether it is met."""
     load, state = document.get("load", {}), document.get("large_state")
     is_timed = driver != "subprocess"
     found: list[dict[str, Any]] = []
@@ -33,9 +33,9 @@ def bars(document: Mapping[str, Any], driver: str) -> list[dict[str, Any]]:
 
 
 def headline(document: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a reader looks for first, by the names of the report's beginning; empty before the load was measured.
+    """Return the key figures for the top of the report; empty until the part `load` has results.
 
-    `recoveries` are those at half load: number, kind, whether every server was renewed, and seconds, also per phase.
+    `recoveries` lists those at half load, each with its number, kind, completeness, and total and per-phase seconds.
     """
     load = document.get("load", {})
     half = load.get("half")
@@ -58,20 +58,20 @@ def headline(document: Mapping[str, Any]) -> dict[str, Any]:
 
 def _of_clients(half: Mapping[str, Any], *, is_timed: bool) -> Iterator[dict[str, Any]]:
     failed, requests = half["failed_requests"] + half["unsent_requests"], half["requests"]
-    words = f"{failed} of {requests} requests failed or could not be sent (bar: 0)"
+    words = f"{failed} of {requests} requests failed or could not be sent (target: 0)"
     yield _bar("failed_requests", failed, 0, failed == 0, words)
     if not is_timed:
         return
     ratio, slowest_ms = half["throughput_ratio"], half["slowest_reply_ms"]
-    words = f"in the worst recovery {ratio:.1%} of the throughput before it was left (bar: at least {BAR_RATIO:.0%})"
+    words = f"the worst recovery kept {ratio:.1%} of the previous throughput (target: at least {BAR_RATIO:.0%})"
     yield _bar("throughput_ratio", ratio, BAR_RATIO, ratio >= BAR_RATIO, words)
-    words = f"the slowest reply during a recovery took {slowest_ms:.0f} ms (bar: at most {BAR_SLOWEST_MS} ms)"
+    words = f"the slowest reply during a recovery took {slowest_ms:.0f} ms (target: at most {BAR_SLOWEST_MS} ms)"
     yield _bar("slowest_reply_ms", slowest_ms, BAR_SLOWEST_MS, slowest_ms <= BAR_SLOWEST_MS, words)
 
 
 def _of_recoveries(rows: Sequence[Mapping[str, Any]], wanted: int) -> Iterator[dict[str, Any]]:
     complete = sum(row["is_complete"] and row["kind"] == "lightweight" for row in rows)
-    words = f"{complete} recoveries were lightweight and renewed every server (bar: {wanted})"
+    words = f"{complete} recoveries were lightweight and renewed every server (target: {wanted})"
     yield _bar("complete_recoveries", complete, wanted, complete == wanted, words)
 
 
@@ -79,10 +79,10 @@ def _of_end(load: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     digests, veterans, left = load["checkpoint"]["digests"], load["served_at_start"], load["left_of_them"]
     states = len(set(digests.values()))
     has_all = states == 1 and len(digests) == len(veterans)
-    words = f"{len(digests)} domains gave {states} different states at the end (bar: {len(veterans)} domains, 1 state)"
+    words = f"{len(digests)} domains had {states} distinct states at the end (target: {len(veterans)} domains, 1 state)"
     yield _bar("states", states, 1, has_all, words)
     what = ", ".join(left) or "nothing"
-    words = f"of {len(veterans)} domains that served at the start, and of their disks, is left: {what} (bar: nothing)"
+    words = f"remains of the {len(veterans)} initial domains and their disks: {what} (target: nothing)"
     yield _bar("left_of_first_domains", len(left), 0, not left, words)
 
 
@@ -92,31 +92,33 @@ def _of_large_state(state: Mapping[str, Any], *, is_timed: bool) -> Iterator[dic
     words = f"the recovery with {size_mib} MiB of state {outcome} every server"
     yield _bar("large_state_complete", int(state["is_complete"]), 1, state["is_complete"], words)
     if is_timed:
-        words = f"the recovery with {size_mib} MiB of state took {taken_s:.0f} s (bar: at most {BAR_LARGE_S} s)"
+        words = f"the recovery with {size_mib} MiB of state took {taken_s:.0f} s (target: at most {BAR_LARGE_S} s)"
         yield _bar("large_state_s", taken_s, BAR_LARGE_S, taken_s <= BAR_LARGE_S, words)
     yield _of_memory("manager_peak_mib", state)
 
 
 def _of_data_set(state: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     failed, requests, name = state["failed_requests"] + state["unsent_requests"], state["requests"], state["data_set"]
-    words = f"with the data set {name} {failed} of {requests} requests failed or could not be sent (bar: 0)"
+    words = f"with the data set {name}, {failed} of {requests} requests failed or could not be sent (target: 0)"
     yield _bar("data_set_failed_requests", failed, 0, failed == 0, words)
     wanted = list(DATA_SET_KINDS)
     kinds = [row["kind"] for row in state["recoveries"] if row["is_complete"]]
-    words = f"recoveries with it that renewed every server: {', '.join(kinds) or 'none'} (bar: {', '.join(wanted)})"
+    words = f"complete recoveries with the data set: {', '.join(kinds) or 'none'} (target: {', '.join(wanted)})"
     yield _bar("data_set_complete_recoveries", len(kinds), len(wanted), kinds == wanted, words)
     yield _of_memory("data_set_manager_peak_mib", state)
     if "checkpoint" in state:
         digests = state["checkpoint"]["digests"]
         states, wanted_count = len(set(digests.values())), len(state["served_at_start"])
         has_all = states == 1 and len(digests) == wanted_count
-        words = f"{len(digests)} domains gave {states} different states after them (bar: {wanted_count}, 1 state)"
+        words = (
+            f"{len(digests)} domains had {states} distinct states afterwards (target: {wanted_count} domains, 1 state)"
+        )
         yield _bar("data_set_states", states, 1, has_all, words)
 
 
 def _of_memory(name: str, state: Mapping[str, Any]) -> dict[str, Any]:
     peak_mib = round(max(state["manager_peak_bytes"].values()) / MIB, 1)
-    words = f"no manager ever had more than {peak_mib:.0f} MiB resident (bar: at most {BAR_MANAGER_MIB} MiB)"
+    words = f"the peak resident memory of a manager was {peak_mib:.0f} MiB (target: at most {BAR_MANAGER_MIB} MiB)"
     return _bar(name, peak_mib, BAR_MANAGER_MIB, peak_mib <= BAR_MANAGER_MIB, words)
 
 

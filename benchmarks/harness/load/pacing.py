@@ -14,20 +14,20 @@ from typing import Any, TypeVar
 from benchmarks.harness.statistics import percentile
 
 TIMEOUT_S = 1.0
-"""For what is due at the end: a service that goes on takes it in far less, however busy the machine is."""
+"""How long requests that are due at the end may wait for a client. A working service needs far less."""
 POLL_S = 0.01
 
 ResultT = TypeVar("ResultT")
 
 
 class Pace:
-    """Hands out the moments at which requests are due, to whoever asks next; for one event loop."""
+    """Gives each free client the time at which its next request is due. Use it in one event loop only."""
 
     def __init__(self, rate_rps: float) -> None:
-        """Nothing is due before `run`.
+        """Prepare; at a fixed rate, requests become due only after `run` has started.
 
         Args:
-            rate_rps: requests per second of all together; 0: one is due whenever somebody asks.
+            rate_rps: requests per second of all clients together. With 0, a request is due whenever a client is free.
         """
         self._rate_rps = rate_rps
         self._due: deque[float] = deque()
@@ -35,7 +35,7 @@ class Pace:
         self._is_over = False
 
     async def run(self) -> None:
-        """Let requests become due until this is cancelled, or over."""
+        """Make requests due at the fixed rate, until this task is cancelled or `end` is called."""
         next_s = time.monotonic()
         while self._rate_rps and not self._is_over:
             now_s = time.monotonic()
@@ -46,9 +46,9 @@ class Pace:
             await asyncio.sleep(max(0.0, next_s - now_s))
 
     async def next_due(self) -> float | None:
-        """Return when the next request is due, on the monotonic clock; None: no more.
+        """Wait for the next request; return its due time on the monotonic clock, or None after the end.
 
-        A latency counts from that moment: who is held up must not hide how long its user waited.
+        Latency is measured from the due time. Otherwise a blocked client would hide how long its user had to wait.
         """
         while self._due or not self._is_over:
             if self._due:
@@ -60,9 +60,9 @@ class Pace:
         return None
 
     async def end(self) -> int:
-        """Let nothing more become due; return how many requests that are due nobody is free to send.
+        """Stop making requests due; return the number of due requests that no client was free to send.
 
-        They are still handed out for a moment, and given up then.
+        Due requests are dropped if no client takes them within `TIMEOUT_S`.
         """
         self._is_over = True
         self._came_due.set()
@@ -75,7 +75,7 @@ class Pace:
 
 
 class ClosedLoop:
-    """One measurement: a warm-up, then a session whose latencies count."""
+    """One measurement: a warm-up, followed by a session in which latencies are recorded."""
 
     def __init__(self, requests_max: int = 0) -> None:
         """Stop after `requests_max` requests of all clients together; 0: only when the session ends."""
@@ -87,7 +87,7 @@ class ClosedLoop:
     async def drive(
         self, send: Callable[[], Awaitable[ResultT]], is_answered: Callable[[ResultT], bool] = lambda _: True
     ) -> None:
-        """Be one client: call `send` again and again until the measurement ends."""
+        """Run one client: call `send` repeatedly until the measurement ends."""
         while not self._is_over and (not self._requests_max or self._sent < self._requests_max):
             self._sent += 1
             began_ns = time.monotonic_ns()

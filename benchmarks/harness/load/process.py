@@ -110,10 +110,10 @@ def failover_load(
 
 
 def require_ready(clients: "subprocess.Popen[str]", limit_s: float) -> None:
-    """Wait until clients say that they are ready.
+    """Wait until the generator prints `ready`.
 
     Raises:
-        LoadFailed: they end, say something else, or say nothing for `limit_s`; they are gone then.
+        LoadFailed: it exited, printed something else, or printed nothing for `limit_s`. It has then been killed.
     """
     assert clients.stdout is not None
     has_spoken = bool(select.select([clients.stdout], [], [], limit_s)[0])
@@ -121,10 +121,10 @@ def require_ready(clients: "subprocess.Popen[str]", limit_s: float) -> None:
         return
     clients.kill()
     complaints = clients.communicate()[1]
-    words = last_line(complaints) if has_spoken else f"not a word within {limit_s:.0f} s"
+    words = last_line(complaints) if has_spoken else f"no output within {limit_s:.0f} s"
     raise LoadFailed(f"the clients did not get ready: {words}")
 
 
 def last_line(text: str) -> str:
-    """Return what a process said last: of an error, what it was."""
+    """Return the last line of a process's output. In a traceback, that is the error message."""
     return text.strip().rpartition("\n")[2]

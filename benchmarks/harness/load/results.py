@@ -25,47 +25,47 @@ class RequestFailed(LoadFailed):
 
 @dataclass
 class Record:
-    """Written by clients while they are at work."""
+    """The results that clients append while they run."""
 
     replies: list[tuple[int, float]] = field(default_factory=list)
-    """Wall clock in microseconds since 1970, latency in ms."""
+    """The wall-clock time of each reply in microseconds since 1970, and its latency in ms."""
     failed: list[tuple[int, str]] = field(default_factory=list)
-    """Wall clock, and what became of the request."""
+    """The wall-clock time and the reason of each failure."""
     unsent: int = 0
-    """Requests that were still due when the time was over."""
+    """The number of requests that were still due when the load ended."""
 
     def reply(self, due_s: float) -> None:
-        """A request that was due at `due_s`, on the monotonic clock, is answered now."""
+        """Record the reply to a request that was due at `due_s` on the monotonic clock."""
         self.replies.append((now_us(), round(1000 * (time.monotonic() - due_s), 3)))
 
     def fail(self, reason: str) -> None:
-        """A request has failed now."""
+        """Record a failed request."""
         self.failed.append((now_us(), reason))
 
 
 class LoadResult(NamedTuple):
-    """What the clients saw."""
+    """What the clients observed."""
 
     replied_us: list[int]
-    """When replies came, ascending; wall clock, microseconds since 1970."""
+    """The wall-clock time of each reply in microseconds since 1970, ascending."""
     latencies_ms: list[float]
-    """In the same order."""
+    """The latency of each reply in `replied_us`."""
     failed: list[str]
-    """What became of requests that were not answered."""
+    """The reason for each failed request."""
     unsent: int = 0
-    """Requests that were due and that no client was free to send before the end."""
+    """The number of due requests that no client was free to send before the end."""
 
     @property
     def unanswered(self) -> dict[str, int]:
-        """Requests that were due and got no reply, by the names that reports have for them.
+        """The counts of requests without a reply, under their report keys.
 
-        Apart: the ones were tried; the others could not even be, for the service stood still at the end.
+        Failed requests were sent. Unsent ones were not, because all clients were still blocked when the load ended.
         """
         return {"failed_requests": len(self.failed), "unsent_requests": self.unsent}
 
     @classmethod
     def of(cls, replies: Iterable[Sequence[Any]], failed: Iterable[Sequence[Any]], unsent: int = 0) -> Self:
-        """Return what `Record` holds, in the order of time."""
+        """Build a result from the fields of a `Record`, sorted by time."""
         ordered = sorted(map(tuple, replies))
         return cls(
             [int(at) for at, _ in ordered], [ms for _, ms in ordered], [str(reason) for _, reason in failed], unsent
@@ -73,12 +73,12 @@ class LoadResult(NamedTuple):
 
 
 def count_between(ascending_us: Sequence[int], begin_us: int, end_us: int) -> int:
-    """Return how many of the moments are in `[begin_us, end_us)`."""
+    """Return how many of the times are in `[begin_us, end_us)`."""
     return bisect_left(ascending_us, end_us) - bisect_left(ascending_us, begin_us)
 
 
 def per_second(ascending_us: Sequence[int], origin_us: int, first_s: int, last_s: int) -> list[tuple[int, int]]:
-    """Return `(second, replies)` for whole seconds from `first_s` (negative: before) to `last_s`, without the last."""
+    """Return `(second, replies)` for each second in `range(first_s, last_s)`, counted from `origin_us`."""
     return [
         (second, count_between(ascending_us, origin_us + second * SECOND_US, origin_us + (second + 1) * SECOND_US))
         for second in range(first_s, last_s)
@@ -86,10 +86,10 @@ def per_second(ascending_us: Sequence[int], origin_us: int, first_s: int, last_s
 
 
 def recovered_ms(ascending_us: Sequence[int], crash_us: int, wanted: float) -> int | None:
-    """Return when the first good second begins, in ms after the crash; None: never.
+    """Return the time in ms from the crash to the start of the first good second, or None if there is none.
 
-    A second is good if there are `wanted` replies in it, and no silence that is longer than `SILENCE_MAX_MS`: a burst
-    of late replies behind a silence is not service.
+    A second is good if it has at least `wanted` replies and no gap longer than `SILENCE_MAX_MS`. A burst of late
+    replies after a gap therefore does not count as restored service.
     """
     last_us = ascending_us[-1] if ascending_us else crash_us
     for begin_us in range(crash_us, last_us - SECOND_US + 1, WINDOW_STEP_US):
@@ -111,34 +111,34 @@ def longest_gap_ms(ascending_us: Sequence[int], from_us: int, to_us: int) -> flo
 
 
 class Window(NamedTuple):
-    """A time, microseconds since 1970; its end does not belong to it."""
+    """A half-open time interval, in microseconds since 1970."""
 
     begin_us: int
     end_us: int
 
     @property
     def length_s(self) -> float:
-        """Seconds."""
+        """The length in seconds."""
         return (self.end_us - self.begin_us) / SECOND_US
 
 
 def window_before(during: Window, quiet_since_us: int) -> Window:
-    """Return the time before a recovery to compare it with: as long, unless something else ended in it.
+    """Return the baseline window just before a recovery. It has the same length, but starts no earlier than allowed.
 
     Args:
         during: the recovery.
-        quiet_since_us: when the load had begun, or the recovery before had ended.
+        quiet_since_us: the earliest start: when the load began, or the previous recovery ended.
     """
     return Window(max(during.begin_us - (during.end_us - during.begin_us), quiet_since_us), during.begin_us)
 
 
 def rate_rps(load: LoadResult, window: Window) -> float:
-    """Return the replies per second that came in a window."""
+    """Return the replies per second in a window."""
     return count_between(load.replied_us, *window) / window.length_s if window.length_s > 0 else 0.0
 
 
 def latencies_ms(load: LoadResult, window: Window) -> list[float]:
-    """Return the latencies of all requests that were under way at any time of a window."""
+    """Return the latencies of all requests that were in flight at any time during a window."""
     first = bisect_left(load.replied_us, window.begin_us)
     found = []
     for replied_us, latency_ms in zip(load.replied_us[first:], load.latencies_ms[first:], strict=True):
@@ -148,7 +148,7 @@ def latencies_ms(load: LoadResult, window: Window) -> list[float]:
 
 
 def recovery_figures(load: LoadResult, during: Window, quiet_since_us: int) -> dict[str, Any]:
-    """Return throughput and latencies of a recovery beside those before it."""
+    """Return the throughput and latencies during a recovery, and those of the baseline before it."""
     before = window_before(during, quiet_since_us)
     before_rps, during_rps = rate_rps(load, before), rate_rps(load, during)
     return {
@@ -163,7 +163,7 @@ def recovery_figures(load: LoadResult, during: Window, quiet_since_us: int) -> d
 
 
 def latency_summary(latencies: Sequence[float]) -> dict[str, float]:
-    """Return the usual percentiles; empty: there were no replies."""
+    """Return p50, p90, p99 and the maximum; empty if there were no replies."""
     if not latencies:
         return {}
     quantiles = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}

@@ -32,15 +32,15 @@ from rubis_adapter.client_emulator.visitor import Visitor
 from rubis_adapter.population.data_sets import data_set as data_set_of
 
 TIMEOUT_S = DEFAULT_TIMEOUT_S + 5.0
-"""For the last replies."""
+"""How long to wait for the last replies."""
 PAUSE_AFTER_FAILURE_S = 0.2
-"""Users without think time must not storm a server that is gone."""
+"""Without this pause, users with no think time would flood a failed server with connection attempts."""
 VISITORS = 20
 """The number of users in `MixUsers`."""
 
 
 class MixLoad:
-    """Users at work; a context manager that ends with their last replies."""
+    """RUBiS users in a thread. Leaving the `with` block waits for their last replies."""
 
     def __init__(
         self,
@@ -51,15 +51,15 @@ class MixLoad:
         seed: int,
         data_set: str = "tiny",
     ) -> None:
-        """Nothing is sent before `with`.
+        """Prepare; entering the `with` block starts the users.
 
         Args:
-            addresses: of the servers' HTTP ports.
-            namespace: network namespace of the users; empty: this one.
-            users: each has one request under way at most.
-            rate_rps: requests per second of all together; 0: each sends its next request when the reply has come.
-            seed: of what they do.  Another load of the same cell needs another one, for users register names.
-            data_set: name of what the cell's databases hold.
+            addresses: the servers' HTTP addresses.
+            namespace: the users' network namespace; empty for the current one.
+            users: the number of users. Each has at most one request in flight.
+            rate_rps: requests per second of all users together; 0 for a closed loop.
+            seed: determines the users' actions. Each load on the same cell needs its own, because users register names.
+            data_set: the name of the data set in the cell's databases.
         """
         require_descriptors(users)
         self._addresses = addresses
@@ -75,15 +75,15 @@ class MixLoad:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        # After an error, or Ctrl-C, nobody wants to know what the last requests came to.
+        # After an error or Ctrl-C, the outcome of the last requests does not matter.
         self._thread.stop(TIMEOUT_S if kind is None else 0.0)
 
     def require_running(self) -> None:
-        """Raise `LoadFailed` if the users have ended."""
+        """Raise `LoadFailed` if the users have stopped."""
         self._thread.require_running()
 
     def result(self) -> LoadResult:
-        """Return what users have seen so far; what nobody was free to send is known at the end."""
+        """Return the results so far. The number of unsent requests is known only at the end."""
         return LoadResult.of(list(self._record.replies), list(self._record.failed), self._record.unsent)
 
     async def _work(self, phases: Phases) -> None:
@@ -121,16 +121,16 @@ async def _ask(client: HttpClient, request: HttpRequest) -> Reply | FailedReques
 
 
 class MixUsers:
-    """Visitors who take turns at random."""
+    """Users who take turns in a pseudo-random order."""
 
     def __init__(self, size: str, seed: int) -> None:
-        """All are at the home page of a site with the data set `size`."""
+        """Start all users at the home page of a site with the data set `size`."""
         table, users = load_mix("bidding"), data_set_of(size).users
         self._visitors = [Visitor(table, users, seed, number) for number in range(VISITORS)]
         self._random = random.Random(seed)
 
     def serve(self, count: int, execute: Callable[[bytes], Executed]) -> tuple[list[bytes], list[Executed]]:
-        """Have the next requests executed, each made from the reply to the one before; return them and the answers."""
+        """Execute `count` requests, each derived from its user's previous reply; return the requests and answers."""
         payloads, answers = [], []
         for _ in range(count):
             visitor = self._random.choice(self._visitors)
@@ -145,13 +145,13 @@ class MixUsers:
 def main() -> None:
     """Run from the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("addresses", nargs="+", help="HOST:PORT of every server")
+    parser.add_argument("addresses", nargs="+", help="HOST:PORT of each server")
     parser.add_argument("--clients", type=int, required=True)
     parser.add_argument("--think-time-scale", type=float, required=True)
     parser.add_argument("--up-ramp-s", type=float, required=True)
     parser.add_argument("--session-s", type=float, required=True)
     parser.add_argument("--data-set", required=True)
-    parser.add_argument("--seed", type=int, required=True, help="another one for every load of the same site")
+    parser.add_argument("--seed", type=int, required=True, help="must differ for each load on the same site")
     options = parser.parse_args()
     settings = EmulatorSettings(
         addresses=tuple(parse_address(address) for address in options.addresses),

@@ -1,4 +1,4 @@
-"""A load on an event loop and a thread of its own, where the cell's clients are."""
+"""Runs a load in its own thread and event loop, in the network namespace of the cell's clients."""
 
 import asyncio
 import contextlib
@@ -17,31 +17,31 @@ POLL_S = 0.1
 
 
 class Phases:
-    """How a load comes to its end."""
+    """The signals with which a load is shut down."""
 
     def __init__(self) -> None:
         self.stopping = asyncio.Event()
-        """Nothing new is to be sent."""
+        """Tells the load to send no new requests."""
         self.is_quiet = threading.Event()
-        """Nothing is under way any more; the work says so."""
+        """Set by the load when no request is in flight."""
         self.ending = asyncio.Event()
-        """Nobody needs the work any more."""
+        """Tells the load to return."""
 
 
 class LoadThread:
     """Runs a coroutine in a network namespace, or in this one, until told to stop."""
 
     def __init__(self, work: Callable[["Phases"], Coroutine[Any, Any, None]], namespace: str = "") -> None:
-        """Prepare `work`, which is told when to become quiet and when to end."""
+        """Prepare; `work` receives the `Phases` that tell it when to stop sending and when to return."""
         self._work = work
         self._namespace = namespace
         self._ready = threading.Event()
         self._error: BaseException | None = None
-        # A daemon: Ctrl-C in the main thread ends the command without waiting for clients.
+        # A daemon thread, so that Ctrl-C exits without waiting for the clients.
         self._thread = threading.Thread(target=self._run, name="chaos-load", daemon=True)
 
     def start(self) -> None:
-        """Begin."""
+        """Start the thread and wait until its event loop runs."""
         self._thread.start()
         self._ready.wait()
         self.require_running()
@@ -52,7 +52,7 @@ class LoadThread:
                 namespaces.call_in(self._namespace, lambda: asyncio.run(self._main()))
             else:
                 asyncio.run(self._main())
-        except BaseException as error:  # noqa: BLE001  (supervisor: told by `require_running`)
+        except BaseException as error:  # noqa: BLE001  (`require_running` reports it)
             self._error = error
         finally:
             self._ready.set()
@@ -64,20 +64,20 @@ class LoadThread:
         await self._work(self._phases)
 
     def require_running(self) -> None:
-        """Raise `LoadFailed` if the work has ended."""
+        """Raise `LoadFailed` if the load has stopped."""
         if self._error is not None or (self._ready.is_set() and not self._thread.is_alive()):
-            raise LoadFailed(f"the load ended: {self._error!r}") from self._error
+            raise LoadFailed(f"the load stopped unexpectedly: {self._error!r}") from self._error
 
     def call(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
-        """Run a coroutine on the load's loop and return its result.
+        """Run a coroutine on the load's event loop and return its result.
 
         Raises:
-            TimeoutError: it takes too long.
+            TimeoutError: it took longer than `CALL_TIMEOUT_S`.
         """
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_TIMEOUT_S)
 
     def become_quiet(self, patience_s: float) -> None:
-        """Tell the work to become quiet, and wait until it is, or has ended."""
+        """Tell the load to stop sending, and wait up to `timeout_s` for its requests to finish."""
         if self._thread.is_alive():
             self._tell(self._phases.stopping)
             deadline_s = time.monotonic() + patience_s
@@ -86,13 +86,13 @@ class LoadThread:
                     return
 
     def stop(self, patience_s: float) -> None:
-        """Tell the work to end, and wait for it."""
+        """Stop the load. Wait up to `timeout_s` for its requests, and as long again for its thread."""
         self.become_quiet(patience_s)
         if self._thread.is_alive():
             self._tell(self._phases.ending)
             self._thread.join(patience_s)
 
     def _tell(self, event: asyncio.Event) -> None:
-        # "Event loop is closed": the work has ended by itself, and its thread is about to.
+        # "Event loop is closed" means that the load has already returned, and its thread is about to exit.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(event.set)
