@@ -65,10 +65,10 @@ class HeldCell:
         """Wait until the cell is serving."""
         self.label = label
         self._process = process
-        said = self._read()
-        self._addresses: list[str] = said["addresses"]
-        self._namespace: str = said["namespace"]
-        self._components = [Component(**component) for component in said["components"]]
+        description = self._read()
+        self._addresses: list[str] = description["addresses"]
+        self._namespace: str = description["namespace"]
+        self._components = [Component(**component) for component in description["components"]]
 
     def measure(self, plan: LoadPlan, seed: int) -> Round:
         """Run one session and return what it used."""

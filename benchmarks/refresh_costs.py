@@ -43,7 +43,7 @@ class Cost(NamedTuple):
     redo_bytes: float
 
 
-class _Sleeper(NamedTuple):
+class _PassiveReplica(NamedTuple):
     adapter: RubisAdapter
     database: Connection
     batch: int
@@ -64,14 +64,14 @@ class _Sleeper(NamedTuple):
 
 
 @contextmanager
-def _sleeper(rubis: NativeRubis, name: str, batch: int, *, is_warm: bool) -> Iterator[_Sleeper]:
+def _passive_replica(rubis: NativeRubis, name: str, batch: int, *, is_warm: bool) -> Iterator[_PassiveReplica]:
     with running_replica(rubis, name) as replica, ExitStack() as stack:
         engine = open_engine(replica.processes.database.administrator_url())
         stack.callback(engine.dispose)
         database = stack.enter_context(engine.connect())
         if is_warm:
             _read_indexes(database)
-        yield _Sleeper(replica.adapter, database, batch)
+        yield _PassiveReplica(replica.adapter, database, batch)
 
 
 def _read_indexes(database: Connection) -> None:
@@ -96,16 +96,16 @@ def measure(rubis: NativeRubis, rounds: int, batch: int, report: Report) -> list
     """
     with (
         running_replica(rubis, "executing") as executing,
-        _sleeper(rubis, "cold", batch, is_warm=False) as cold,
-        _sleeper(rubis, "warm", batch, is_warm=True) as warm,
-        _sleeper(rubis, "seldom", BATCHES_PER_ROUND * batch, is_warm=True) as seldom,
+        _passive_replica(rubis, "cold", batch, is_warm=False) as cold,
+        _passive_replica(rubis, "warm", batch, is_warm=True) as warm,
+        _passive_replica(rubis, "seldom", BATCHES_PER_ROUND * batch, is_warm=True) as large_batches,
     ):
-        sleepers = [("cold", cold), ("warm", warm), ("warm, one batch", seldom)]
+        replicas = [("cold", cold), ("warm", warm), ("warm, one batch", large_batches)]
         source, found = _updates(MixUsers(rubis.size, SEED), executing.adapter), []
         for number in range(rounds):
             report(f"round {number + 1} of {rounds}")
-            updates, first = list(islice(source, BATCHES_PER_ROUND * batch)), number % len(sleepers)
-            found.append({name: one.apply(updates) for name, one in (*sleepers[first:], *sleepers[:first])})
+            updates, first = list(islice(source, BATCHES_PER_ROUND * batch)), number % len(replicas)
+            found.append({name: one.apply(updates) for name, one in (*replicas[first:], *replicas[:first])})
     return found
 
 

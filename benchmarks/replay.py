@@ -47,9 +47,9 @@ from rubis_adapter.tiers.service_processes import DatabaseKind
 REQUESTS_IN_FLIGHT_MAX = 64
 """Enough to hide the round-trip time to the domain."""
 STATE_CREDIT = 4
-DIFFERENCES_TOLD_MAX = 10
+DIFFERENCES_LISTED_MAX = 10
 EXCERPT_BYTES = 40
-TOLD_EVERY_S = 10.0
+PROGRESS_INTERVAL_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ class ReplayReport:
     def note(self, difference: Difference) -> None:
         """Count a difference."""
         self.difference_count += 1
-        if len(self.differences) < DIFFERENCES_TOLD_MAX:
+        if len(self.differences) < DIFFERENCES_LISTED_MAX:
             self.differences.append(difference)
 
     def to_json(self) -> dict[str, Any]:
@@ -118,7 +118,7 @@ class Replay:
         self._report = report
         self._waiting: deque[RecordedRequest] = deque()
         self._previous = 0
-        self._told_s = time.monotonic()
+        self._reported_s = time.monotonic()
 
     async def run(self) -> ReplayReport:
         """Replay the recording and return the report.
@@ -171,7 +171,7 @@ class Replay:
         ):
             if recorded != replayed:
                 result.note(Difference(request.sequence, what, describe_difference(recorded, replayed)))
-        self._maybe_tell()
+        self._maybe_report_progress()
 
     async def _compare_state(self, checkpoint: RecordedCheckpoint) -> None:
         """Take a snapshot at the checkpoint's position, and compare it with the recorded digest of every domain."""
@@ -197,10 +197,10 @@ class Replay:
                 text = f"replayed {digest.hex()}, but {domain} had {recorded.hex()}"
                 self.result.note(Difference(point, "state", text))
 
-    def _maybe_tell(self) -> None:
+    def _maybe_report_progress(self) -> None:
         now_s = time.monotonic()
-        if now_s - self._told_s >= TOLD_EVERY_S:
-            self._told_s = now_s
+        if now_s - self._reported_s >= PROGRESS_INTERVAL_S:
+            self._reported_s = now_s
             count = self._recording.request_count
             self._report(f"{self.result.requests} of {count} requests, {self.result.difference_count} differences")
 

@@ -13,7 +13,7 @@ from typing import Protocol
 from images.fault_orders import FaultOrder
 
 
-class Fate(Enum):
+class WriteStatus(Enum):
     """The outcome of a write, as reported to its client."""
 
     OPEN = "no reply, or an inconclusive one: it may have been executed"
@@ -39,33 +39,33 @@ class Accounts:
 class Ledger:
     """The outcome of each write, by token."""
 
-    fates: dict[str, Fate] = field(default_factory=dict)
+    statuses: dict[str, WriteStatus] = field(default_factory=dict)
 
     def sent(self, token: str) -> None:
         """Record a write before it is sent for the first time."""
-        assert token not in self.fates, f"the token {token} is used twice"
-        self.fates[token] = Fate.OPEN
+        assert token not in self.statuses, f"the token {token} is used twice"
+        self.statuses[token] = WriteStatus.OPEN
 
     def acknowledged(self, token: str) -> None:
         """Record that the client has received the reply."""
-        self.fates[token] = Fate.ACKNOWLEDGED
+        self.statuses[token] = WriteStatus.ACKNOWLEDGED
 
     def refused(self, token: str) -> None:
         """Record that the cell reported the write as not executed."""
-        self.fates[token] = Fate.REFUSED
+        self.statuses[token] = WriteStatus.REFUSED
 
     def settle(self, databases: Mapping[str, Mapping[str, int]]) -> Accounts:
         """Compare the outcomes with `databases`, which holds the count of each token by domain."""
-        fates = list(self.fates.values())
-        accounts = Accounts(fates.count(Fate.ACKNOWLEDGED), fates.count(Fate.OPEN), [], [], [])
+        statuses = list(self.statuses.values())
+        accounts = Accounts(statuses.count(WriteStatus.ACKNOWLEDGED), statuses.count(WriteStatus.OPEN), [], [], [])
         for domain, counts in sorted(databases.items()):
-            for token, fate in self.fates.items():
+            for token, status in self.statuses.items():
                 count, name = counts.get(token, 0), f"{domain}: {token}"
-                if count == 0 and fate is Fate.ACKNOWLEDGED:
+                if count == 0 and status is WriteStatus.ACKNOWLEDGED:
                     accounts.lost.append(name)
                 if count > 1:
                     accounts.doubled.append(name)
-                if count > 0 and fate is Fate.REFUSED:
+                if count > 0 and status is WriteStatus.REFUSED:
                     accounts.revived.append(name)
         return accounts
 
@@ -136,6 +136,6 @@ class Load(Protocol):
         """Stop sending new requests and wait for those in flight. Idempotent."""
         ...
 
-    def stop(self, patience_s: float) -> None:
+    def stop(self, timeout_s: float) -> None:
         """Stop the load, abandoning requests that take longer than `timeout_s`. Idempotent."""
         ...

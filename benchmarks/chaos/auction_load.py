@@ -87,12 +87,12 @@ class FailoverProxyProcess:
                 raise LoadFailed(f"the proxy did not start listening; see {self._log}")
             time.sleep(POLL_S)
 
-    def stop(self, patience_s: float) -> None:
+    def stop(self, timeout_s: float) -> None:
         """Stop the proxy, and kill it after `timeout_s`. Idempotent."""
         if self._process is not None and self._process.poll() is None:
             self._process.send_signal(signal.SIGTERM)
             try:
-                self._process.wait(patience_s)
+                self._process.wait(timeout_s)
             except subprocess.TimeoutExpired:
                 self._process.kill()
                 self._process.wait()
@@ -125,10 +125,10 @@ class AuctionLoad:
         """See `Load.become_quiet`."""
         self._thread.become_quiet(QUIET_TIMEOUT_S)
 
-    def stop(self, patience_s: float) -> None:
+    def stop(self, timeout_s: float) -> None:
         """See `Load.stop`."""
-        self._thread.stop(patience_s)
-        self._proxy.stop(patience_s)
+        self._thread.stop(timeout_s)
+        self._proxy.stop(timeout_s)
 
     def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
         """See `Load.inject_fault`."""

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from benchmarks.chaos.fault_kinds import KINDS, Means
+from benchmarks.chaos.fault_kinds import KINDS, Mechanism
 from benchmarks.chaos.schedule import Schedule, Target
 from benchmarks.harness.cell import BOOT_MS, DATA_SET_START_US, HEADER, KEY_VALUE_PROGRAM, hypervisor_section
 from benchmarks.harness.report import Report
@@ -22,7 +22,7 @@ from replica_manager.protocol.control_errors import ControlTimeout
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
 from replica_manager.system.processes import ProcessIdentity, identify, send
 
-FAULTY_VARIANT = {"rubis": "rubis-mariadb+treacherous", "key-value": "key-value+treacherous"}
+FAULTY_VARIANT = {"rubis": "rubis-mariadb+faulty", "key-value": "key-value+faulty"}
 ROUNDING = "rubis-mariadb+rounded-bids"
 REPLACE_S = 600.0
 
@@ -56,7 +56,7 @@ def cell_text(schedule: Schedule, images: Path) -> str:
 
 def rounding_servers(schedule: Schedule) -> list[int]:
     """Return the servers that boot a faulty database, which rounds bids. Pure."""
-    return [int(fault.target[1:]) for fault in schedule.faults if KINDS[fault.kind].means is Means.IMAGE]
+    return [int(fault.target[1:]) for fault in schedule.faults if KINDS[fault.kind].mechanism is Mechanism.IMAGE]
 
 
 class CellUnderTest(LocalCell):
@@ -83,12 +83,12 @@ class CellUnderTest(LocalCell):
             ControlError: the server refused the command.
         """
         for server in rounding_servers(self.schedule):
-            sleeper = self.resolve(f"s{server}.passive", self.look()).domain
-            report(f"replacing {sleeper}, so that only one database is faulty")
+            passive = self.resolve(f"s{server}.passive", self.look()).domain
+            report(f"replacing {passive}, so that only one database is faulty")
             self.inject(server, action="boot-image", image=self.config.service.image)
-            self.inject(server, action="stop-domain", domain=sleeper, how="destroy")
-            if not wait_for(partial(self._is_replaced, sleeper), REPLACE_S, poll_s=0.2):
-                raise ControlTimeout(f"{sleeper} was not replaced within {REPLACE_S:g} s")
+            self.inject(server, action="stop-domain", domain=passive, how="destroy")
+            if not wait_for(partial(self._is_replaced, passive), REPLACE_S, poll_s=0.2):
+                raise ControlTimeout(f"{passive} was not replaced within {REPLACE_S:g} s")
 
     def _is_replaced(self, domain: str) -> bool:
         view = self.look()
@@ -98,7 +98,7 @@ class CellUnderTest(LocalCell):
     def down(self, report: Report = ignore, *, purge: bool = False) -> None:
         """See `LocalCell.down`. Frozen replica managers are resumed first, so that they can exit cleanly."""
         for server in self.servers:
-            self.let_go(server)
+            self.unfreeze(server)
         super().down(report, purge=purge)
 
     def power_off(self) -> None:
@@ -169,7 +169,7 @@ class CellUnderTest(LocalCell):
         self._process_records.release("server", server)
         self._known[server] = self.manager(server).identity
 
-    def has_ended_by_itself(self, server: int) -> bool:
+    def has_exited_unexpectedly(self, server: int) -> bool:
         """Return whether the server has exited without being killed by the runner. Each exit is reported once."""
         record, known = self.manager(server), self._known.get(server)
         self._known[server] = record.identity
@@ -179,16 +179,16 @@ class CellUnderTest(LocalCell):
             self._seen_dead.add(server)
             return True
         has_changed = record.identity != known
-        was_told = has_changed and server in self._seen_dead
+        was_reported = has_changed and server in self._seen_dead
         if has_changed:
             self._seen_dead.discard(server)
-        return has_changed and not was_told
+        return has_changed and not was_reported
 
     def freeze(self, server: int) -> None:
         """Pause the replica manager with SIGSTOP."""
         send(self.manager(server).identity, signal.SIGSTOP)
 
-    def let_go(self, server: int) -> None:
+    def unfreeze(self, server: int) -> None:
         """Resume a frozen replica manager with SIGCONT."""
         for record in self.records():
             if record.kind == "server" and record.member == server:

@@ -58,8 +58,8 @@ def fill(directory: Path, left_bytes: int = 0) -> Path:
     try:
         step = 1 << 30
         while step >= SMALLEST_STEP_BYTES:
-            room = _free_bytes(directory) - left_bytes
-            step = min(step, max(room, 0) // SMALLEST_STEP_BYTES * SMALLEST_STEP_BYTES)
+            surplus = _free_bytes(directory) - left_bytes
+            step = min(step, max(surplus, 0) // SMALLEST_STEP_BYTES * SMALLEST_STEP_BYTES)
             if step < SMALLEST_STEP_BYTES or not _extend(descriptor, step):
                 step //= 2
     finally:

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.chaos.evidence import RUNNER, Event, Straightener, event_id
+from benchmarks.chaos.evidence import RUNNER, ClockCorrector, Event, event_id
 from replica_manager.config.paths import CellPaths
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
@@ -21,7 +21,7 @@ class EventTail:
         own_file.unlink(missing_ok=True)
         self._own = EventLog(RUNNER, SystemClock().wall_us, EventFile(own_file))
         self._files = [_Tail(path) for path in (own_file, *(paths.event_file(server) for server in servers))]
-        self._straightener = Straightener()
+        self._corrector = ClockCorrector()
         self.events: list[Event] = []
         """All events read so far."""
 
@@ -32,7 +32,7 @@ class EventTail:
     def read(self) -> None:
         """Read the events that were added since the last call."""
         for file in self._files:
-            self.events += [self._straightener.straighten(event) for event in file.read()]
+            self.events += [self._corrector.correct(event) for event in file.read()]
 
     def write(self, path: Path) -> None:
         """Save all events read so far. Reports refer to them by id, and the servers' logs are deleted with the cell.

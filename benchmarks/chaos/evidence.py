@@ -9,7 +9,7 @@ from typing import Any
 
 from benchmarks.chaos.fault_kinds import FaultKind, Sign
 from benchmarks.chaos.schedule import Target
-from replica_manager.protocol.reasons import WRAPPER_FAILED
+from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, WRAPPER_FAILED
 
 Event = Mapping[str, Any]
 
@@ -17,7 +17,6 @@ RUNNER = -1
 """The `server` value of events that the runner recorded."""
 EVIDENCE_MAX = 8
 """The most event ids that the report lists for one fault; a flood causes hundreds."""
-CONVICTED = "convicted"
 _ACCUSING = ("vote_contradicts", "domain_misbehaved")
 """Events that prove a domain faulty, because it sent something that no correct domain sends."""
 
@@ -96,17 +95,17 @@ def wrong_convictions(events: Iterable[Event], faulty: Collection[str]) -> list[
 def _accuses(event: Event) -> bool:
     reason = str(event["data"].get("reason", ""))
     if event["kind"] == "role_changed":
-        return reason.startswith(CONVICTED)
+        return reason.startswith(PROVEN_FAULTY_PREFIX)
     return event["kind"] in _ACCUSING and not reason.startswith(WRAPPER_FAILED)
 
 
-class Straightener:
+class ClockCorrector:
     """Removes injected clock offsets from event times. It must receive each server's events in log order."""
 
     def __init__(self) -> None:
         self._offset_us: dict[int, int] = {}
 
-    def straighten(self, event: Event) -> Event:
+    def correct(self, event: Event) -> Event:
         """Return `event` with the machine's time."""
         server, kind = event["server"], event["kind"]
         if kind == "clock_stepped":

@@ -34,10 +34,10 @@ class Place(Enum):
     SERVER = "a server (such as `s0`, `leader` or `follower`)"
 
 
-class Means(Enum):
+class Mechanism(Enum):
     """How a fault is injected."""
 
-    ORDER = "a request that commands the domain to misbehave"
+    REQUEST = "a request that commands the domain to misbehave"
     IMAGE = "an image variant that one server boots"
     COMMAND = "a control command to the server"
     PROCESS = "signals to processes"
@@ -60,7 +60,7 @@ class FaultKind:
     """The properties of one kind of fault."""
 
     place: Place
-    means: Means
+    mechanism: Mechanism
     signs: tuple[Sign, ...]
     """Any one of these proves that the fault took effect."""
     is_replaced: bool = True
@@ -92,35 +92,35 @@ _SILENT = (Sign("server_suspected", "suspect"), Sign("witness_used", "silent"), 
 
 
 def _lie(*signs: Sign) -> FaultKind:
-    return FaultKind(Place.DOMAIN, Means.ORDER, signs, is_lie=True)
+    return FaultKind(Place.DOMAIN, Mechanism.REQUEST, signs, is_lie=True)
 
 
 KINDS: Mapping[FaultName, FaultKind] = {
     "wrong-reply": _lie(_CONTRADICTS),
     "wrong-update": _lie(_CONTRADICTS),
     "hidden-update": _lie(_CONTRADICTS),
-    "hang": FaultKind(Place.DOMAIN, Means.ORDER, (_SUSPECTED, _MISSED, _GONE)),
-    "slow": FaultKind(Place.DOMAIN, Means.ORDER, (_SUSPECTED, _MISSED, _OVERTAKEN, _GONE), is_replaced=False),
-    "crash": FaultKind(Place.DOMAIN, Means.ORDER, (_GONE,)),
+    "hang": FaultKind(Place.DOMAIN, Mechanism.REQUEST, (_SUSPECTED, _MISSED, _GONE)),
+    "slow": FaultKind(Place.DOMAIN, Mechanism.REQUEST, (_SUSPECTED, _MISSED, _OVERTAKEN, _GONE), is_replaced=False),
+    "crash": FaultKind(Place.DOMAIN, Mechanism.REQUEST, (_GONE,)),
     "flood": _lie(_MISBEHAVED),
     "garbage": _lie(_MISBEHAVED, _GONE),
     "equivocation": _lie(_MISBEHAVED, _CONTRADICTS),
-    "rounding-database": FaultKind(Place.SERVER, Means.IMAGE, (_CONTRADICTS,), is_lie=True),
-    "stop-domain": FaultKind(Place.DOMAIN, Means.COMMAND, (_GONE,)),
-    "suspend-domain": FaultKind(Place.DOMAIN, Means.COMMAND, (_SUSPECTED, _MISSED, _GONE)),
-    "kill-manager": FaultKind(Place.SERVER, Means.PROCESS, _PEER_GONE, ends_server=True),
-    "freeze-manager": FaultKind(Place.SERVER, Means.PROCESS, _SILENT, lasts=True),
-    "crash-server": FaultKind(Place.SERVER, Means.PROCESS, _PEER_GONE, ends_server=True),
-    "cut": FaultKind(Place.SERVER, Means.NETWORK, (*_SILENT, Sign("public_unreachable", "server")), lasts=True),
+    "rounding-database": FaultKind(Place.SERVER, Mechanism.IMAGE, (_CONTRADICTS,), is_lie=True),
+    "stop-domain": FaultKind(Place.DOMAIN, Mechanism.COMMAND, (_GONE,)),
+    "suspend-domain": FaultKind(Place.DOMAIN, Mechanism.COMMAND, (_SUSPECTED, _MISSED, _GONE)),
+    "kill-manager": FaultKind(Place.SERVER, Mechanism.PROCESS, _PEER_GONE, ends_server=True),
+    "freeze-manager": FaultKind(Place.SERVER, Mechanism.PROCESS, _SILENT, lasts=True),
+    "crash-server": FaultKind(Place.SERVER, Mechanism.PROCESS, _PEER_GONE, ends_server=True),
+    "cut": FaultKind(Place.SERVER, Mechanism.NETWORK, (*_SILENT, Sign("public_unreachable", "server")), lasts=True),
     "fill-disk": FaultKind(
         Place.SERVER,
-        Means.DISK,
+        Mechanism.DISK,
         (Sign("manager_stopping"), Sign("domain_gone", "domain")),
         ends_server=True,
         lasts=True,
         ends_when_shown=True,
     ),
-    "step-clock": FaultKind(Place.SERVER, Means.COMMAND, (Sign("clock_stepped"),), lasts=True),
+    "step-clock": FaultKind(Place.SERVER, Mechanism.COMMAND, (Sign("clock_stepped"),), lasts=True),
 }
 
 assert set(KINDS) == set(get_args(FaultName)), "every fault name needs an entry in KINDS"

@@ -13,7 +13,7 @@ from benchmarks.chaos.accounts import Load
 from benchmarks.chaos.cell_under_test import CellUnderTest
 from benchmarks.chaos.disk_faults import fill
 from benchmarks.chaos.event_tail import EventTail
-from benchmarks.chaos.fault_kinds import KINDS, Means
+from benchmarks.chaos.fault_kinds import KINDS, Mechanism
 from benchmarks.chaos.schedule import FaultPart, Target
 from benchmarks.harness.environment import now_us
 from images.fault_orders import FaultKind as OrderedKind
@@ -73,15 +73,15 @@ class Injector:
         self._tail.record("fault_began", fault=part.kind, target=target.name)
         if kind.is_replaced and target.domain:
             injected.to_be_replaced = frozenset((target.domain,))
-        by_means = {
-            Means.ORDER: self._order,
-            Means.IMAGE: self._rounding,
-            Means.COMMAND: self._command,
-            Means.PROCESS: self._process,
-            Means.NETWORK: self._cut,
-            Means.DISK: self._fill,
+        by_mechanism = {
+            Mechanism.REQUEST: self._request,
+            Mechanism.IMAGE: self._rounding,
+            Mechanism.COMMAND: self._command,
+            Mechanism.PROCESS: self._process,
+            Mechanism.NETWORK: self._cut,
+            Mechanism.DISK: self._fill,
         }
-        by_means[kind.means](injected, view)
+        by_mechanism[kind.mechanism](injected, view)
         return injected
 
     def undo(self, injected: Injected) -> None:
@@ -97,7 +97,7 @@ class Injector:
 
     # -- one method per mechanism ------------------------------------------------------------------------------
 
-    def _order(self, injected: Injected, view: CellView) -> None:
+    def _request(self, injected: Injected, view: CellView) -> None:
         part, target = injected.part, injected.target
         order = FaultOrder(
             next(self._numbers),
@@ -134,7 +134,7 @@ class Injector:
         match part.kind:
             case "freeze-manager":
                 self._cell.freeze(server)
-                self._later(injected, part.duration_s, partial(self._cell.let_go, server))
+                self._later(injected, part.duration_s, partial(self._cell.unfreeze, server))
             case "kill-manager":
                 self._cell.kill_manager(server)
                 self._later(injected, part.restart_after_s, partial(self._cell.ensure_running, server))
@@ -154,9 +154,9 @@ class Injector:
         server = injected.target.server
         self._cell.hold(server)
         filling = fill(self._cell.paths.state("server", server))
-        self._later(injected, injected.part.duration_s, partial(self._make_room, server, filling))
+        self._later(injected, injected.part.duration_s, partial(self._free_disk, server, filling))
 
-    def _make_room(self, server: int, filling: Path) -> None:
+    def _free_disk(self, server: int, filling: Path) -> None:
         filling.unlink(missing_ok=True)
         self._cell.ensure_running(server)
 

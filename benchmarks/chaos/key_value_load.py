@@ -67,9 +67,9 @@ class KeyValueLoad:
         """See `Load.become_quiet`."""
         self._thread.become_quiet(QUIET_TIMEOUT_S)
 
-    def stop(self, patience_s: float) -> None:
+    def stop(self, timeout_s: float) -> None:
         """See `Load.stop`."""
-        self._thread.stop(patience_s)
+        self._thread.stop(timeout_s)
 
     def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
         """See `Load.inject_fault`."""
@@ -116,7 +116,7 @@ class _Client:
         group = index // CLIENTS_PER_KEY_MAX
         self._keys = [b"k%d.%d" % (group, number) for number in range(SHARED_KEYS)]
         self._serial = 0
-        self._lives = 0
+        self._session_count = 0
 
     async def run(self, client: FailoverClient) -> None:
         """Send requests until the load stops. After a failed request, continue with a new client id."""
@@ -126,14 +126,14 @@ class _Client:
             except CellUnreachable:
                 self._load.tally.failed("no client id", time.monotonic())
                 continue
-            self._lives += 1
+            self._session_count += 1
             while not self._stopping.is_set() and await self._request(session):
                 await asyncio.sleep(self._load.settings.pause_s * self._random.uniform(0.5, 1.5))
 
     async def _request(self, session: ClientSession) -> bool:
         load = self._load
         payload, token = self._draw()
-        recorded = load.history.sent(f"{self._index}.{self._lives}", payload, time.monotonic_ns())
+        recorded = load.history.sent(f"{self._index}.{self._session_count}", payload, time.monotonic_ns())
         if token:
             load.ledger.sent(token)
         outcome, reply = await session.request(payload)

@@ -13,7 +13,7 @@ from benchmarks.chaos.databases import count_key_value
 from benchmarks.chaos.earlier_run import passed_report, schedule_digest
 from benchmarks.chaos.event_tail import EventTail
 from benchmarks.chaos.evidence import observe, wrong_convictions
-from benchmarks.chaos.fault_kinds import KINDS, Means
+from benchmarks.chaos.fault_kinds import KINDS, Mechanism
 from benchmarks.chaos.injection import Injected, Injector
 from benchmarks.chaos.key_value_load import KeyValueLoad, KeyValueSettings
 from benchmarks.chaos.plot import draw
@@ -37,13 +37,13 @@ POLL_S = 0.1
 LOOK_S = 0.4
 CALM_S = 2.0
 """How long the cell must have full redundancy and no repair. A repair starts shortly after its cause."""
-TELL_S = 10.0
+PROGRESS_INTERVAL_S = 10.0
 CHECKPOINT_S = 600.0
 DURABLE_S = 120.0
 CHECKPOINT_TRIES = 5
 STOP_S, INTERRUPTED_S = 30.0, 0.5
 """How long to wait for the load to stop: at the normal end, and after an error or Ctrl-C."""
-GO_ON = "the remaining steps were skipped, because the cell might not tolerate more faults"
+STEPS_SKIPPED = "the remaining steps were skipped, because the cell might not tolerate more faults"
 
 
 class ChaosFailed(Exception):
@@ -136,10 +136,10 @@ class _Run:
         self._tail = EventTail(cell.paths, cell.servers, settings.directory / "runner-events.jsonl")
         self._load = self._make_load()
         self._injector = Injector(cell, self._load, self._tail)
-        self._struck: list[tuple[int, Injected]] = []
-        self._given_up: list[str] = []
+        self._injected: list[tuple[int, Injected]] = []
+        self._abort_reasons: list[str] = []
         self._ended: list[str] = []
-        self._whole_since_s = 0.0
+        self._restored_since_s = 0.0
 
     def _make_load(self) -> Load:
         directory, part, config = self._settings.directory, self._schedule.load, self._cell.config
@@ -159,24 +159,24 @@ class _Run:
             self._schedule.seed,
             directory / "history.jsonl",
         )
-        return KeyValueLoad(settings, _hear_nothing)
+        return KeyValueLoad(settings, _ignore_note)
 
     def execute(self) -> dict[str, Any]:
         """Run the schedule and return the report."""
         began_s = time.monotonic()
-        patience_s = INTERRUPTED_S
+        timeout_s = INTERRUPTED_S
         try:
             self._load.start()
-            self._go_through()
-            time.sleep(0 if self._given_up else self._schedule.settle_s)
+            self._run_steps()
+            time.sleep(0 if self._abort_reasons else self._schedule.settle_s)
             self._undo_all()
             self._report("waiting for the last requests")
             self._load.become_quiet()
             document = self._settle()
-            patience_s = STOP_S
+            timeout_s = STOP_S
         finally:
             self._undo_all()
-            self._load.stop(patience_s)
+            self._load.stop(timeout_s)
         document["throughput_rps"] = self._load.tally.per_second
         document["schedule"] = self._schedule.name
         document["schedule_digest"] = schedule_digest(self._schedule)
@@ -187,12 +187,12 @@ class _Run:
         return document
 
     def _undo_all(self) -> None:
-        for _, injected in self._struck:
+        for _, injected in self._injected:
             self._injector.undo(injected)
 
     # -- steps -------------------------------------------------------------------------------------------------
 
-    def _go_through(self) -> None:
+    def _run_steps(self) -> None:
         for number, step in enumerate(self._schedule.step, 1):
             names = ", ".join(f"{fault.kind} on {fault.target}" for fault in step.fault)
             left_s = sum(one.lead_s + one.redundancy_s for one in self._schedule.step[number - 1 :])
@@ -202,7 +202,7 @@ class _Run:
             self._load.require_running()
             problem = self._take_step(number, step)
             if problem:
-                self._given_up.append(f"{head}: {problem}; {GO_ON}")
+                self._abort_reasons.append(f"{head}: {problem}; {STEPS_SKIPPED}")
                 return
 
     def _take_step(self, number: int, step: StepPart) -> str:
@@ -210,58 +210,61 @@ class _Run:
         view = self._cell.look()
         try:
             targets = [self._cell.resolve(part.target, view) for part in step.fault]
-            struck = []
+            faults = []
             for part, target in zip(step.fault, targets, strict=True):
-                struck.append(self._injector.inject(part, target, view))
-                self._struck.append((number, struck[-1]))
+                faults.append(self._injector.inject(part, target, view))
+                self._injected.append((number, faults[-1]))
         except (LookupError, ControlError, LoadFailed, OSError) as error:
             return f"a fault could not be injected: {error}"
         limit_s = time.monotonic() + step.evidence_s
-        self._wait(struck, limit_s, lambda: self._has_shown(struck))
-        self._tell_evidence(struck)
-        limit_s = struck[0].at_s + step.redundancy_s
-        self._whole_since_s = math.inf
-        if not self._wait(struck, limit_s, lambda: self._is_redundant(struck)):
-            return f"full redundancy was not restored within {step.redundancy_s:g} s ({self._standing_in_words()})"
-        for one in struck:
-            one.restored_s, one.last_event = round(self._whole_since_s - one.at_s, 2), len(self._tail.events)
-        self._report(f"  full redundancy restored {self._whole_since_s - struck[0].at_s:.1f} s after the fault")
+        self._wait(faults, limit_s, lambda: self._has_shown(faults))
+        self._report_evidence(faults)
+        limit_s = faults[0].at_s + step.redundancy_s
+        self._restored_since_s = math.inf
+        if not self._wait(faults, limit_s, lambda: self._is_redundant(faults)):
+            return f"full redundancy was not restored within {step.redundancy_s:g} s ({self._status_text()})"
+        for one in faults:
+            one.restored_s, one.last_event = round(self._restored_since_s - one.at_s, 2), len(self._tail.events)
+        self._report(f"  full redundancy restored {self._restored_since_s - faults[0].at_s:.1f} s after the fault")
         return ""
 
-    def _wait(self, struck: Sequence[Injected], deadline_s: float, condition: Callable[[], bool]) -> bool:
+    def _wait(self, faults: Sequence[Injected], deadline_s: float, condition: Callable[[], bool]) -> bool:
         """Wait for `condition`, undoing faults as they become due. Return false if the deadline passes first."""
-        told_s = time.monotonic()
+        reported_s = time.monotonic()
         while True:
-            for one in struck:
+            for one in faults:
                 is_shown = KINDS[one.part.kind].ends_when_shown and self._effect(one).evidence
                 if one.undo is not None and (is_shown or time.monotonic() >= one.undo_at_s):
                     self._injector.undo(one)
-            self._note_ended(struck)
+            self._note_exits(faults)
             self._tail.read()
             if condition():
                 return True
             now_s = time.monotonic()
             if now_s > deadline_s:
                 return False
-            if now_s - told_s >= TELL_S:
-                told_s = now_s
-                self._report(f"  {self._standing_in_words()}; waiting up to {deadline_s - now_s:.0f} s more")
+            if now_s - reported_s >= PROGRESS_INTERVAL_S:
+                reported_s = now_s
+                self._report(f"  {self._status_text()}; waiting up to {deadline_s - now_s:.0f} s more")
             time.sleep(POLL_S)
 
-    def _note_ended(self, struck: Sequence[Injected]) -> None:
+    def _note_exits(self, faults: Sequence[Injected]) -> None:
         """Record unexpected server exits, which indicate a bug. The supervisor restarts them, so the run continues."""
         # A server with a full disk is expected to exit. It logs that first, so the fault may already be undone when the
         # exit is seen.
-        may_end = {one.target.server for one in struck if KINDS[one.part.kind].ends_when_shown}
+        may_end = {one.target.server for one in faults if KINDS[one.part.kind].ends_when_shown}
         for server in self._cell.servers:
-            if self._cell.has_ended_by_itself(server) and server not in may_end:
+            if self._cell.has_exited_unexpectedly(server) and server not in may_end:
                 self._tail.record("server_ended", server=f"s{server}")
                 self._report(f"  s{server} exited unexpectedly; see {self._cell.paths.log('server', server)}")
                 self._ended.append(f"server {server} exited unexpectedly")
 
-    def _has_shown(self, struck: Sequence[Injected]) -> bool:
-        unseen = [one for one in struck if not self._effect(one).evidence]
-        if any(KINDS[one.part.kind].means is Means.ORDER and one.part.target.endswith(".passive") for one in unseen):
+    def _has_shown(self, faults: Sequence[Injected]) -> bool:
+        unseen = [one for one in faults if not self._effect(one).evidence]
+        if any(
+            KINDS[one.part.kind].mechanism is Mechanism.REQUEST and one.part.target.endswith(".passive")
+            for one in unseen
+        ):
             # A passive replica receives the fault command in one refresh and acts on it in the next. The users alone
             # could need minutes for that many writes.
             try:
@@ -274,8 +277,8 @@ class _Run:
         events = self._tail.events[injected.first_event : injected.last_event]
         return observe(KINDS[injected.part.kind], injected.target, injected.at_us, events)
 
-    def _tell_evidence(self, struck: Sequence[Injected]) -> None:
-        for one in struck:
+    def _report_evidence(self, faults: Sequence[Injected]) -> None:
+        for one in faults:
             effect = self._effect(one)
             shown = (
                 f"detected after {effect.detected_ms:g} ms (event {effect.evidence[0]})"
@@ -284,29 +287,29 @@ class _Run:
             )
             self._report(f"  {one.part.kind} on {one.target.name}: {shown}")
 
-    def _is_redundant(self, struck: Sequence[Injected]) -> bool:
+    def _is_redundant(self, faults: Sequence[Injected]) -> bool:
         """Return whether the cell has had full redundancy for at least `CALM_S`."""
-        if not self._is_whole(struck):
-            self._whole_since_s = math.inf
+        if not self._is_restored(faults):
+            self._restored_since_s = math.inf
             return False
-        self._whole_since_s = min(self._whole_since_s, time.monotonic())
-        return time.monotonic() - self._whole_since_s >= CALM_S
+        self._restored_since_s = min(self._restored_since_s, time.monotonic())
+        return time.monotonic() - self._restored_since_s >= CALM_S
 
-    def _is_whole(self, struck: Sequence[Injected]) -> bool:
-        if any(one.undo is not None for one in struck):
+    def _is_restored(self, faults: Sequence[Injected]) -> bool:
+        if any(one.undo is not None for one in faults):
             return False
         time.sleep(LOOK_S)
         view = self._cell.look()
         if view.state != "serving":
             return False
         present = {row["domain"] for row in view.domains() if row["role"] in ("active", "passive")}
-        waiting = [domain for one in struck for domain in one.to_be_replaced if domain in present]
+        waiting = [domain for one in faults for domain in one.to_be_replaced if domain in present]
         # A passive replica that has executed requests counts as present, but a repair is about to replace it. A fault
         # injected into it now might have no effect.
         is_repairing = any(answer.get("repair") for answer in view.answers.values())
         return not waiting and not is_repairing and len(present) == 2 * len(self._cell.servers)
 
-    def _standing_in_words(self) -> str:
+    def _status_text(self) -> str:
         view = self._cell.look()
         servers = ", ".join(f"s{number} {answer.get('state')}" for number, answer in view.answers.items())
         silent = "".join(f", s{number} not responding" for number in view.silent)
@@ -326,13 +329,13 @@ class _Run:
             self._report(f"reading the disks of {len(digests)} domains")
             accounts = self._load.ledger.settle(self._count(sorted(digests)))
         except (ControlError, LoadFailed, OSError, AssertionError) as error:
-            self._given_up.append(f"the databases could not be compared: {error}")
+            self._abort_reasons.append(f"the databases could not be compared: {error}")
         self._tail.read()
-        is_linearizable, words = self._judge_history()
+        is_linearizable, words = self._check_history()
         tally = self._load.tally
         faulty = {
             name
-            for _, one in self._struck
+            for _, one in self._injected
             for name in (one.target.name, *one.to_be_replaced)
             if KINDS[one.part.kind].is_lie
         }
@@ -345,9 +348,9 @@ class _Run:
             domains_wanted=2 * len(self._cell.servers),
             linearizable=is_linearizable,
             linearizability=words,
-            given_up=[*self._given_up, *self._ended],
+            run_errors=[*self._abort_reasons, *self._ended],
         )
-        return report_of([self._row(number, one) for number, one in self._struck], outcome)
+        return report_of([self._row(number, one) for number, one in self._injected], outcome)
 
     def _checkpoint(self) -> Checkpoint:
         """Compare the states of all domains. Retry, because another checkpoint or a repair may be in progress."""
@@ -381,7 +384,7 @@ class _Run:
             return count_auction(self._cell.config, domains)
         return count_key_value(self._cell.config, domains)
 
-    def _judge_history(self) -> tuple[bool | None, str]:
+    def _check_history(self) -> tuple[bool | None, str]:
         if not isinstance(self._load, KeyValueLoad):
             return None, "not recorded"
         self._report("checking that the recorded history is linearizable")
@@ -405,5 +408,5 @@ class _Run:
         }
 
 
-def _hear_nothing(_note: Noted) -> None:
+def _ignore_note(_note: Noted) -> None:
     """Ignore a client's notice about its connections; the run does not check them."""

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.chaos.fault_kinds import KINDS, Means, Place
+from benchmarks.chaos.fault_kinds import KINDS, Mechanism, Place
 from benchmarks.chaos.schedule import FaultPart, Schedule
 from replica_manager.config.decode import decode_as
 from replica_manager.config.findings import ConfigError, Finding, Report
@@ -104,11 +104,11 @@ def _check_target(schedule: Schedule, fault: FaultPart, path: KeyPath, report: R
 
 
 def _check_needs(schedule: Schedule, fault: FaultPart, path: KeyPath, report: Report) -> None:
-    means = KINDS[fault.kind].means
-    if means is Means.DISK and not schedule.cell.state_disk_mib:
+    mechanism = KINDS[fault.kind].mechanism
+    if mechanism is Mechanism.DISK and not schedule.cell.state_disk_mib:
         hint = "set state_disk_mib = 64 or more in [cell]"
         report.error((*path, "kind"), f"`{fault.kind}` needs a separate disk for each server", hint)
-    if means is not Means.IMAGE:
+    if mechanism is not Mechanism.IMAGE:
         return
     if schedule.cell.service != "rubis":
         report.error((*path, "kind"), f"`{fault.kind}` is available only for RUBiS", 'service = "rubis"')

@@ -8,6 +8,7 @@ from benchmarks.chaos.accounts import Accounts
 
 NAMED_MAX = 20
 """The most writes of each category that the report lists. The counts are always complete."""
+_TABLE_ROW = "  {:>4}  {:<17}  {:<6}  {:>14}  {:>13}  {:>15}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +25,7 @@ class Outcome:
     linearizable: bool | None
     """Whether linearizability is proven; false also if the search was aborted. None if no history was recorded."""
     linearizability: str
-    given_up: Sequence[str]
+    run_errors: Sequence[str]
     """Errors of the run itself: why it was aborted, and servers that exited unexpectedly."""
 
 
@@ -49,7 +50,7 @@ def report_of(faults: Sequence[Mapping[str, Any]], outcome: Outcome) -> dict[str
         "linearizability": outcome.linearizability,
         "faults": list(faults),
     }
-    document["problems"] = [*outcome.given_up, *_fault_problems(faults), *_problems(document, outcome)]
+    document["problems"] = [*outcome.run_errors, *_fault_problems(faults), *_problems(document, outcome)]
     return document
 
 
@@ -97,21 +98,26 @@ def _domains(outcome: Outcome) -> str:
 def summary_lines(document: Mapping[str, Any]) -> list[str]:
     """Return the summary that the command prints."""
     writes = (
-        f"{document['acknowledged_writes']} writes acknowledged, {document['lost_writes']} lost, "
-        f"{document['doubled_writes']} doubled"
+        f"{document['acknowledged_writes']} acknowledged, {document['lost_writes']} lost, "
+        f"{document['doubled_writes']} executed twice"
     )
-    requests = f"{document['requests']} requests, {document['failed_requests']} failed"
-    convictions = f"{document['wrong_convictions']} wrong convictions"
-    states = f"states {'equal' if document['state_digests_equal'] else 'NOT EQUAL'}"
-    lines = [f"{len(document['faults'])} faults under load: {requests}; {writes}; {convictions}; {states}"]
-    lines += [_fault_line(fault) for fault in document["faults"]]
-    return [*lines, *(f"PROBLEM: {problem}" for problem in document["problems"])]
+    return [
+        f"Faults injected under load: {len(document['faults'])}",
+        _TABLE_ROW.format("step", "fault", "target", "detected after", "longest stall", "redundant after"),
+        *map(_fault_line, document["faults"]),
+        "Results",
+        f"  requests   {document['requests']} sent, {document['failed_requests']} failed",
+        f"  writes     {'NOT CHECKED' if document['acknowledged_writes'] is None else writes}",
+        f"  domains    {document['wrong_convictions']} wrongly declared faulty",
+        f"  states     {'identical' if document['state_digests_equal'] else 'NOT IDENTICAL'}",
+        *([f"PROBLEM: {problem}" for problem in document["problems"]] or ["All checks passed."]),
+    ]
 
 
 def _fault_line(fault: Mapping[str, Any]) -> str:
-    parts = [f"noticed {_quantity(fault['detected_ms'], 'ms')}", f"stall {_quantity(fault['stable_ms'], 'ms')}"]
-    parts.append(f"redundancy {_quantity(fault['redundancy_restored_s'], 's')}")
-    return f"  {fault['step']:>2} {fault['kind']:<18} {fault['target']:<6} {', '.join(parts)}"
+    detected, stall = _quantity(fault["detected_ms"], "ms"), _quantity(fault["stable_ms"], "ms")
+    restored = _quantity(fault["redundancy_restored_s"], "s")
+    return _TABLE_ROW.format(fault["step"], fault["kind"], fault["target"], detected, stall, restored)
 
 
 def _quantity(value: float | None, unit: str) -> str:

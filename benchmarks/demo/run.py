@@ -44,7 +44,7 @@ SESSION_S_MAX = 1800.0
 DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "groups of child processes"}
 """How the report names the domains of each driver."""
 
-_CELL_FILE = """# Made by `spare demo`; `spare cell down -c` this file removes everything after a crash of the command.
+_CELL_FILE = """# Written by `spare demo`. If it crashes, `spare cell down -c` with this file stops the cell.
 [cell]
 name = "%(name)s"
 f = 1
@@ -205,9 +205,9 @@ class _Phases:
         self.session_ended = threading.Event()
         self.is_abandoned = False
         """Set by the main thread to stop the users."""
-        self._told_s = -10.0
+        self._reported_s = -10.0
 
-    def hear(self, progress: Progress) -> None:
+    def on_progress(self, progress: Progress) -> None:
         """Receive the progress; the emulation calls this once a second."""
         if self.is_abandoned:
             raise _Abandoned
@@ -215,8 +215,8 @@ class _Phases:
             self.session_began.set()
         if progress.phase not in (Phase.UP_RAMP, Phase.RUNTIME_SESSION):
             self.session_ended.set()
-        if progress.elapsed_s - self._told_s >= 10 or progress.phase is Phase.FINISHING:
-            self._told_s = progress.elapsed_s
+        if progress.elapsed_s - self._reported_s >= 10 or progress.phase is Phase.FINISHING:
+            self._reported_s = progress.elapsed_s
             self._report(
                 f"{progress.phase}: {progress.elapsed_s:.0f} of {progress.total_s:.0f} s, "
                 f"{progress.running_clients} users, {progress.requests} requests, "
@@ -230,7 +230,7 @@ def _run_load(settings: DemoSettings, cell: LocalCell, report: Report) -> tuple[
 
     def emulate() -> None:
         try:
-            outcome["report"] = cell.among_clients(lambda: _emulate(settings, cell, phases.hear))
+            outcome["report"] = cell.among_clients(lambda: _emulate(settings, cell, phases.on_progress))
         except _Abandoned:
             pass
         finally:
@@ -254,13 +254,13 @@ def _run_load(settings: DemoSettings, cell: LocalCell, report: Report) -> tuple[
     return outcome["report"], window_figures(began, ended)
 
 
-def _emulate(settings: DemoSettings, cell: LocalCell, hear: Callable[[Progress], None]) -> dict[str, Any]:
+def _emulate(settings: DemoSettings, cell: LocalCell, on_progress: Callable[[Progress], None]) -> dict[str, Any]:
     addresses = tuple(cell.client_addresses)
     if settings.service != RUBIS:
         users = UserSettings(
             settings.service, addresses, settings.clients, settings.session_s, settings.think_time_scale, settings.seed
         )
-        return run_users(users, demo_site.administrator_password(settings.service, settings.images), hear)
+        return run_users(users, demo_site.administrator_password(settings.service, settings.images), on_progress)
     emulator = EmulatorSettings(
         addresses=addresses,
         clients=settings.clients,
@@ -271,7 +271,7 @@ def _emulate(settings: DemoSettings, cell: LocalCell, hear: Callable[[Progress],
         seed=settings.seed,
         timeout_s=DEFAULT_TIMEOUT_S * slowdown(),  # every user queues behind all others
     )
-    return run_event_loop(run_emulation(emulator, hear)).to_json()
+    return run_event_loop(run_emulation(emulator, on_progress)).to_json()
 
 
 def _look_after(event: threading.Event, cell: LocalCell) -> Moment:
@@ -361,14 +361,14 @@ def _summary_lines(document: dict[str, Any]) -> "list[str]":
             f"  {'databases' if is_rubis else 'states':<20}{len(document['replica_state_digests'])} domains compared, "
             f"{equality}"
         ),
-        f"  convictions         {len(document['convictions'])}",
+        f"  faulty domains      {len(document['convictions'])}",
         f"  disputed requests   {len(document['disputed_requests'])}",
         f"  passive replicas    used {100 * document['passive_cpu_share']:.1f} % of the CPU time of the active ones",
     ]
     for name, role in sorted(document["roles"].items()):
-        asleep = document["suspended_seconds"].get(name)
-        sleep = f", paused for {asleep:.0f} of {document['window_s']:.0f} s" if asleep is not None else ""
-        lines.append(f"    {name} {role:<8} {document['cpu_seconds'][name]:7.1f} s of CPU time{sleep}")
+        paused_s = document["suspended_seconds"].get(name)
+        paused = f", paused for {paused_s:.0f} of {document['window_s']:.0f} s" if paused_s is not None else ""
+        lines.append(f"    {name} {role:<8} {document['cpu_seconds'][name]:7.1f} s of CPU time{paused}")
     for server, count in sorted(document["refreshes"].items()):
         lines.append(f"    {server} refreshed its passive replica {count} times")
-    return lines
+    return lines if document["problems"] else [*lines, "All checks passed."]

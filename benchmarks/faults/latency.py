@@ -58,7 +58,7 @@ class Series:
     updates_max: int
     passive_mode: str
     samples: list[Sample] = field(default_factory=list)
-    void: list[str] = field(default_factory=list)
+    discarded: list[str] = field(default_factory=list)
     """The reason for each attempt that produced no sample."""
 
     @property
@@ -80,7 +80,7 @@ class Series:
             "p90_ms": percentile(latencies, 0.9) if latencies else None,
             "milestones_ms": breakdown(timelines),
             "all_samples": [asdict(sample) for sample in self.samples],
-            "void": self.void,
+            "void": self.discarded,
         }
 
 
@@ -97,7 +97,7 @@ class LatencyRun:
         self._updates_max = updates_max
         self._passive_mode = passive_mode
         self._written = 0
-        self._orders = int(time.time()) % 100_000_000
+        self._command_number = int(time.time()) % 100_000_000
 
     def run(self, fault: Fault, wanted: int, report: Report) -> Series:
         """Take samples until `wanted` of them are the worst case, or the extra attempts are used up.
@@ -112,7 +112,7 @@ class LatencyRun:
             try:
                 sample = self._sample(fault)
             except NotInTime as error:
-                series.void.append(str(error))
+                series.discarded.append(str(error))
                 report(f"no sample: {error}")
                 continue
             series.samples.append(sample)
@@ -131,8 +131,8 @@ class LatencyRun:
     def _sample(self, fault: Fault) -> Sample:
         self._cell.wait_until_whole()
         server = self._cell.leader()  # the leader's offer is ordered first, so its passive replica is activated
-        sleeper, victim = self._cell.domain(server, "passive"), self._cell.domain(server, "active")
-        self._make_lag(server, sleeper)
+        passive, victim = self._cell.domain(server, "passive"), self._cell.domain(server, "active")
+        self._make_lag(server, passive)
         waiting = {name: row.get("waiting_updates", 0) for name, row in self._cell.rows().items()}
         newest = self._cell.newest_events()
         answer = self._lie(server, victim) if fault == "lie" else self._kill(server, victim)
@@ -153,31 +153,31 @@ class LatencyRun:
 
     # -- before the fault --------------------------------------------------------------------------------------
 
-    def _make_lag(self, server: int, sleeper: str) -> None:
+    def _make_lag(self, server: int, passive: str) -> None:
         """Write until `passive` has a backlog of `U_max - 1` updates and, if the mode requires it, is paused."""
         for _ in range(FILL_ATTEMPTS):
-            missing = self._updates_max - 1 - self._waiting(sleeper)
+            missing = self._updates_max - 1 - self._waiting(passive)
             self._clients.ask_all(server, [self._write() for _ in range(missing)])
-            if self._is_lagging(sleeper) and self._passive_mode == "running":
+            if self._is_lagging(passive) and self._passive_mode == "running":
                 return
-            if self._passive_mode == "suspended" and self._is_asleep_and_lagging(sleeper):
+            if self._passive_mode == "suspended" and self._is_paused_and_lagging(passive):
                 return
-        raise NotInTime(f"{sleeper} did not reach a backlog of {self._updates_max - 1} updates")
+        raise NotInTime(f"{passive} did not reach a backlog of {self._updates_max - 1} updates")
 
-    def _is_asleep_and_lagging(self, sleeper: str) -> bool:
+    def _is_paused_and_lagging(self, passive: str) -> bool:
         """Return whether the domain stays paused for `SUSPENDED_S` and still has the maximum backlog."""
         wait_until(
-            lambda: self._cell.rows()[sleeper].get("hypervisor_state") == "suspended", f"{sleeper} is paused", 30
+            lambda: self._cell.rows()[passive].get("hypervisor_state") == "suspended", f"{passive} is paused", 30
         )
-        before = self._cell.rows()[sleeper]
+        before = self._cell.rows()[passive]
         time.sleep(SUSPENDED_S)  # a fixed duration is part of the measurement
-        after = self._cell.rows()[sleeper]
-        slept_s = after["suspended_seconds"] - before["suspended_seconds"]
+        after = self._cell.rows()[passive]
+        paused_s = after["suspended_seconds"] - before["suspended_seconds"]
         is_idle = after["cpu_seconds"] == before["cpu_seconds"] and after["hypervisor_state"] == "suspended"
-        return bool(is_idle and slept_s >= SUSPENDED_S) and self._is_lagging(sleeper)
+        return bool(is_idle and paused_s >= SUSPENDED_S) and self._is_lagging(passive)
 
-    def _is_lagging(self, sleeper: str) -> bool:
-        return self._waiting(sleeper) == self._updates_max - 1
+    def _is_lagging(self, passive: str) -> bool:
+        return self._waiting(passive) == self._updates_max - 1
 
     def _waiting(self, domain: str) -> int:
         return int(self._cell.rows()[domain]["waiting_updates"])
@@ -188,18 +188,18 @@ class LatencyRun:
 
     # -- the fault ---------------------------------------------------------------------------------------------
 
-    def _order(self, victim: str, kind: FaultKind) -> bytes:
-        self._orders += 1
-        return self._service.order(FaultOrder(self._orders, victim, kind, times=1))
+    def _fault_request(self, victim: str, kind: FaultKind) -> bytes:
+        self._command_number += 1
+        return self._service.fault_request(FaultOrder(self._command_number, victim, kind, times=1))
 
     def _lie(self, server: int, victim: str) -> Answer:
-        self._clients.ask(server, self._order(victim, FaultKind.WRONG_REPLY))
+        self._clients.ask(server, self._fault_request(victim, FaultKind.WRONG_REPLY))
         return self._clients.ask(server, self._write())
 
     def _kill(self, server: int, victim: str) -> Answer:
         process = self._cell.domain_process(victim)
         # The victim hangs on the next write, so that the kill happens during its execution.
-        self._clients.ask(server, self._order(victim, FaultKind.HANG))
+        self._clients.ask(server, self._fault_request(victim, FaultKind.HANG))
         pending = self._clients.begin(server, self._write())
         time.sleep(KILL_AFTER_S)
         kill_at_once([process])

@@ -33,7 +33,7 @@ def measure_outage(cell: MeasuredCell, kind: Outage, server: int, report: Report
     row: dict[str, Any] = {"outage": kind, "server": server}
     try:
         cell.wait_until_whole()
-        row |= _strike(cell, kind, server, report)
+        row |= _measure(cell, kind, server, report)
         row["whole_again_s"] = round(cell.wait_until_whole(), 1)
     except NotInTime as error:
         row["void"] = str(error)
@@ -41,18 +41,18 @@ def measure_outage(cell: MeasuredCell, kind: Outage, server: int, report: Report
     return row
 
 
-def _strike(cell: MeasuredCell, kind: Outage, server: int, report: Report) -> dict[str, Any]:
-    strike, heal_partitions = _means(cell, kind, server)
+def _measure(cell: MeasuredCell, kind: Outage, server: int, report: Report) -> dict[str, Any]:
+    inject, restore = _actions(cell, kind, server)
     was_leader = cell.leader() == server
     with failover_load(cell.addresses, cell.among_clients, CLIENTS, RATE_RPS, BEFORE_S + AFTER_S) as load:
         time.sleep(BEFORE_S)  # a fixed duration is part of the measurement
-        struck_us = now_us()
+        injected_us = now_us()
         try:
-            strike()
+            inject()
             result = load.result()
         finally:
-            heal_partitions()
-    row = {"was_leader": was_leader, **outage_figures(result, struck_us, struck_us + int(1e6 * AFTER_S))}
+            restore()
+    row = {"was_leader": was_leader, **outage_figures(result, injected_us, injected_us + int(1e6 * AFTER_S))}
     report(
         f"server {server} {kind}: {row['without_service_ms']:.0f} ms without any reply, longest wait "
         f"{row['longest_latency_ms']:.0f} ms, {row['failed_requests']} failed, {row['unsent_requests']} never sent"
@@ -60,7 +60,7 @@ def _strike(cell: MeasuredCell, kind: Outage, server: int, report: Report) -> di
     return row
 
 
-def _means(cell: MeasuredCell, kind: Outage, server: int) -> tuple[Callable[[], object], Callable[[], object]]:
+def _actions(cell: MeasuredCell, kind: Outage, server: int) -> tuple[Callable[[], object], Callable[[], object]]:
     """Return one function that injects the outage and one that ends it."""
     if kind == "killed":
         own = [row["domain"] for row in cell.status(server)["domains"] if row["server"] == server]
@@ -78,7 +78,7 @@ def _set_link(place: str, state: str) -> None:
     subprocess.run(command, check=True, capture_output=True)
 
 
-def outage_figures(result: LoadResult, struck_us: int, until_us: int) -> dict[str, Any]:
+def outage_figures(result: LoadResult, injected_us: int, until_us: int) -> dict[str, Any]:
     """Return what the clients observed from `injected_us` until at least `until_us`. Pure.
 
     Clients send until `until_us` and then wait for their last replies. If the service never returns, the time up to
@@ -86,7 +86,7 @@ def outage_figures(result: LoadResult, struck_us: int, until_us: int) -> dict[st
     """
     last_us = max([until_us, *result.replied_us[-1:]])
     return {
-        "without_service_ms": longest_gap_ms(result.replied_us, struck_us, last_us),
+        "without_service_ms": longest_gap_ms(result.replied_us, injected_us, last_us),
         "longest_latency_ms": max(result.latencies_ms, default=0.0),
         **result.unanswered,
         "failures": sorted(set(result.failed)),

@@ -31,10 +31,10 @@ from benchmarks.harness.single_domain import DomainSource, MachineSource, Proces
 
 Part = Literal["wake-up", "latency", "throughput", "outage"]
 PARTS: tuple[Part, ...] = ("wake-up", "latency", "throughput", "outage")
-BAR_UPDATES = 100
-LATENCY_BARS_MS = {"suspended": 60.0, "running": 40.0}
-BAR_RECOVERED_MS = 1000
-BAR_WAKE_UP_MS = 5.0
+TARGET_UPDATES = 100
+LATENCY_TARGETS_MS = {"suspended": 60.0, "running": 40.0}
+TARGET_RECOVERED_MS = 1000
+TARGET_WAKE_UP_MS = 5.0
 STALL_START_MS = 250
 """The minimum time that a domain must lag behind another before it is suspected."""
 
@@ -92,7 +92,7 @@ class FaultBenchmark:
             self._build_images()
         if "wake-up" in settings.parts:
             self._report("measuring the time to pause and resume a domain")
-            self.document["wake_up"] = measure_wake_up(settings.directory / "alone", self._sound_domain("key-value"))
+            self.document["wake_up"] = measure_wake_up(settings.directory / "alone", self._plain_domain("key-value"))
             self._step_done()
         for name in dict.fromkeys(service for service, _, _ in settings.points):
             self._batches_alone(name)
@@ -111,31 +111,31 @@ class FaultBenchmark:
     def _build_images(self) -> None:
         parts, key_value = set(self._settings.parts), SERVICES["key-value"].name
         measured = {service for service, _, _ in self._settings.points}
-        hurt = measured | ({key_value} if parts & {"throughput", "outage"} else set())
-        sound = measured | ({key_value} if "wake-up" in parts else set())
-        for service in sorted(hurt):
+        faulty = measured | ({key_value} if parts & {"throughput", "outage"} else set())
+        plain = measured | ({key_value} if "wake-up" in parts else set())
+        for service in sorted(faulty):
             build_image(SERVICES[service].image, self._settings.images, self._report)
-        for service in sorted(sound):
-            build_image(SERVICES[service].sound_image, self._settings.images, self._report)
+        for service in sorted(plain):
+            build_image(SERVICES[service].plain_image, self._settings.images, self._report)
 
     def _cell(
-        self, mode: PassiveMode = "suspended", size: int = BAR_UPDATES, service: ServiceName = "key-value"
+        self, mode: PassiveMode = "suspended", size: int = TARGET_UPDATES, service: ServiceName = "key-value"
     ) -> AbstractContextManager[MeasuredCell]:
         return measured_cell(cell_plan(self._settings, service, mode, size), self._report)
 
     def _batches_alone(self, service: ServiceName) -> None:
         settings = self._settings
         self._report(f"{service}: measuring the time to apply updates without a cell")
-        source = self._sound_domain(service)
+        source = self._plain_domain(service)
         rows = measure_batches(settings.directory / "alone", source, SERVICES[service], settings.sizes)
         self.document["alone"] += rows
         self._write()
 
-    def _sound_domain(self, service: ServiceName) -> DomainSource:
+    def _plain_domain(self, service: ServiceName) -> DomainSource:
         settings = self._settings
         if settings.driver == "subprocess":
             return ProcessSource(FAULTY_COMMAND)
-        return MachineSource(SERVICES[service].sound_image, settings.images, settings.driver)
+        return MachineSource(SERVICES[service].plain_image, settings.images, settings.driver)
 
     def _latency(self, service: ServiceName, mode: PassiveMode, size: int) -> None:
         with self._cell(mode, size, service) as cell, CellClients(cell) as clients:
@@ -162,8 +162,8 @@ class FaultBenchmark:
     def _write(self) -> None:
         after = environment()
         self.document |= {"load_average_after": after["load_average"], "steal_percent_after": after["steal_percent"]}
-        timed = bars(self.document) if self._settings.driver != "subprocess" else []
-        self.document["bars"] = [*timed, *client_bars(self.document)]
+        timed = targets(self.document) if self._settings.driver != "subprocess" else []
+        self.document["bars"] = [*timed, *client_targets(self.document)]
         write_report(self._settings.directory, self.document)
 
     def _plot(self) -> None:
@@ -206,38 +206,40 @@ def time_left_s(done: int, total: int, elapsed_s: float) -> float:
     return elapsed_s / max(1, done) * (total - done)
 
 
-def bars(document: dict[str, Any]) -> list[dict[str, Any]]:
+def targets(document: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the timing targets of the measured parts, each with its measured value and whether it is met."""
     found = []
     for row in document.get("wake_up", ()):
         value = row["median_ms"]
-        found.append(_bar(f"{row['action']}: median ms", value, BAR_WAKE_UP_MS, is_met=value <= BAR_WAKE_UP_MS))
+        found.append(
+            _target(f"{row['action']}: median ms", value, TARGET_WAKE_UP_MS, is_met=value <= TARGET_WAKE_UP_MS)
+        )
     for (service, fault, size, mode), value in worst_medians(document["latency"]).items():
-        if service == "key-value" and size == BAR_UPDATES:
-            bar = LATENCY_BARS_MS[mode]
-            is_met = value is not None and value <= bar
-            found.append(_bar(f"{fault}, batch {size}, {mode}: median ms", value, bar, is_met=is_met))
+        if service == "key-value" and size == TARGET_UPDATES:
+            target = LATENCY_TARGETS_MS[mode]
+            is_met = value is not None and value <= target
+            found.append(_target(f"{fault}, batch {size}, {mode}: median ms", value, target, is_met=is_met))
     half = [run for run in document.get("throughput", {}).get("runs", ()) if run["load"] == "half"]
     if half:
-        late_ms = [BAR_RECOVERED_MS + 1 if run["recovered_ms"] is None else run["recovered_ms"] for run in half]
+        late_ms = [TARGET_RECOVERED_MS + 1 if run["recovered_ms"] is None else run["recovered_ms"] for run in half]
         value = median(late_ms)
         name = f"half load: ms to regain {SHARE_WANTED:.0%} of the throughput"
-        found.append(_bar(name, value, BAR_RECOVERED_MS, is_met=value <= BAR_RECOVERED_MS))
+        found.append(_target(name, value, TARGET_RECOVERED_MS, is_met=value <= TARGET_RECOVERED_MS))
     return found
 
 
-def client_bars(document: dict[str, Any]) -> list[dict[str, Any]]:
+def client_targets(document: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the targets that apply to every driver: the cell recovered from each failure, and no request failed."""
     rows = [*document.get("throughput", {}).get("runs", ()), *document.get("outages", ())]
     counts = {
         "failed requests": sum(row.get("failed_requests", 0) for row in rows),
         "failures after which redundancy was not restored in time": sum("void" in row for row in rows),
     }
-    return [_bar(name, count, 0, is_met=not count) for name, count in counts.items()] if rows else []
+    return [_target(name, count, 0, is_met=not count) for name, count in counts.items()] if rows else []
 
 
-def _bar(name: str, value: float | None, bar: float, *, is_met: bool) -> dict[str, Any]:
-    return {"name": name, "value": value, "bar": bar, "is_met": is_met}
+def _target(name: str, value: float | None, target: float, *, is_met: bool) -> dict[str, Any]:
+    return {"name": name, "value": value, "bar": target, "is_met": is_met}
 
 
 def summary_lines(document: dict[str, Any]) -> Sequence[str]:
@@ -265,7 +267,12 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
         )
     if alone:
         lines.append("  alone: the time that a domain without a cell needs to apply the same backlog")
-    return [*lines, *_throughput_lines(document), *_outage_lines(document), *map(_bar_line, document.get("bars", ()))]
+    return [
+        *lines,
+        *_throughput_lines(document),
+        *_outage_lines(document),
+        *map(_target_line, document.get("bars", ())),
+    ]
 
 
 def _throughput_lines(document: dict[str, Any]) -> list[str]:
@@ -296,6 +303,6 @@ def _outage_lines(document: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _bar_line(bar: dict[str, Any]) -> str:
-    value = "without a sample" if bar["value"] is None else f"{bar['value']:.4g}"
-    return f"{'reached' if bar['is_met'] else 'MISSED'}: {bar['name']} {value}, target {bar['bar']:g}"
+def _target_line(target: dict[str, Any]) -> str:
+    value = "without a sample" if target["value"] is None else f"{target['value']:.4g}"
+    return f"{'reached' if target['is_met'] else 'MISSED'}: {target['name']} {value}, target {target['bar']:g}"

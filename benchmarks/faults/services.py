@@ -28,13 +28,13 @@ class FaultService:
     """Additional lines for `[service]`."""
     write: Callable[[int], bytes]
     """Returns the write request with the given number."""
-    order: Callable[[FaultOrder], bytes]
+    fault_request: Callable[[FaultOrder], bytes]
     """Returns a read-only request that carries a fault command to the active domains."""
     is_right: Callable[[bytes], bool]
     """Returns whether a reply to `write` is correct."""
 
     @property
-    def sound_image(self) -> str:
+    def plain_image(self) -> str:
         """The same image without fault injection."""
         return self.image.partition("+")[0]
 

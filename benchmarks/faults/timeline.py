@@ -10,10 +10,14 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
+from replica_manager.protocol.reasons import OFFERED
+
 Event = Mapping[str, Any]
 
 STEPS = ("round", "offer", "activated", "awake", "applied", "voted", "answered")
 """The milestones in their usual order. `awake` and `applied` happen concurrently with the first three."""
+_OFFERED = OFFERED.format(number="")
+"""The prefix of the reason with which a round activates a passive replica."""
 
 
 @dataclass(frozen=True)
@@ -75,7 +79,9 @@ def timeline_of(events: Sequence[Event], request: Request) -> Timeline | None:
 
 def _is_activation(event: Event) -> bool:
     data = event["data"]
-    return bool(event["kind"] == "role_changed" and data.get("role") == "active" and "offered" in data["reason"])
+    return bool(
+        event["kind"] == "role_changed" and data.get("role") == "active" and data["reason"].startswith(_OFFERED)
+    )
 
 
 def _first(events: Iterable[Event], is_wanted: Any) -> int | None:

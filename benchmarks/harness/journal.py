@@ -53,7 +53,7 @@ def parse(raw: bytes) -> Content:
         record = _record(line)
         if record is None and not is_last:
             raise JournalDamaged(
-                f"the journal has an invalid record at byte {intact_bytes}: {line[:60]!r}; use --fresh to start again"
+                f"invalid journal record at byte {intact_bytes}: {line[:60]!r}; move {NAME} away to start again"
             )
         # A power cut may also leave a complete line of zero bytes, so any invalid last line counts as never written.
         if record is None:

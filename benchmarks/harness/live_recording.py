@@ -22,7 +22,7 @@ from rubis_adapter.client_emulator.settings import EmulatorSettings, Progress
 CHECKPOINT_TIMEOUT_S = 600.0
 DISAGREEMENTS = ("vote_contradicts", "vote_diverged", "vote_exceeded", "state_vote_exceeded", "domain_misbehaved")
 """Events which show that a domain disagreed with the others or violated the protocol."""
-TOLD_EVERY_S = 10.0
+PROGRESS_INTERVAL_S = 10.0
 RECORDINGS = "recordings"
 """The directory of the recordings, next to the cell's configuration file."""
 CPU_WEIGHT_BACKGROUND = HypervisorSection().cpu_weight_background
@@ -198,7 +198,7 @@ class _Users:
         self._cell = cell
         self._settings = settings
         self._report = report
-        self._told_s = 0.0
+        self._reported_s = 0.0
         self._may_end = threading.Event()
         self._requests_before_end = 0
         # A daemon thread, so that Ctrl-C exits without waiting for the users.
@@ -234,7 +234,7 @@ class _Users:
             down_ramp_s=0.0,
             seed=self._settings.seed,
         )
-        emulation = asyncio.create_task(run_emulation(emulator, lambda progress: self._hear(progress, enough)))
+        emulation = asyncio.create_task(run_emulation(emulator, lambda progress: self._on_progress(progress, enough)))
         stop = asyncio.create_task(enough.wait())
         await asyncio.wait((emulation, stop), return_when=asyncio.FIRST_COMPLETED)
         stop.cancel()
@@ -242,11 +242,11 @@ class _Users:
             emulation.result()
         await asyncio.wait((emulation, stop))
 
-    def _hear(self, progress: Progress, enough: asyncio.Event) -> None:
+    def _on_progress(self, progress: Progress, enough: asyncio.Event) -> None:
         self.requests, self.failed_requests = progress.requests, progress.failed_requests
         self.session_s = progress.elapsed_s
-        if progress.elapsed_s - self._told_s >= TOLD_EVERY_S:
-            self._told_s = progress.elapsed_s
+        if progress.elapsed_s - self._reported_s >= PROGRESS_INTERVAL_S:
+            self._reported_s = progress.elapsed_s
             self._report(
                 f"{progress.elapsed_s:.0f} s: {progress.requests} of {self._settings.requests} requests, "
                 f"{progress.requests_per_s:.0f}/s, {progress.failed_requests} failed"

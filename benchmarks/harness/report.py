@@ -10,13 +10,15 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from replica_manager.system.release import install_command
+
 Report = Callable[[str], None]
 """Receives progress lines."""
 
 DOTS_PER_INCH = 120
 PRINT_DOTS_PER_INCH = 200
 """For small plots that are laid out like the figures of a paper."""
-PLOT_HINT = "pip install 'spare-replication[bench]'"
+PLOT_HINT = install_command("bench")
 
 
 class PlotUnavailable(Exception):
@@ -47,7 +49,7 @@ def can_plot(report: Report | None = None) -> bool:
     """Return whether matplotlib is installed; if it is not, tell `report` how to get it."""
     is_installed = find_spec("matplotlib") is not None
     if not is_installed and report is not None:
-        report(f"no pictures: matplotlib is not installed ({PLOT_HINT})")
+        report(f"no plots: matplotlib is not installed ({PLOT_HINT})")
     return is_installed
 
 

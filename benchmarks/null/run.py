@@ -118,14 +118,16 @@ def _interleaved_rounds(
             for system, cell in cells.items():
                 sample = _spare_sample(settings, cell, leaders[system], clients)
                 samples.setdefault((system, clients), []).append(sample)
-                _tell(report, samples, total, f"round {number + 1}: {system}, {clients} clients", sample)
+                _report_sample(report, samples, total, f"round {number + 1}: {system}, {clients} clients", sample)
             sample = _bare_sample(settings, bare, clients)
             samples.setdefault(("unreplicated", clients), []).append(sample)
-            _tell(report, samples, total, f"round {number + 1}: unreplicated, {clients} clients", sample)
+            _report_sample(report, samples, total, f"round {number + 1}: unreplicated, {clients} clients", sample)
     return samples
 
 
-def _tell(report: Report, samples: dict[tuple[str, int], list[Sample]], total: int, name: str, sample: Sample) -> None:
+def _report_sample(
+    report: Report, samples: dict[tuple[str, int], list[Sample]], total: int, name: str, sample: Sample
+) -> None:
     done = sum(map(len, samples.values()))
     latency = sample.load["latency_ms"]
     report(f"{done}/{total} {name}: {sample.load['throughput_rps']:.0f}/s, p50 {latency['p50']} ms")

@@ -15,7 +15,7 @@ from benchmarks.harness.load.results import LoadResult, Window, recovery_figures
 from benchmarks.harness.load.rubis import MixLoad
 from benchmarks.harness.report import Report
 from benchmarks.recovery.phases import RecoverySteps
-from benchmarks.recovery.session import AFTER_S, CHECKPOINT_TIMEOUT_S, go_on, series
+from benchmarks.recovery.session import AFTER_S, CHECKPOINT_TIMEOUT_S, run_for, series
 from benchmarks.recovery.single import run_recovery, serving_domains, wait_until_at_rest
 from benchmarks.recovery.targets import DATA_SET_KINDS
 from replica_manager.admin.checkpoint import take_checkpoint
@@ -83,7 +83,7 @@ def measure_data_set(
         "served_at_start": serving_domains(cell),
     }
 
-    def told(load: LoadResult, window: Window) -> dict[str, Any]:
+    def results(load: LoadResult, window: Window) -> dict[str, Any]:
         rows = [one.row(load, part_bytes) for one in done]
         return {**document, **series(load, window, rows), "manager_peak_bytes": cell.manager_peak_bytes()}
 
@@ -94,14 +94,14 @@ def measure_data_set(
         for kind in DATA_SET_KINDS:
             quiet_since_us = now_us()
             report(f"{settings.rate_rps:g} requests/s; the {kind} recovery begins in {settings.interval_s:.0f} s")
-            go_on(load, settings.interval_s)
+            run_for(load, settings.interval_s)
             before = _used(cell)
             steps = run_recovery(cell, report, is_resilient=kind == "resilient")
             done.append(_Recovered(steps, quiet_since_us, _used(cell).since(before)))
-            save(told(load.result(), Window(began_us, now_us())))
-        go_on(load, min(AFTER_S, settings.interval_s))
+            save(results(load.result(), Window(began_us, now_us())))
+        run_for(load, min(AFTER_S, settings.interval_s))
         ended_us = now_us()
-    document = told(load.result(), Window(began_us, ended_us))
+    document = results(load.result(), Window(began_us, ended_us))
     save(document)
     checkpoint = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
     save({**document, "checkpoint": {"point": checkpoint.point, "digests": dict(checkpoint.digests)}})

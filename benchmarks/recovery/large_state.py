@@ -20,7 +20,7 @@ from replica_manager.protocol.requests import Outcome
 SESSIONS = 32
 VALUE_BYTES = 4096
 SEED = 1
-TOLD_EVERY_S = 10.0
+PROGRESS_INTERVAL_S = 10.0
 POLL_S = 0.2
 
 
@@ -64,14 +64,14 @@ def fill(cell: MeasuredCell, values: int, value_bytes: int, report: Report) -> f
     """
     filling = _Filling(cell.client_addresses, values, value_bytes)
     thread = LoadThread(filling.work, cell.clients_namespace)
-    began_s = told_s = time.monotonic()
+    began_s = reported_s = time.monotonic()
     thread.start()
     try:
         while filling.done < values:
             thread.require_running()
             time.sleep(POLL_S)
-            if time.monotonic() - told_s >= TOLD_EVERY_S:
-                told_s = time.monotonic()
+            if time.monotonic() - reported_s >= PROGRESS_INTERVAL_S:
+                reported_s = time.monotonic()
                 report(f"wrote {filling.done} of {values} values")
         return time.monotonic() - began_s
     finally:

@@ -12,6 +12,7 @@ from itertools import pairwise
 from typing import Any
 
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.reasons import REPLACED, SWITCHED
 
 Event = Mapping[str, Any]
 
@@ -212,17 +213,17 @@ def _own_steps(events: Sequence[Event], server: int, number: int) -> _Moments:
         ordered=last_us(lambda event: event["kind"] == "recovery_ordered"),
         agreed=last_us(is_of_fresh("repair_state_agreed")),
         filled=last_us(is_of_fresh("next_filled")),
-        switched=last_us(lambda event: _is_role(event, server, "active", f"recovery {number}")),
-        old_gone=last_us(lambda event: _is_role(event, server, "retired", "replaced by ")),
+        switched=last_us(lambda event: _is_role(event, server, "active", SWITCHED.format(number=number))),
+        old_gone=last_us(lambda event: _is_role(event, server, "retired", REPLACED.format(domain=""))),
     )
 
 
-def _is_role(event: Event, server: int, role: str, reason: str) -> bool:
+def _is_role(event: Event, server: int, role: str, reason_prefix: str) -> bool:
     data = event["data"]
     return (
         event["kind"] == "role_changed"
         and data["role"] == role
-        and str(data["reason"]).startswith(reason)
+        and str(data["reason"]).startswith(reason_prefix)
         and server_of(DomainId(data["domain"])) == server
     )
 

@@ -33,7 +33,7 @@ from benchmarks.recovery.data_set import DataSetSettings, measure_data_set
 from benchmarks.recovery.large_state import StateSettings, measure_large_state
 from benchmarks.recovery.plots import plot_report
 from benchmarks.recovery.session import RecoverySession, SessionSettings
-from benchmarks.recovery.targets import MIB, bars, headline
+from benchmarks.recovery.targets import MIB, headline, targets
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 Part = Literal["load", "large-state", "data-set"]
@@ -192,7 +192,7 @@ class RecoveryBenchmark:
     def _write(self) -> None:
         after = environment()
         self.document |= {"load_average_after": after["load_average"], "steal_percent_after": after["steal_percent"]}
-        self.document["bars"] = bars(self.document, self._settings.driver)
+        self.document["bars"] = targets(self.document, self._settings.driver)
         write_report(self._settings.directory, self._with_headline())
 
     def _plot(self) -> None:
@@ -226,7 +226,7 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
         lines.append(f"  snapshot transfer, in seconds after it was ordered: {', '.join(spans)}")
     lines += _data_set_lines(document.get("data_set"))
     words = {True: "reached", False: "MISSED"}
-    return [*lines, *(f"{words[bar['is_met']]}: {bar['sentence']}" for bar in document["bars"])]
+    return [*lines, *(f"{words[target['is_met']]}: {target['sentence']}" for target in document["bars"])]
 
 
 def _data_set_lines(found: Mapping[str, Any] | None) -> Iterator[str]:

@@ -84,13 +84,13 @@ class RecoverySession:
 
     def _run(self) -> None:
         wait_until_at_rest(self._cell)
-        veterans = serving_domains(self._cell)
+        initial_domains = serving_domains(self._cell)
         saturation_rps = self._saturation_rps()
         if not saturation_rps:
             raise LoadFailed("no user received a reply during the saturation measurement")
         load_rps = round(saturation_rps / 2, 1)
         self._report(f"saturation {saturation_rps:.1f}/s, load {load_rps:.1f}/s")
-        self.document |= {"saturation_rps": saturation_rps, "load_rps": load_rps, "served_at_start": veterans}
+        self.document |= {"saturation_rps": saturation_rps, "load_rps": load_rps, "served_at_start": initial_domains}
         self._measure("half", load_rps, self._settings.recoveries)
         checkpoint = take_checkpoint(self._cell.config, CHECKPOINT_TIMEOUT_S)
         self._report(
@@ -98,7 +98,7 @@ class RecoverySession:
             f"{'all states are identical' if checkpoint.is_equal else 'STATES DIFFER'}"
         )
         self.document["checkpoint"] = {"point": checkpoint.point, "digests": dict(checkpoint.digests)}
-        self.document["left_of_them"] = remains_of(self._cell, veterans)
+        self.document["left_of_them"] = remains_of(self._cell, initial_domains)
         self._save()
         if self._settings.recovers_at_saturation:
             self._measure("saturated", 0.0, 1)
@@ -111,10 +111,10 @@ class RecoverySession:
     def _saturation_rps(self) -> float:
         highest = 0.0
         with self._load(0.0) as load:
-            go_on(load, self._settings.saturation_s / 2)
+            run_for(load, self._settings.saturation_s / 2)
             for _ in range(SATURATION_WINDOWS_MAX):
                 begin_us, former = now_us(), highest
-                go_on(load, self._settings.saturation_s)
+                run_for(load, self._settings.saturation_s)
                 window = Window(begin_us, now_us())
                 rate = rate_rps(load.result(), window)
                 self._report(f"{rate:.1f}/s at saturation")
@@ -128,26 +128,26 @@ class RecoverySession:
         done: list[_Recovered] = []
         with self._load(rate) as load:
             began_us = now_us()
-            go_on(load, self._settings.saturation_s / 2)
+            run_for(load, self._settings.saturation_s / 2)
             quiet_since_us = now_us()
             for number in range(1, count + 1):
                 # Pause as long as the longest recovery so far, to get a baseline of the same length.
                 self._report(f"{name} load, recovery {number} of {count}: begins in {self._pause_s:.0f} s")
-                go_on(load, self._pause_s)
+                run_for(load, self._pause_s)
                 steps = run_recovery(self._cell, self._report)
                 slower = slowdown(self._speed.probes, Window(steps.began_us, steps.ended_us), self._saturated)
                 done.append(_Recovered(steps, quiet_since_us, slower))
                 quiet_since_us = now_us()
                 self._pause_s = max(self._pause_s, done[-1].steps.duration_s)
-                self._tell(name, done, load.result())
-            go_on(load, min(AFTER_S, self._settings.interval_s))
+                self._report_recovery(name, done, load.result())
+            run_for(load, min(AFTER_S, self._settings.interval_s))
             ended_us = now_us()
         self.document[name] = series(
             load.result(), Window(began_us, ended_us), [one.row(load.result()) for one in done]
         )
         self._save()
 
-    def _tell(self, name: str, done: Sequence[_Recovered], load: LoadResult) -> None:
+    def _report_recovery(self, name: str, done: Sequence[_Recovered], load: LoadResult) -> None:
         row = done[-1].row(load)
         self._report(
             f"{name} load: the recovery took {row['duration_s']:.1f} s, {row['throughput_rps']:.1f}/s during it, "
@@ -160,7 +160,7 @@ class RecoverySession:
         self._save()
 
 
-def go_on(load: MixLoad, duration_s: float) -> None:
+def run_for(load: MixLoad, duration_s: float) -> None:
     """Let the load run for `duration_s`; raise `LoadFailed` if it stops."""
     end_s = time.monotonic() + duration_s
     while (left_s := end_s - time.monotonic()) > 0:

@@ -17,7 +17,7 @@ MARGIN_S = 900.0
 EVENTS_TIMEOUT_S = 30.0
 END_TIMEOUT_S = 30.0
 """The time limit for a retired domain to disappear."""
-TOLD_EVERY_S = 10.0
+PROGRESS_INTERVAL_S = 10.0
 SERVING = ("active", "passive")
 
 
@@ -30,31 +30,31 @@ def run_recovery(cell: MeasuredCell, report: Report, *, is_resilient: bool = Fal
     """
     config, newest = cell.config, cell.newest_events()
     limit_s = config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
-    outcome = recover_and_wait(config, is_resilient=is_resilient, report=seldom(report), limit_s=limit_s)
+    outcome = recover_and_wait(config, is_resilient=is_resilient, report=throttled(report), limit_s=limit_s)
     number = int(outcome["number"])
 
-    def is_told() -> bool:
-        told = cell.events_since(newest, ENDS)
-        return {event["server"] for event in told if event["data"]["number"] == number} == set(newest)
+    def is_logged() -> bool:
+        ends = cell.events_since(newest, ENDS)
+        return {event["server"] for event in ends if event["data"]["number"] == number} == set(newest)
 
     # One server has reported the end. The others log it when they apply the same entries.
-    wait_until(is_told, f"all servers log the end of recovery {number}", EVENTS_TIMEOUT_S)
+    wait_until(is_logged, f"all servers log the end of recovery {number}", EVENTS_TIMEOUT_S)
     wait_until_at_rest(cell)
     return steps_of(cell.events_since(newest, (*KINDS, *INCIDENTS)), number)
 
 
-def seldom(report: Report) -> Report:
+def throttled(report: Report) -> Report:
     """Wrap `report` to pass a line only if its stage, the text before the colon, is new, or the last line is old."""
-    told_s, told = -TOLD_EVERY_S, ""
+    reported_s, last_stage = -PROGRESS_INTERVAL_S, ""
 
-    def tell(line: str) -> None:
-        nonlocal told_s, told
+    def forward(line: str) -> None:
+        nonlocal reported_s, last_stage
         stage = line.partition(":")[0]
-        if stage != told or time.monotonic() - told_s >= TOLD_EVERY_S:
-            told_s, told = time.monotonic(), stage
+        if stage != last_stage or time.monotonic() - reported_s >= PROGRESS_INTERVAL_S:
+            reported_s, last_stage = time.monotonic(), stage
             report(line)
 
-    return tell
+    return forward
 
 
 def wait_until_at_rest(cell: MeasuredCell) -> None:

@@ -6,16 +6,16 @@ Times and rates have no targets for child processes, for which they are not mean
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-BAR_RATIO = 0.85
-BAR_SLOWEST_MS = 2_000
-BAR_LARGE_S = 600
-BAR_MANAGER_MIB = 250
+TARGET_RATIO = 0.85
+TARGET_SLOWEST_MS = 2_000
+TARGET_LARGE_S = 600
+TARGET_MANAGER_MIB = 250
 MIB = 1 << 20
 DATA_SET_KINDS = ("lightweight", "resilient")
 """The recoveries of the part `data-set`, in the order in which they run."""
 
 
-def bars(document: Mapping[str, Any], driver: str) -> list[dict[str, Any]]:
+def targets(document: Mapping[str, Any], driver: str) -> list[dict[str, Any]]:
     """Return the targets of the measured parts, each with its measured value and whether it is met."""
     load, state = document.get("load", {}), document.get("large_state")
     is_timed = driver != "subprocess"
@@ -59,52 +59,52 @@ def headline(document: Mapping[str, Any]) -> dict[str, Any]:
 def _of_clients(half: Mapping[str, Any], *, is_timed: bool) -> Iterator[dict[str, Any]]:
     failed, requests = half["failed_requests"] + half["unsent_requests"], half["requests"]
     words = f"{failed} of {requests} requests failed or could not be sent (target: 0)"
-    yield _bar("failed_requests", failed, 0, failed == 0, words)
+    yield _target("failed_requests", failed, 0, failed == 0, words)
     if not is_timed:
         return
     ratio, slowest_ms = half["throughput_ratio"], half["slowest_reply_ms"]
-    words = f"the worst recovery kept {ratio:.1%} of the previous throughput (target: at least {BAR_RATIO:.0%})"
-    yield _bar("throughput_ratio", ratio, BAR_RATIO, ratio >= BAR_RATIO, words)
-    words = f"the slowest reply during a recovery took {slowest_ms:.0f} ms (target: at most {BAR_SLOWEST_MS} ms)"
-    yield _bar("slowest_reply_ms", slowest_ms, BAR_SLOWEST_MS, slowest_ms <= BAR_SLOWEST_MS, words)
+    words = f"the worst recovery kept {ratio:.1%} of the previous throughput (target: at least {TARGET_RATIO:.0%})"
+    yield _target("throughput_ratio", ratio, TARGET_RATIO, ratio >= TARGET_RATIO, words)
+    words = f"the slowest reply during a recovery took {slowest_ms:.0f} ms (target: at most {TARGET_SLOWEST_MS} ms)"
+    yield _target("slowest_reply_ms", slowest_ms, TARGET_SLOWEST_MS, slowest_ms <= TARGET_SLOWEST_MS, words)
 
 
 def _of_recoveries(rows: Sequence[Mapping[str, Any]], wanted: int) -> Iterator[dict[str, Any]]:
     complete = sum(row["is_complete"] and row["kind"] == "lightweight" for row in rows)
     words = f"{complete} recoveries were lightweight and renewed every server (target: {wanted})"
-    yield _bar("complete_recoveries", complete, wanted, complete == wanted, words)
+    yield _target("complete_recoveries", complete, wanted, complete == wanted, words)
 
 
 def _of_end(load: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    digests, veterans, left = load["checkpoint"]["digests"], load["served_at_start"], load["left_of_them"]
+    digests, initial, left = load["checkpoint"]["digests"], load["served_at_start"], load["left_of_them"]
     states = len(set(digests.values()))
-    has_all = states == 1 and len(digests) == len(veterans)
-    words = f"{len(digests)} domains had {states} distinct states at the end (target: {len(veterans)} domains, 1 state)"
-    yield _bar("states", states, 1, has_all, words)
+    has_all = states == 1 and len(digests) == len(initial)
+    words = f"{len(digests)} domains had {states} distinct states at the end (target: {len(initial)} domains, 1 state)"
+    yield _target("states", states, 1, has_all, words)
     what = ", ".join(left) or "nothing"
-    words = f"remains of the {len(veterans)} initial domains and their disks: {what} (target: nothing)"
-    yield _bar("left_of_first_domains", len(left), 0, not left, words)
+    words = f"left of the {len(initial)} initial domains, including disks: {what} (target: nothing)"
+    yield _target("left_of_first_domains", len(left), 0, not left, words)
 
 
 def _of_large_state(state: Mapping[str, Any], *, is_timed: bool) -> Iterator[dict[str, Any]]:
     size_mib, taken_s = state["state_bytes"] // MIB, state["duration_s"]
     outcome = "renewed" if state["is_complete"] else "did not renew"
     words = f"the recovery with {size_mib} MiB of state {outcome} every server"
-    yield _bar("large_state_complete", int(state["is_complete"]), 1, state["is_complete"], words)
+    yield _target("large_state_complete", int(state["is_complete"]), 1, state["is_complete"], words)
     if is_timed:
-        words = f"the recovery with {size_mib} MiB of state took {taken_s:.0f} s (target: at most {BAR_LARGE_S} s)"
-        yield _bar("large_state_s", taken_s, BAR_LARGE_S, taken_s <= BAR_LARGE_S, words)
+        words = f"the recovery with {size_mib} MiB of state took {taken_s:.0f} s (target: at most {TARGET_LARGE_S} s)"
+        yield _target("large_state_s", taken_s, TARGET_LARGE_S, taken_s <= TARGET_LARGE_S, words)
     yield _of_memory("manager_peak_mib", state)
 
 
 def _of_data_set(state: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     failed, requests, name = state["failed_requests"] + state["unsent_requests"], state["requests"], state["data_set"]
     words = f"with the data set {name}, {failed} of {requests} requests failed or could not be sent (target: 0)"
-    yield _bar("data_set_failed_requests", failed, 0, failed == 0, words)
+    yield _target("data_set_failed_requests", failed, 0, failed == 0, words)
     wanted = list(DATA_SET_KINDS)
     kinds = [row["kind"] for row in state["recoveries"] if row["is_complete"]]
     words = f"complete recoveries with the data set: {', '.join(kinds) or 'none'} (target: {', '.join(wanted)})"
-    yield _bar("data_set_complete_recoveries", len(kinds), len(wanted), kinds == wanted, words)
+    yield _target("data_set_complete_recoveries", len(kinds), len(wanted), kinds == wanted, words)
     yield _of_memory("data_set_manager_peak_mib", state)
     if "checkpoint" in state:
         digests = state["checkpoint"]["digests"]
@@ -113,14 +113,14 @@ def _of_data_set(state: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         words = (
             f"{len(digests)} domains had {states} distinct states afterwards (target: {wanted_count} domains, 1 state)"
         )
-        yield _bar("data_set_states", states, 1, has_all, words)
+        yield _target("data_set_states", states, 1, has_all, words)
 
 
 def _of_memory(name: str, state: Mapping[str, Any]) -> dict[str, Any]:
     peak_mib = round(max(state["manager_peak_bytes"].values()) / MIB, 1)
-    words = f"the peak resident memory of a manager was {peak_mib:.0f} MiB (target: at most {BAR_MANAGER_MIB} MiB)"
-    return _bar(name, peak_mib, BAR_MANAGER_MIB, peak_mib <= BAR_MANAGER_MIB, words)
+    words = f"the peak resident memory of a manager was {peak_mib:.0f} MiB (target: at most {TARGET_MANAGER_MIB} MiB)"
+    return _target(name, peak_mib, TARGET_MANAGER_MIB, peak_mib <= TARGET_MANAGER_MIB, words)
 
 
-def _bar(name: str, value: float, bar: float, is_met: bool, sentence: str) -> dict[str, Any]:
-    return {"name": name, "value": value, "bar": bar, "is_met": is_met, "sentence": sentence}
+def _target(name: str, value: float, target: float, is_met: bool, sentence: str) -> dict[str, Any]:
+    return {"name": name, "value": value, "bar": target, "is_met": is_met, "sentence": sentence}

@@ -1,10 +1,10 @@
-"""The report of `spare bench faults`: bars, tables, pictures."""
+"""The report of `spare bench faults`: targets, tables, pictures."""
 
 from pathlib import Path
 from typing import Any
 
 from benchmarks.faults.plots import latency_lines, plot_report
-from benchmarks.faults.run import FaultSettings, bars, cell_plan, client_bars, summary_lines, time_left_s
+from benchmarks.faults.run import FaultSettings, cell_plan, client_targets, summary_lines, targets, time_left_s
 from benchmarks.harness.cell import cell_text
 from replica_manager.config.loader import load
 
@@ -50,32 +50,32 @@ def document() -> dict[str, Any]:
     }
 
 
-def test_a_bar_is_met_by_the_median_at_batch_100_of_the_key_value_store_alone() -> None:
-    found = bars({"latency": [row(60.0), row(900.0, 200), row(900.0, service="rubis"), row(41.0, mode="running")]})
-    assert [(bar["bar"], bar["is_met"]) for bar in found] == [(60.0, True), (40.0, False)]
+def test_a_target_is_met_by_the_median_at_batch_100_of_the_key_value_store_alone() -> None:
+    found = targets({"latency": [row(60.0), row(900.0, 200), row(900.0, service="rubis"), row(41.0, mode="running")]})
+    assert [(target["bar"], target["is_met"]) for target in found] == [(60.0, True), (40.0, False)]
 
 
-def test_a_point_without_samples_misses_its_bar() -> None:
-    lines = summary_lines({"latency": [], "bars": bars({"latency": [row(None)]})})
-    assert lines == ["MISSED: lie, batch 100, suspended: median ms without a sample, bar 60"]
+def test_a_point_without_samples_misses_its_target() -> None:
+    lines = summary_lines({"latency": [], "bars": targets({"latency": [row(None)]})})
+    assert lines == ["MISSED: lie, batch 100, suspended: median ms without a sample, target 60"]
 
 
-def test_a_failed_request_misses_a_bar_and_so_does_a_cell_that_is_not_whole_again() -> None:
+def test_a_failed_request_misses_a_target_and_so_does_a_cell_that_is_not_whole_again() -> None:
     report = document()
-    assert [bar["is_met"] for bar in client_bars(report)] == [True, False]
+    assert [target["is_met"] for target in client_targets(report)] == [True, False]
     report["outages"] = [{"outage": "cut", "failed_requests": 1}]
-    assert [bar["is_met"] for bar in client_bars(report)] == [False, True]
+    assert [target["is_met"] for target in client_targets(report)] == [False, True]
 
 
-def test_throughput_that_never_comes_back_misses_its_bar() -> None:
-    assert [bar["is_met"] for bar in bars({"latency": [], "throughput": throughput(None)})] == [False]
-    assert [bar["is_met"] for bar in bars({"latency": [], "throughput": throughput(900)})] == [True]
+def test_throughput_that_never_comes_back_misses_its_target() -> None:
+    assert [target["is_met"] for target in targets({"latency": [], "throughput": throughput(None)})] == [False]
+    assert [target["is_met"] for target in targets({"latency": [], "throughput": throughput(900)})] == [True]
 
 
 def test_a_domain_has_to_sleep_and_to_wake_up_in_five_milliseconds() -> None:
     rows = [{"action": "suspend", "median_ms": 5.0}, {"action": "resume", "median_ms": 5.1}]
-    found = bars({"latency": [], "wake_up": rows})
-    assert [(bar["name"], bar["is_met"]) for bar in found] == [
+    found = targets({"latency": [], "wake_up": rows})
+    assert [(target["name"], target["is_met"]) for target in found] == [
         ("suspend: median ms", True),
         ("resume: median ms", False),
     ]
@@ -87,10 +87,10 @@ def test_time_left_follows_the_steps_so_far() -> None:
 
 
 def test_the_summary_has_a_line_for_everything_that_was_measured() -> None:
-    text = "\n".join(summary_lines({**document(), "bars": bars(document())}))
+    text = "\n".join(summary_lines({**document(), "bars": targets(document())}))
     for words in (
         "suspend a domain: median 2.2 ms (2.0 to 2.5), p90 3.5 ms",
-        "reached: suspend: median ms 2.25, bar 5",
+        "reached: suspend: median ms 2.25, target 5",
         "key-value  lie   suspended    100     50.0     50.0     12.5",
         "key-value  lie   suspended    200     70.0     70.0        -",
         "saturation 200/s",
@@ -105,7 +105,7 @@ def test_each_series_is_a_line_of_the_picture() -> None:
     lines = latency_lines(
         [*(row(ms, size) for ms, size in ((50.0, 100), (70.0, 200), (None, 300))), row(9.0, mode="running")]
     )
-    title = "an active domain lies, passive domains suspended"
+    title = "an active domain lies, passive replicas suspended"
     assert [size for size, _, _ in lines[title]] == [100, 200]
     assert len(lines) == 2
 

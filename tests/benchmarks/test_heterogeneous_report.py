@@ -37,11 +37,14 @@ def test_a_good_run_has_no_problem() -> None:
         ({"swap": {}}, "not swapped"),
         ({"swap": {**report()["swap"], "outcome": "rolled back"}}, "rolled back"),
         ({"swap": {**report()["swap"], "domain_images": {"s0.g3": "rubis-mariadb-1"}}}, "s0.g3 runs rubis-mariadb-1"),
-        ({"domain_images": {"s1.g2": "rubis-mariadb-1"}}, "s1.g2 was booted from rubis-mariadb-1"),
+        ({"domain_images": {"s1.g2": "rubis-mariadb-1"}}, "s1.g2 booted the wrong image rubis-mariadb-1"),
         ({"failed_interactions": 1}, "1 interactions failed"),
         ({"disagreements": {"vote_diverged": 2}}, "vote_diverged"),
-        ({"modifying_requests": 0}, "nothing changed"),
-        ({"checkpoints": [{"point": 7, "is_equal": False, "digests": {"s0.g3": "a", "s1.g3": "b"}}]}, "differ at 7"),
+        ({"modifying_requests": 0}, "no request changed"),
+        (
+            {"checkpoints": [{"point": 7, "is_equal": False, "digests": {"s0.g3": "a", "s1.g3": "b"}}]},
+            "differ at position 7",
+        ),
         ({"checkpoints": [{"point": 7, "is_equal": True, "digests": {"s0.g3": "a"}}]}, "no domain of s1"),
     ],
 )

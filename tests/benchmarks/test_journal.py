@@ -32,7 +32,7 @@ def test_nothing_is_kept_that_was_measured_with_other_sources(tmp_path: Path) ->
     commits = iter(["abc", "abc+1"])
     with Journal(tmp_path, HEADER, commit_now=lambda: next(commits)) as journal:
         journal.record("a", 1)
-        with pytest.raises(SourcesChanged, match="abc, now abc"):
+        with pytest.raises(SourcesChanged, match="from abc to abc"):
             journal.record("b", 2)
         assert journal.samples == {"a": 1}
 
@@ -114,7 +114,7 @@ def test_a_line_in_the_middle_that_is_no_record_is_told_and_nothing_is_changed(t
         journal.record("a", 1)
     raw = (tmp_path / NAME).read_bytes().replace(b'"key"', b'"kex"') + b'{"key":"b","sample":2}\n'
     (tmp_path / NAME).write_bytes(raw)
-    with pytest.raises(JournalDamaged, match="no record at byte"), Journal(tmp_path, HEADER):
+    with pytest.raises(JournalDamaged, match="invalid journal record at byte"), Journal(tmp_path, HEADER):
         pass
     assert (tmp_path / NAME).read_bytes() == raw
 

@@ -16,7 +16,7 @@ def clients(code: str) -> "subprocess.Popen[str]":
 
 @pytest.mark.parametrize(
     ("code", "words"),
-    [("input()", "not a word within 0 s"), ("raise SystemExit('no such cell')", "no such cell"), ("print('go')", "")],
+    [("input()", "no output within 0 s"), ("raise SystemExit('no such cell')", "no such cell"), ("print('go')", "")],
 )
 def test_clients_that_do_not_get_ready_are_ended_and_told(code: str, words: str) -> None:
     """One reply that is lost before the first request would hold up a run for ever."""

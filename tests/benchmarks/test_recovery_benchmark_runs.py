@@ -33,8 +33,8 @@ def bench(directory: Path, *words: str) -> dict[str, Any]:
     assert not has_leftovers(CellPaths.of(load(directory / "cell.toml")), LoopbackNetwork())
     report: dict[str, Any] = json.loads((directory / "report.json").read_text())
     assert {"commit", "command", "load_average", "load_average_after", "steal_percent"} <= report.keys()
-    assert all(bar["is_met"] for bar in report["bars"])
-    assert all(f"reached: {bar['sentence']}" in done.output for bar in report["bars"])
+    assert all(target["is_met"] for target in report["bars"])
+    assert all(f"reached: {target['sentence']}" in done.output for target in report["bars"])
     return report
 
 

@@ -1,4 +1,4 @@
-"""The report of `spare bench recovery`: bars, tables, pictures, cells."""
+"""The report of `spare bench recovery`: targets, tables, pictures, cells."""
 
 from pathlib import Path
 from typing import Any
@@ -10,8 +10,8 @@ from benchmarks.recovery.phases import PHASES
 from benchmarks.recovery.plots import plot_report
 from benchmarks.recovery.run import summary_lines
 from benchmarks.recovery.session import series
-from benchmarks.recovery.single import seldom
-from benchmarks.recovery.targets import MIB, bars, headline
+from benchmarks.recovery.single import throttled
+from benchmarks.recovery.targets import MIB, headline, targets
 
 SECOND = 1_000_000
 DOMAINS = ["s0.g1", "s0.g2", "s1.g1", "s1.g2"]
@@ -91,13 +91,13 @@ def with_data_set(**values: Any) -> dict[str, Any]:
 
 
 def missed(report: dict[str, Any], driver: str = "libvirt") -> list[str]:
-    """Return the names of the bars that are missed."""
-    return [bar["name"] for bar in bars(report, driver) if not bar["is_met"]]
+    """Return the names of the targets that are missed."""
+    return [target["name"] for target in targets(report, driver) if not target["is_met"]]
 
 
-def test_a_good_run_meets_every_bar() -> None:
+def test_a_good_run_meets_every_target() -> None:
     assert missed(document()) == []
-    assert len(bars(document(), "libvirt")) == 9
+    assert len(targets(document(), "libvirt")) == 9
 
 
 def test_the_worst_recovery_counts() -> None:
@@ -106,7 +106,7 @@ def test_the_worst_recovery_counts() -> None:
 
 
 @pytest.mark.parametrize(
-    ("half", "bar"),
+    ("half", "target"),
     [
         ({"failed_requests": 1}, "failed_requests"),
         ({"throughput_ratio": 0.849}, "throughput_ratio"),
@@ -116,42 +116,42 @@ def test_the_worst_recovery_counts() -> None:
         ({"recoveries": [recovery(1, 10), recovery(2, 70, kind="resilient")]}, "complete_recoveries"),
     ],
 )
-def test_each_bar_of_the_load_is_missed_alone(half: dict[str, Any], bar: str) -> None:
-    assert missed(document(**half)) == [bar]
+def test_each_target_of_the_load_is_missed_alone(half: dict[str, Any], target: str) -> None:
+    assert missed(document(**half)) == [target]
 
 
 @pytest.mark.parametrize(
-    ("digests", "left", "bar"),
+    ("digests", "left", "target"),
     [
         ({"s0.g4": "ab", "s0.g5": "ab", "s1.g4": "ab", "s1.g5": "cd"}, [], "states"),
         ({"s0.g4": "ab", "s1.g4": "ab"}, [], "states"),
         (dict.fromkeys(DOMAINS, "ab"), ["the disk of s0.g1"], "left_of_first_domains"),
     ],
 )
-def test_the_cell_at_the_end_has_bars_too(digests: dict[str, str], left: list[str], bar: str) -> None:
+def test_the_cell_at_the_end_has_targets_too(digests: dict[str, str], left: list[str], target: str) -> None:
     """All domains gave one state, and those of the beginning are gone with their disks."""
     report = document()
     report["load"]["checkpoint"]["digests"] = digests
     report["load"]["left_of_them"] = left
-    assert missed(report) == [bar]
+    assert missed(report) == [target]
 
 
 @pytest.mark.parametrize(
-    ("state", "bar"),
+    ("state", "target"),
     [
         ({"is_complete": False}, "large_state_complete"),
         ({"duration_s": 600.1}, "large_state_s"),
         ({"manager_peak_bytes": {"manager 0": 10 * MIB, "manager 1": 251 * MIB}}, "manager_peak_mib"),
     ],
 )
-def test_a_large_state_has_bars_for_time_and_memory(state: dict[str, Any], bar: str) -> None:
+def test_a_large_state_has_targets_for_time_and_memory(state: dict[str, Any], target: str) -> None:
     report = document()
     report["large_state"] |= state
-    assert missed(report) == [bar]
+    assert missed(report) == [target]
 
 
-def test_recoveries_with_a_data_set_have_bars_that_do_not_depend_on_the_machine() -> None:
-    names = [bar["name"] for bar in bars(with_data_set(), "libvirt")]
+def test_recoveries_with_a_data_set_have_targets_that_do_not_depend_on_the_machine() -> None:
+    names = [target["name"] for target in targets(with_data_set(), "libvirt")]
     assert names == [
         "data_set_failed_requests",
         "data_set_complete_recoveries",
@@ -162,7 +162,7 @@ def test_recoveries_with_a_data_set_have_bars_that_do_not_depend_on_the_machine(
 
 
 @pytest.mark.parametrize(
-    ("values", "bar"),
+    ("values", "target"),
     [
         ({"failed_requests": 1}, "data_set_failed_requests"),
         ({"recoveries": [recovery(1, 10)]}, "data_set_complete_recoveries"),
@@ -176,35 +176,35 @@ def test_recoveries_with_a_data_set_have_bars_that_do_not_depend_on_the_machine(
         ({"checkpoint": {"digests": {"s0.g1": "ab"}}}, "data_set_states"),
     ],
 )
-def test_each_bar_of_the_data_set_is_missed_alone(values: dict[str, Any], bar: str) -> None:
-    assert missed(with_data_set(**values)) == [bar]
+def test_each_target_of_the_data_set_is_missed_alone(values: dict[str, Any], target: str) -> None:
+    assert missed(with_data_set(**values)) == [target]
 
 
 def test_the_summary_tells_of_the_data_set() -> None:
     report = with_data_set()
-    text = "\n".join(summary_lines({**report, "bars": bars(report, "subprocess")}))
+    text = "\n".join(summary_lines({**report, "bars": targets(report, "subprocess")}))
     for words in (
         "the data set small, 5 requests/s; managers up to 63 MiB",
         "  resilient   894 parts of 256 KiB, 4.0 MiB between servers, CPU of managers 3.5 s, replies p50 40 ms before,",
-        "reached: recoveries with it that renewed every server: lightweight, resilient (bar: lightweight, resilient)",
+        "reached: complete recoveries with the data set: lightweight, resilient (target: lightweight, resilient)",
     ):
         assert words in text
 
 
-def test_child_processes_have_no_bar_for_times_and_rates() -> None:
+def test_child_processes_have_no_target_for_times_and_rates() -> None:
     slow = document(throughput_ratio=0.1, slowest_reply_ms=9_000.0)
     slow["large_state"]["duration_s"] = 900.0
     assert missed(slow, "subprocess") == []
 
 
-def test_the_saturated_recovery_has_no_bar() -> None:
+def test_the_saturated_recovery_has_no_target() -> None:
     report = document()
     report["load"]["saturated"] |= {"failed_requests": 5, "throughput_ratio": 0.1}
     assert missed(report) == []
 
 
-def test_what_was_not_measured_has_no_bar() -> None:
-    assert bars({"settings": {"session": {"recoveries": 2}}}, "libvirt") == []
+def test_what_was_not_measured_has_no_target() -> None:
+    assert targets({"settings": {"session": {"recoveries": 2}}}, "libvirt") == []
 
 
 def test_failed_requests_are_counted_and_told() -> None:
@@ -212,15 +212,15 @@ def test_failed_requests_are_counted_and_told() -> None:
     assert (found["requests"], found["failed_requests"], len(found["failures"])) == (2430, 30, 20)
 
 
-def test_the_summary_has_a_line_for_every_recovery_and_a_sentence_for_every_bar() -> None:
+def test_the_summary_has_a_line_for_every_recovery_and_a_sentence_for_every_target() -> None:
     report = document(slowest_reply_ms=2_500.0)
-    text = "\n".join(summary_lines({**report, "bars": bars(report, "libvirt")}))
+    text = "\n".join(summary_lines({**report, "bars": targets(report, "libvirt")}))
     for words in (
         "saturation 40.0/s, load 20.0/s",
         "half         20.0/s before,   19.0/s during (95%), slowest    900 ms; 25.0 s (boot 5.0,",
         "  saturated ",
-        "MISSED: the slowest reply during a recovery took 2500 ms (bar: at most 2000 ms)",
-        "reached: of 4 domains that served at the start, and of their disks, is left: nothing (bar: nothing)",
+        "MISSED: the slowest reply during a recovery took 2500 ms (target: at most 2000 ms)",
+        "reached: left of the 4 initial domains, including disks: nothing (target: nothing)",
         "a state of 256 MiB: 500.0 s (boot 100.0,",
     ):
         assert words in text
@@ -244,7 +244,7 @@ def test_a_report_without_load_has_no_picture(tmp_path: Path) -> None:
 def test_progress_is_told_when_the_stage_changes() -> None:
     """Every part of a state would be a line otherwise."""
     told: list[str] = []
-    tell = seldom(told.append)
+    tell = throttled(told.append)
     for line in ("booting: s0", "booting: s1", "filling: 1 of 9", "filling: 2 of 9", "switching: s0"):
         tell(line)
     assert told == ["booting: s0", "filling: 1 of 9", "switching: s0"]

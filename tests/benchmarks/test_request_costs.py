@@ -38,7 +38,7 @@ def test_ratios_are_taken_round_by_round() -> None:
 
 def test_a_directory_that_is_no_checkout_is_refused_and_not_replaced_by_this_one(tmp_path: Path) -> None:
     assert checkout_of("spare") == checkout_of(f"spare@{PROJECT}") == PROJECT
-    with pytest.raises(ValueError, match="is no checkout"):
+    with pytest.raises(ValueError, match="is not a checkout"):
         checkout_of(f"spare@{tmp_path}")
 
 

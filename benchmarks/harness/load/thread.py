@@ -76,23 +76,23 @@ class LoadThread:
         """
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_TIMEOUT_S)
 
-    def become_quiet(self, patience_s: float) -> None:
+    def become_quiet(self, timeout_s: float) -> None:
         """Tell the load to stop sending, and wait up to `timeout_s` for its requests to finish."""
         if self._thread.is_alive():
-            self._tell(self._phases.stopping)
-            deadline_s = time.monotonic() + patience_s
+            self._signal(self._phases.stopping)
+            deadline_s = time.monotonic() + timeout_s
             while self._thread.is_alive() and time.monotonic() < deadline_s:
                 if self._phases.is_quiet.wait(POLL_S):
                     return
 
-    def stop(self, patience_s: float) -> None:
+    def stop(self, timeout_s: float) -> None:
         """Stop the load. Wait up to `timeout_s` for its requests, and as long again for its thread."""
-        self.become_quiet(patience_s)
+        self.become_quiet(timeout_s)
         if self._thread.is_alive():
-            self._tell(self._phases.ending)
-            self._thread.join(patience_s)
+            self._signal(self._phases.ending)
+            self._thread.join(timeout_s)
 
-    def _tell(self, event: asyncio.Event) -> None:
+    def _signal(self, event: asyncio.Event) -> None:
         # "Event loop is closed" means that the load has already returned, and its thread is about to exit.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(event.set)

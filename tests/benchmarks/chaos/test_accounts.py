@@ -65,24 +65,32 @@ def test_a_run_without_problems_has_none() -> None:
     document = report_of([FAULT], good())
     assert document["problems"] == []
     assert (document["lost_writes"], document["doubled_writes"], document["state_digests_equal"]) == (0, 0, True)
-    assert len(summary_lines(document)) == 2
+    lines = summary_lines(document)
+    assert (len(lines), lines[-1]) == (9, "All checks passed.")
+    assert "  writes     1 acknowledged, 0 lost, 0 executed twice" in lines
+
+
+def test_the_summary_of_a_failed_run_ends_with_its_problems() -> None:
+    lines = summary_lines(report_of([FAULT], replace(good(), accounts=None)))
+    assert "  writes     NOT CHECKED" in lines
+    assert lines[-1] == "PROBLEM: the databases could not be read"
 
 
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"requests": 0}, "sent nothing"),
+        ({"requests": 0}, "sent no requests"),
         ({"failures": {"undecided": 2}}, "2 requests failed"),
         ({"accounts": None}, "could not be read"),
-        ({"accounts": ledger().settle({"s0.g1": {}})}, "1 acknowledged writes are lost"),
+        ({"accounts": ledger().settle({"s0.g1": {}})}, "1 acknowledged writes were lost"),
         ({"accounts": ledger().settle({"s0.g1": {"acknowledged": 2}})}, "1 writes were executed twice"),
         ({"accounts": ledger().settle({"s0.g1": {"acknowledged": 1, "refused": 1}})}, "refused writes were executed"),
         ({"accounts": Ledger().settle({})}, "no write was acknowledged"),
-        ({"wrong_convictions": [{"domain": "s0.g7"}]}, "wrongly: s0.g7"),
+        ({"wrong_convictions": [{"domain": "s0.g7"}]}, "correct domains were declared faulty: s0.g7"),
         ({"state_digests": {"s0.g1": "aa", "s1.g1": "bb"}}, "differ"),
         ({"domains_wanted": 4}, "2 of 4 domains"),
-        ({"linearizable": False}, "not shown to be those of one execution"),
-        ({"given_up": ["step 2: no"]}, "step 2: no"),
+        ({"linearizable": False}, "not proven linearizable"),
+        ({"run_errors": ["step 2: no"]}, "step 2: no"),
     ],
 )
 def test_whatever_must_not_be_is_a_problem(change: dict[str, Any], words: str) -> None:
@@ -92,12 +100,12 @@ def test_whatever_must_not_be_is_a_problem(change: dict[str, Any], words: str) -
 
 def test_a_fault_without_evidence_fails_the_run() -> None:
     problems = report_of([{**FAULT, "evidence": []}], good())["problems"]
-    assert problems == ["nothing shows that hang of s0.g1 took effect"]
+    assert problems == ["no event shows that hang on s0.g1 took effect"]
 
 
 def test_a_fault_after_which_redundancy_did_not_come_back_fails_the_run() -> None:
     problems = report_of([{**FAULT, "redundancy_restored_s": None}], good())["problems"]
-    assert problems == ["redundancy was not restored after hang of s0.g1"]
+    assert problems == ["redundancy was not restored after hang on s0.g1"]
 
 
 def test_seconds_without_a_reply_are_in_the_throughput() -> None:

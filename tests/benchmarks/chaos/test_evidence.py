@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from benchmarks.chaos.evidence import Straightener, observe, wrong_convictions
+from benchmarks.chaos.evidence import ClockCorrector, observe, wrong_convictions
 from benchmarks.chaos.fault_kinds import KINDS
 from benchmarks.chaos.schedule import Target
 
@@ -90,11 +90,11 @@ def test_a_conviction_for_a_state_is_one_and_a_replacement_is_none() -> None:
 
 
 def test_events_of_a_server_with_a_wrong_clock_get_the_right_time() -> None:
-    straightener = Straightener()
+    corrector = ClockCorrector()
     hour_us = 3_600_000_000
     before = event("refreshed", at_us=10)
     stepped = event("clock_stepped", at_us=11 + hour_us, offset_us=hour_us)
     during, elsewhere = event("refreshed", at_us=12 + hour_us), event("refreshed", 1, at_us=13)
     right = event("clock_stepped", at_us=14, offset_us=0)
-    times = [straightener.straighten(one)["at_us"] for one in (before, stepped, during, elsewhere, right)]
+    times = [corrector.correct(one)["at_us"] for one in (before, stepped, during, elsewhere, right)]
     assert times == [10, 11, 12, 13, 14]

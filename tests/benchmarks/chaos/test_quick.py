@@ -67,7 +67,7 @@ def test_ctrl_c_in_the_middle_leaves_nothing(tmp_path: Path) -> None:
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
     assert process.stderr is not None
     lines = iter(process.stderr.readline, "")
-    assert any("shown by" in line for line in lines)
+    assert any("detected after" in line for line in lines)
     process.send_signal(signal.SIGINT)
     rest = process.communicate(timeout=TIMEOUT_S)[1]
     assert process.returncode == ExitCode.INTERRUPTED, rest

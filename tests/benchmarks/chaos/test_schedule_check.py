@@ -5,7 +5,7 @@ from typing import get_args
 
 import pytest
 
-from benchmarks.chaos.fault_kinds import KINDS, FaultName, Means
+from benchmarks.chaos.fault_kinds import KINDS, FaultName, Mechanism
 from benchmarks.chaos.schedule_check import SHIPPED, examine, find_schedule, load_schedule
 from replica_manager.config.findings import ConfigError
 
@@ -43,7 +43,7 @@ def test_the_standard_schedule_has_every_kind_of_fault_one_at_a_time() -> None:
 def test_the_quick_schedule_has_every_kind_that_needs_no_machine() -> None:
     schedule = load_schedule(find_schedule("quick"))
     assert {fault.kind for fault in schedule.faults} == {
-        name for name, kind in KINDS.items() if kind.means is not Means.IMAGE
+        name for name, kind in KINDS.items() if kind.mechanism is not Mechanism.IMAGE
     }
 
 
@@ -64,12 +64,12 @@ def test_every_mistake_is_found_at_once() -> None:
 @pytest.mark.parametrize(
     ("fault", "path", "words"),
     [
-        ('kind = "hang", target = "s1"', "step[0].fault[0].target", "strikes a domain"),
-        ('kind = "cut", target = "s1.active"', "step[0].fault[0].target", "strikes a server"),
+        ('kind = "hang", target = "s1"', "step[0].fault[0].target", "must be a domain"),
+        ('kind = "cut", target = "s1.active"', "step[0].fault[0].target", "must be a server"),
         ('kind = "hang", target = "s2.active"', "step[0].fault[0].target", "there is no server 2"),
-        ('kind = "wrong-reply", target = "s1.passive"', "step[0].fault[0].target", "no occasion"),
-        ('kind = "fill-disk", target = "s1"', "step[0].fault[0].kind", "disks of their own"),
-        ('kind = "rounding-database", target = "s1"', "step[0].fault[0].kind", "auction site"),
+        ('kind = "wrong-reply", target = "s1.passive"', "step[0].fault[0].target", "cannot affect a passive replica"),
+        ('kind = "fill-disk", target = "s1"', "step[0].fault[0].kind", "a separate disk"),
+        ('kind = "rounding-database", target = "s1"', "step[0].fault[0].kind", "only for RUBiS"),
         ('kind = "cut", target = "s1", direction = "up"', "step[0].fault[0].direction", "expected one of"),
     ],
 )
@@ -83,7 +83,7 @@ def test_more_faults_at_a_time_than_the_cell_tolerates_are_refused() -> None:
     two = '{ kind = "hang", target = "s0.active" }, { kind = "hang", target = "s1.active" }'
     ((line, _, message),) = messages(f"{HEAD}[[step]]\nfault = [{two}]\n")
     assert line == 6
-    assert "2 faults at a time" in message
+    assert "2 simultaneous faults" in message
 
 
 def test_a_rounding_database_is_there_from_the_start() -> None:
@@ -91,7 +91,7 @@ def test_a_rounding_database_is_there_from_the_start() -> None:
         '[cell]\nservice = "rubis"\n[load]\nclients = 2\n[[step]]\nfault = [{ kind = "hang", target = "s0.active" }]\n'
     )
     found = messages(with_fault('kind = "rounding-database", target = "s1"', head))
-    assert [message for _, _, message in found] == ["`rounding-database` has to be in the first step"]
+    assert [message for _, _, message in found] == ["`rounding-database` must be in the first step"]
 
 
 @pytest.mark.parametrize(("service", "driver"), [("rubis", "subprocess"), ("key-value", "libvirt")])
