@@ -152,11 +152,11 @@ def counted(f: int, seeds: Sequence[int] = SEEDS, plant: Plant | None = None) ->
 
 
 def calls(f: int, seed: int = SEEDS[0], plant: Plant | None = None) -> dict[str, float]:
-    """Return calls of functions, Python's and C's, per request and room: CPU time without a clock."""
+    """Return calls of functions, Python's and C's, per request and package: CPU time without a clock."""
     run = CountedRun(seed, f, REQUESTS_PER_CLIENT, plant)
-    with _counting_calls() as by_room:
+    with _counting_calls() as by_part:
         requests = run.go()
-    return {f"calls.f{f}.{room}": round(count / requests, 2) for room, count in by_room.items()}
+    return {f"calls.f{f}.{package}": round(count / requests, 2) for package, count in by_part.items()}
 
 
 def retained(f: int, seed: int = SEEDS[0], plant: Plant | None = None) -> dict[str, float]:
@@ -178,7 +178,7 @@ def _with_f(name: str, f: int) -> str:
 @contextmanager
 def _counting_calls() -> Iterator[Mapping[str, int]]:
     by_code: Counter[Any] = Counter()
-    by_room: Counter[str] = Counter()
+    by_part: Counter[str] = Counter()
 
     def count(frame: FrameType, event: str, _argument: object) -> None:
         if event in ("call", "c_call"):
@@ -187,24 +187,25 @@ def _counting_calls() -> Iterator[Mapping[str, int]]:
     former: Callable[..., Any] | None = sys.getprofile()
     sys.setprofile(count)
     try:
-        yield by_room
+        yield by_part
     finally:
         sys.setprofile(former)
         for file, number in by_code.items():
-            room = room_of(file)
-            if room is not None:
-                by_room[room] += number
+            package = package_of(file)
+            if package is not None:
+                by_part[package] += number
 
 
-def room_of(file: str) -> str | None:
-    """Return the room of the product that a source file belongs to; None for tests, libraries, generated code."""
+def package_of(file: str) -> str | None:
+    """Return the package of the product that a source file belongs to; None for tests, libraries, generated code."""
     path = Path(file)
     if not path.is_relative_to(ROOT):
         return None
     parts = path.relative_to(ROOT).parts
     if parts[0] not in PRODUCT:
         return None
-    return parts[0] if len(parts) == 2 else f"{parts[0]}/{parts[1]}"
+    depth = 3 if parts[:2] == ("replica_manager", "core") else 2 if parts[0] == "replica_manager" else 1
+    return "/".join(parts[:-1][:depth])
 
 
 def _memory_at_rest(seed: int, f: int, requests_per_client: int, plant: Plant | None) -> Counter[str]:
@@ -221,8 +222,8 @@ def _memory_at_rest(seed: int, f: int, requests_per_client: int, plant: Plant | 
         tracemalloc.stop()
     by_package: Counter[str] = Counter()
     for statistic in snapshot.statistics("filename"):
-        room = room_of(statistic.traceback[0].filename)
-        if room is not None:
-            by_package[room.partition("/")[0]] += statistic.size
+        package = package_of(statistic.traceback[0].filename)
+        if package is not None:
+            by_package[package.partition("/")[0]] += statistic.size
     del run
     return by_package

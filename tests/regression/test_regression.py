@@ -100,7 +100,7 @@ def becomes(planted: type[SimulatedServer]) -> Callable[[SimulatedServer], None]
         (counted_cell.counted, becomes(SaysVotesTwice), "messages.f1.Votes grew from 2 to 4 (+100.0%)"),
         (counted_cell.counted, becomes(SaysVotesTwice), "bytes.f1.peers grew"),
         (counted_cell.counted, becomes(SyncsOnceMore), "writes.f1.log grew"),
-        (counted_cell.calls, becomes(LooksAround), "calls.f1.replica_manager grew"),
+        (counted_cell.calls, becomes(LooksAround), "calls.f1.replica_manager/core grew"),
         (counted_cell.retained, hoards, "retained.f1.agreement grew"),
     ],
 )
