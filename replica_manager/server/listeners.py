@@ -1,17 +1,41 @@
 """The listeners of one server, as its configuration wants them."""
 
+import asyncio
+import contextlib
+import os
+import socket
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
+from replica_manager.config.member_addresses import framed_address, public_address
 from replica_manager.config.schema import Config
+from replica_manager.intake.client_payloads import ClientPayloads
+from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.forwarding import IpAddress
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
+from replica_manager.intake.kept_sockets import KeptSockets
 from replica_manager.intake.port import IntakePort
+from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.large_values import NewBuffer
+from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.settings import request_bytes_max
+from replica_manager.system.file_limit import admit_connections
+
+SWEEP_INTERVAL_S = 5.0
+BACKLOG = 1024
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessSockets:
+    """The listening sockets that outlive one run of a server."""
+
+    published: int | None = None
+    """The descriptor of the socket for `publish`, if the process inherited one."""
+    kept: KeptSockets = field(default_factory=KeptSockets)
 
 
 class ServerListeners:
@@ -64,6 +88,71 @@ class ServerListeners:
 
     def _rejected(self, reason: str) -> None:
         self._record("client_rejected", reason=reason)
+
+
+class ClientPorts:
+    """Opens the client ports of one run of a server."""
+
+    def __init__(
+        self,
+        config: Config,
+        server_id: int,
+        listeners: ServerListeners,
+        port: IntakePort,
+        sockets: ProcessSockets,
+        lifecycle: Lifecycle,
+        stack: contextlib.AsyncExitStack,
+        record: Callable[..., None],
+        on_listening: Callable[[], None],
+    ) -> None:
+        """Requests go to `port`. `stack` closes the listeners. `on_listening` is called once the public port is open."""
+        self._config, self._id, self._listeners, self._port = config, server_id, listeners, port
+        self._sockets, self._lifecycle, self._stack = sockets, lifecycle, stack
+        self._record, self._on_listening = record, on_listening
+
+    async def open(self) -> None:
+        """Listen for clients; a cell that serves HTTP listens for those of the framed protocol beside it."""
+        public, framed = public_address(self._config, self._id), framed_address(self._config, self._id)
+        if self._config.service.listen == "framed":
+            await self._open_listener(
+                self._listeners.framed(ClientPayloads(self._port), self._admit_connections(1)), public
+            )
+            return
+        connections_max = self._admit_connections(1 if framed is None else 2)
+        if framed is not None:
+            await self._open_listener(self._listeners.framed(self._port, connections_max), framed)
+        await self._open_listener(self._listeners.http(self._port, connections_max), public)
+
+    def _admit_connections(self, listener_count: int) -> int:
+        """Return how many connections each of the listeners may have."""
+        wanted = self._config.limits.connections_max
+        admitted = admit_connections(wanted * listener_count) // listener_count
+        if admitted < wanted:
+            detail = f"{admitted} of {wanted}: the system allows no more open files"
+            self._record("limit_reached", limit="connections_max", detail=detail)
+        return admitted
+
+    async def _open_listener(self, listener: HttpListener | FramedListener, address: Address) -> None:
+        self._stack.callback(listener.close)
+        self._lifecycle.repeat(SWEEP_INTERVAL_S, listener.sweep)
+        is_public = address == public_address(self._config, self._id)
+        for sock in [self._sockets.kept.take(address, _listen), *(self._published_sockets() if is_public else ())]:
+            drop_dead_clients(sock)
+            server = await asyncio.get_running_loop().create_server(listener.connection, sock=sock, backlog=BACKLOG)
+            self._stack.callback(server.close)
+        if is_public:
+            self._on_listening()
+        self._record("intake_open", address=f"{address.host}:{address.port}")
+
+    def _published_sockets(self) -> list[socket.socket]:
+        # A copy: the inherited one stays open for a later life of this server in the same process.
+        published = self._sockets.published
+        return [] if published is None else [socket.socket(fileno=os.dup(published))]
+
+
+def _listen(address: Address) -> socket.socket:
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    return socket.create_server(address, family=family, backlog=BACKLOG)
 
 
 def _now_ms() -> float:

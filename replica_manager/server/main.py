@@ -6,13 +6,15 @@ import os
 from collections.abc import Collection
 
 from replica_manager.config.schema import Config
-from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE, KeptSockets
+from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.server.assembly import (
     ServerAssembly,
 )
+from replica_manager.server.lifecycle import StartOptions
+from replica_manager.server.listeners import ProcessSockets
 from replica_manager.system.clock import OffsetClock, SystemClock
 
 
@@ -47,15 +49,11 @@ async def run_server(
     standing = MemberState.SERVING if is_born else MemberState.RETURNING
     clock = OffsetClock(SystemClock())
     former_incarnation, loss = 0, ""
-    published = _take_published_socket()
-    listening = KeptSockets()
+    sockets = ProcessSockets(_take_published_socket())
     while True:
         async with contextlib.AsyncExitStack() as stack:
-            assembly = ServerAssembly(config, server_id, stack, standing, clock)
-            assembly.vouched, assembly.is_loss_accepted = frozenset(vouched), is_loss_accepted
-            assembly.former_incarnation, assembly.loss = former_incarnation, loss
-            assembly.imported = imported
-            assembly.published, assembly.listening = published, listening
+            options = StartOptions(frozenset(vouched), is_loss_accepted, imported, former_incarnation, loss)
+            assembly = ServerAssembly(config, server_id, stack, standing, clock, options, sockets)
             stack.callback(assembly.release_ports)
             stack.push_async_callback(assembly.leave_mark)  # the last thing of all, also if a port is taken
             try:
@@ -67,16 +65,17 @@ async def run_server(
                 assembly.events.record("program_too_old", reason=str(error))
                 raise
             code = await assembly.serve()
-        if assembly.outdated is not None:
-            raise assembly.outdated
+        run = assembly.lifecycle
+        if run.outdated is not None:
+            raise run.outdated
         # The operator's word is about this start: a server that was vouched for may have joined again since.
-        is_loss_accepted, vouched = False, () if assembly.has_served else vouched
-        if assembly.has_to_restart:
+        is_loss_accepted, vouched = False, () if run.has_served else vouched
+        if run.has_to_restart:
             standing, loss = MemberState.RETURNING, ""
             continue
-        if not assembly.has_to_rejoin:
+        if not run.has_to_rejoin:
             return code
-        standing, former_incarnation, loss = MemberState.LEARNING, assembly.former_incarnation, assembly.rejoin_reason
+        standing, former_incarnation, loss = MemberState.LEARNING, run.former_incarnation, run.rejoin_reason
 
 
 def _take_published_socket() -> int | None:

@@ -4,93 +4,54 @@ The order of work is fixed: propose, tell peers, feed domains, ask the hyperviso
 """
 
 import asyncio
-import contextlib
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, assert_never
+from typing import Any
 
-from agreement.changes import ServerJoined, ServerLeft
-from agreement.errors import MalformedMessage, ProposalError
+from agreement.changes import ServerLeft
+from agreement.errors import ProposalError
 from agreement.identifiers import MemberId
 from agreement.output import (
-    ChangeRefused,
-    ConfigurationChanged,
     Delivery,
     Event,
-    LeaderChanged,
-    LimitReached,
-    RejoinNeeded,
-    Removed,
-    ServerRestarted,
-    ServerSuspected,
-    SnapshotInstalled,
-    SnapshotWanted,
-    WitnessUsed,
 )
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
-from replica_manager.core.cell.effects import RequestResolved, StateCompared, StateRefused
-from replica_manager.core.cell.state import CellState, encode_joiners
+from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.execution.feed import PowerAction
 from replica_manager.core.health.judgement import judge
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.membership.fencing import Fencing
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.health import Health
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import (
-    FetchPart,
-    FetchResult,
-    Links,
-    ManagerMessage,
-    Overloaded,
-    Part,
     PeerMessage,
-    Position,
-    Relay,
-    Result,
-    ResultPart,
-    ResultReceived,
-    Returned,
-    StableNotice,
-    StateDigests,
-    StatusMessage,
-    Votes,
 )
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
-from replica_manager.protocol.version import OLDEST_VERSION, ReleaseTooOld
+from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.intake_pause import IntakePause
 from replica_manager.server.ordering.agreement_driver import AgreementDriver
-from replica_manager.server.ordering.waiting_snapshots import WaitingSnapshots
+from replica_manager.server.ordering.agreement_events import AgreementEvents
+from replica_manager.server.ordering.member_driver import monotonic_ms
 from replica_manager.server.peers.channel import PeerChannel
-from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.interface import PeerEvent
+from replica_manager.server.peers.messaging import PeerMessaging
 from replica_manager.server.storage.audit_log import AuditLog
-from replica_manager.server.storage.compaction import LogKeeping, LogStep
-from replica_manager.server.storage.member_log import put_version
+from replica_manager.server.storage.compaction import LogKeeping
 from replica_manager.server.storage.recorder import Recorder
+from replica_manager.server.transfer.checkpoints import Checkpoints
 from replica_manager.server.transfer.part_spool import PartSpool
 from replica_manager.server.transfer.repair_shell import BootDomain, RepairShell
-from replica_manager.server.transfer.state_export import StateExport, StateSource, until_no_transfer
+from replica_manager.server.transfer.state_export import StateExport, StateSource
 from replica_manager.system.clock import Clock, SystemClock
-from replica_manager.system.errors import CheckpointUnderWay
 from replica_manager.system.random_bytes import RandomBytes
 
 TICK_S = 0.05
 RANDOM_BYTES = 16
-MANAGER_MESSAGES = (
-    Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, StatusMessage, Relay, Returned,
-    ResultPart, ResultReceived, Overloaded,
-)  # fmt: skip
-
-
-def monotonic_ms() -> int:
-    """Return the monotonic clock in milliseconds."""
-    return time.monotonic_ns() // 1_000_000
 
 
 class ReplicaServer:
@@ -111,6 +72,10 @@ class ReplicaServer:
         clock: Clock | None = None,
         log_entries_max: int = 20_000,
         log_bytes_max: int = 256 * 1024 * 1024,
+        *,
+        audit: AuditLog | None = None,
+        on_staying: Callable[[], None] = lambda: None,
+        on_restart_wanted: Callable[[], None] = lambda: None,
     ) -> None:
         """Make the shell around `core`.
 
@@ -125,6 +90,9 @@ class ReplicaServer:
             before_first_answer: called once, before anything is told to a client that must not be forgotten.
             log_entries_max: entries between two durable checkpoints of the cell state, at which the log is cut.
             log_bytes_max: the same in bytes of the log.
+            audit: records changes of roles and membership.
+            on_staying: called when agreement refuses this server's departure because it is the last one.
+            on_restart_wanted: called when this server must restart from its log to boot domains that have stopped.
         """
         self._before_first_answer: Callable[[], None] | None = before_first_answer
         self.core = core
@@ -139,25 +107,11 @@ class ReplicaServer:
         self._timer_handle: asyncio.TimerHandle | None = None
         self._on_standing = on_standing
         self._resolving: dict[int, asyncio.Future[str]] = {}
-        self._checkpoints: dict[int, asyncio.Future[dict[str, Any]]] = {}
+        self._checkpoints = Checkpoints(core, self._touch, events.record)
         self._refresh_started_ms: dict[DomainId, int] = {}
-        self._told: dict[int, Position] = {}
         self._log = LogKeeping(log_entries_max, log_bytes_max)
-        self._snapshots = WaitingSnapshots()
-        self._submitted_version = OLDEST_VERSION
-        self.durable_version = OLDEST_VERSION
-        """An older program that is started on this log refuses it, with exit code 6."""
-        self.has_left = False
-        self._has_missed = False
-        """Whether a part of the order was skipped that domains here need: what follows it means nothing to them."""
+        self._audit, self._on_staying, self._on_restart_wanted = audit, on_staying, on_restart_wanted
         self.recorder: Recorder | None = None
-        self.audit: AuditLog | None = None
-        self.on_staying: Callable[[], None] = lambda: None
-        """Called when the wish of this server to leave has come to nothing: it is the last one."""
-        self.on_restart_wanted: Callable[[], None] = lambda: None
-        """Called when this server has to start again with its log, to boot domains that have ended."""
-        self.fencing: Fencing | None = None
-        """What is done about silent servers; only without witnesses."""
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
         """How far the import of a state into the first domains is; its owner sets it."""
         self.outage: Callable[[], dict[str, Any] | None] = lambda: None
@@ -167,7 +121,6 @@ class ReplicaServer:
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None
         self.refresh_count = 0
-        self.vote_count = 0
 
     def attach(
         self,
@@ -180,8 +133,22 @@ class ReplicaServer:
     ) -> None:
         """Complete the shell; its time begins with `begin`."""
         self.driver, self.channel, self.domains = driver, channel, domains
+        self.agreement = AgreementEvents(
+            self.core,
+            driver,
+            self._log,
+            self._audit,
+            record=self.events.record,
+            touch=self._touch,
+            rejoin=self._rejoin,
+            end_outdated=self._end_outdated,
+            on_staying=self._on_staying,
+        )
+        self.peers = PeerMessaging(
+            self.core, channel, self.monitor, receive=driver.receive, record=self.events.record, touch=self._touch
+        )
         self.exports = StateExport(self.core, source, self._touch, self._record)
-        self._repairs = RepairShell(self.core, spool, boot, self._post, domains.spawn, self._touch, self._record)
+        self._repairs = RepairShell(self.core, spool, boot, self.peers.post, domains.spawn, self._touch, self._record)
 
     def begin(self) -> None:
         """Let the core's time begin: from now on it may ask for domains."""
@@ -198,14 +165,8 @@ class ReplicaServer:
             return
         self.core.on_timer(monotonic_ms())
         self._touch()
-        for server in self._peers():
-            if self._told.get(server) != self.core.position:
-                self._tell_position(server)
-        durable, log_bytes = self.core.retention.durable, self.driver.core.decided_bytes
-        self._keep_log(self._log.next_step(self.core.cell, self.core.standing, durable, log_bytes))
-        self.core.buffer.wanted_on_disk = self._log.wanted_on_disk
-        self._provide_snapshots()
-        self._maybe_write_version()
+        self.peers.on_tick()
+        self.agreement.on_tick()
         self.monitor.on_timer(monotonic_ms(), self.driver.core, self.channel.post)
         self._loop.call_later(TICK_S, self._tick)
 
@@ -239,163 +200,31 @@ class ReplicaServer:
     def forget(self, sink: ReplySink) -> None:
         """A connection is gone; its sink ignores what still comes."""
 
-    # -- agreement ---------------------------------------------------------------------------------------------
+    # -- agreement and peers: the driver and the channel get these callbacks before `attach` -------------------
 
     def on_deliveries(self, deliveries: Sequence[Delivery]) -> None:
-        """Entries of the agreed order."""
-        if self._has_missed:
-            return
-        try:
-            for delivery in deliveries:
-                if delivery.sequence > self.core.cell.sequence:  # else the checkpoint covers it
-                    self.core.deliver(delivery.sequence, delivery.entry)
-        except ReleaseTooOld as error:
-            self._end_outdated(error)
-        self._maybe_write_version()
-        self._touch()
-
-    def _maybe_write_version(self) -> None:
-        """Before a checkpoint of a newer form is written, long before: an older program must not begin to read."""
-        version = self.core.cell.version
-        if version <= self._submitted_version:
-            return
-        self._submitted_version = version
-
-        def written() -> None:
-            self.durable_version = version
-
-        self.driver.write_application((put_version(version),), written)
-
-    def _keep_log(self, step: LogStep | None) -> None:
-        """Write the cell state down every so often, and let the log below it go."""
-        if step is None:
-            return
-        if step.compact_through:
-            self.driver.compact(step.compact_through)
-
-        def written() -> None:
-            if step.position:
-                self._log.on_written(step.position)
-
-        self.driver.write_application((step.write,), written)
+        """See `AgreementEvents.on_deliveries`."""
+        self.agreement.on_deliveries(deliveries)
 
     def on_agreement_events(self, events: Sequence[Event]) -> None:
-        """What the agreement stage reports."""
-        for event in events:
-            match event:
-                case LeaderChanged(configuration=number, leader=leader):
-                    self.events.record("leader_changed", configuration=number, leader=str(leader or "none"))
-                    if self.fencing is not None and leader is not None:
-                        self.fencing.on_leader()
-                case ConfigurationChanged(configuration=configuration):
-                    self.events.record("configuration_changed", number=configuration.number)
-                case WitnessUsed(silent=silent):
-                    self.events.record("witness_used", silent=[str(member) for member in silent])
-                case ServerSuspected(server=server, silent_ms=silent_ms):
-                    self.events.record("server_suspected", suspect=server, silent_ms=silent_ms)
-                    if self.fencing is not None:
-                        self.fencing.on_suspected(server, monotonic_ms())
-                case ServerRestarted(server=server, incarnation=incarnation):
-                    self.events.record("server_restarted", peer=server, incarnation=incarnation)
-                case Removed() | RejoinNeeded():
-                    self.has_left = True
-                    self.events.record("removed", configuration=event.configuration)
-                    latest = event.latest_incarnation if isinstance(event, Removed) else 0
-                    self._come_back("the cell went on without this server", latest)
-                case SnapshotWanted(member=member):
-                    self._snapshots.want(member, monotonic_ms())
-                    self._provide_snapshots()
-                case SnapshotInstalled(sequence=sequence, application=application):
-                    self._on_snapshot(sequence, application)
-                case ChangeRefused(change=change, reason=reason):
-                    self.events.record("change_refused", reason=reason)
-                    if change == ServerLeft(self.core.settings.server, fenced=False):
-                        self.on_staying()
-                case LimitReached(limit=limit, detail=detail):
-                    self.events.record("limit_reached", limit=limit, detail=detail)
-                case _:
-                    assert_never(event)
-
-    def _provide_snapshots(self) -> None:
-        cell = self.core.cell
-        for member in self._snapshots.take_due(cell, monotonic_ms()):
-            self.driver.provide_snapshot(member, cell.sequence, cell.encode())
-        self.core.fragmenting.is_paused = self._log.awaits_gap or self._snapshots.awaits_gap
-
-    def _on_snapshot(self, sequence: int, application: bytes) -> None:
-        """What lay between is not kept anywhere any more."""
-        self.events.record("snapshot_installed", sequence=sequence, bytes=len(application))
-        if self.core.standing is not MemberState.LEARNING:
-            self._has_missed = True
-            self._come_back("the log has gone on too far: the domains here cannot be fed what is missing")
-            return
-        try:
-            self.core.install_snapshot(sequence, CellState.decode(application))
-        except ReleaseTooOld as error:
-            self._end_outdated(error)
-            return
-        if self.audit is not None:
-            self.audit.skip_to(self.core.cell)
-        self._keep_log(self._log.write(self.core.cell, self.driver.core.decided_bytes))
-        self._touch()
-
-    # -- peers -------------------------------------------------------------------------------------------------
+        """See `AgreementEvents.on_events`."""
+        self.agreement.on_events(events)
 
     def on_peer_messages(self, member: MemberId, messages: Sequence[PeerMessage]) -> None:
-        """Messages of another member, in its order."""
-        now_ms = monotonic_ms()
-        try:
-            for message in messages:
-                if isinstance(message, Links):
-                    self.monitor.on_links(member, message)
-                elif not isinstance(message, MANAGER_MESSAGES):
-                    self.driver.receive(member, message)
-                elif member.is_server:
-                    self.core.on_peer_message(member.number, message, now_ms)
-                else:
-                    raise MalformedMessage(f"{type(message).__name__} of a witness, which has no replica manager")
-        except MalformedMessage as error:
-            # What came after it is dropped with the connection; whoever sends it again finds a new one.
-            self.channel.transport.disconnect(member, RefusalReason.MESSAGE, str(error))
-        self._touch()
+        """See `PeerMessaging.on_messages`."""
+        self.peers.on_messages(member, messages)
 
     def on_peer_up(self, member: MemberId) -> None:
-        """A link to another member is there (again)."""
-        spoken = self.channel.transport.version_with(member)
-        assert spoken is not None, "a link that is up has greeted"
-        self.events.record("peer_up", member=str(member), version=spoken.version, release=spoken.release)
-        self.core.raising.on_up(member, spoken.version)
-        self.monitor.on_up(member, spoken.version)
-        if member.is_server:
-            self._told.pop(member.number, None)
-            self.core.on_peer_up(member.number)
-            self._touch()
+        """See `PeerMessaging.on_up`."""
+        self.peers.on_up(member)
 
     def on_peer_down(self, member: MemberId) -> None:
-        """A link broke."""
-        self.events.record("peer_down", member=str(member))
-        self.core.raising.on_down(member)
-        self.monitor.on_down(member)
-        if member.is_server:
-            self.core.on_peer_down(member.number)
-            self._touch()
+        """See `PeerMessaging.on_down`."""
+        self.peers.on_down(member)
 
     def on_peer_event(self, event: PeerEvent) -> None:
-        """Something about the private network."""
-        data = {name: str(getattr(event, name)) for name in event.__slots__}
-        self.events.record(_snake_case(type(event).__name__), **data)
-
-    def _peers(self) -> list[int]:
-        own = self.core.settings.server
-        return [server for server in {*self.core.cell.live_servers, *self.core.membership.learners} if server != own]
-
-    def _post(self, server: int, message: ManagerMessage) -> None:
-        self.channel.post(MemberId.server(server), message)
-
-    def _tell_position(self, server: int) -> None:
-        position = self.core.position
-        self._told[server] = position
-        self._post(server, position)
+        """See `PeerMessaging.on_event`."""
+        self.peers.on_event(event)
 
     # -- DomainHandler -----------------------------------------------------------------------------------------
 
@@ -448,7 +277,7 @@ class ReplicaServer:
         output = self.core.take_output()
         for payload in output.proposals:
             self._propose(payload)
-        self._tell_peers(output)
+        self.peers.send(output)
         for domain, frame in output.frames:
             self.domains.send(domain, frame)
         for domain, action in output.power:
@@ -461,11 +290,11 @@ class ReplicaServer:
         for reply in output.replies:
             reply.sink.replied(reply.client, reply.number, reply.outcome, reply.reply)
         for event in output.events:
-            if self.audit is not None:
-                self.audit.note(event.kind, event.data)
+            if self._audit is not None:
+                self._audit.note(event.kind, event.data)
             self._record(event.kind, event.data)
         for point in output.points:
-            self._finish_checkpoint(point)
+            self._checkpoints.finish(point, self.recorder)
         self._repairs.carry_out(output)
         self.exports.take(output.export)
         self._move(output)
@@ -475,27 +304,13 @@ class ReplicaServer:
 
     def _move(self, output: CoreOutput) -> None:
         """Do what this server's way into the cell, or out of it, takes."""
-        own = self.core.settings.server
         if output.has_new_standing:
             self._on_standing(self.core.standing)
-        if output.joins_with is not None:
-            incarnation = self.driver.core.identity.incarnation
-            self.driver.propose_change(ServerJoined(own, incarnation, encode_joiners(*output.joins_with)))
-        named = {server for server, _ in self.driver.core.configuration.servers}
-        if named == set(self.core.cell.live_servers):
-            # Else a departure or a join is on its way to the core, which may then see it otherwise.
-            for server in output.departures:
-                self.driver.propose_change(ServerLeft(server, fenced=False))
-        if output.is_leaving:
-            self.driver.propose_change(ServerLeft(own, fenced=False))
+        self.agreement.propose_changes(output)
         if output.must_restart:
-            self.on_restart_wanted()
+            self._on_restart_wanted()
         if output.must_rejoin:
-            self._come_back("the cell went on without this server")
-
-    def _come_back(self, reason: str, latest: int = 0) -> None:
-        """Rejoin without a memory, as an incarnation above every one that this server is known to have had."""
-        self._rejoin(reason, max(latest, self.driver.core.identity.incarnation))
+            self.agreement.come_back("the cell went on without this server")
 
     def _propose(self, payload: bytes) -> None:
         try:
@@ -503,20 +318,6 @@ class ReplicaServer:
         except ProposalError:
             self.core.on_proposal_refused(payload)
             self._touch()
-
-    def _tell_peers(self, output: CoreOutput) -> None:
-        if not output.broadcasts and not output.sends:
-            return
-        for message in output.broadcasts:
-            if isinstance(message, Votes):
-                self.vote_count += len(message.sequences)
-        for server in self._peers():
-            if self._told.get(server) != self.core.position:
-                self._tell_position(server)
-            for message in output.broadcasts:
-                self._post(server, message)
-        for server, message in output.sends:
-            self._post(server, message)
 
     def _ask_power(self, domain: DomainId, action: PowerAction) -> None:
         if action is PowerAction.RESUME:
@@ -531,43 +332,11 @@ class ReplicaServer:
             data["ms"] = None if started is None else monotonic_ms() - started
         self.events.record(kind, **data)
 
-    # -- checkpoints -------------------------------------------------------------------------------------------
+    # -- operators' decisions ----------------------------------------------------------------------------------
 
     async def checkpoint(self) -> dict[str, Any]:
-        """Have every domain give its state at one agreed position; return `{"point", "digests"}`.
-
-        Waits its turn behind a repair, a recovery, an export or another checkpoint, also one that interrupts it.
-        """
-        while True:
-            await until_no_transfer(self.core.cell)
-            with contextlib.suppress(CheckpointUnderWay):
-                return await self._try_checkpoint()
-
-    async def _try_checkpoint(self) -> dict[str, Any]:
-        token = int.from_bytes(os.urandom(7))
-        future: asyncio.Future[dict[str, Any]] = self._loop.create_future()
-        self._checkpoints[token] = future
-        self.core.order_checkpoint(token)
-        self._touch()
-        try:
-            return await future
-        finally:
-            self._checkpoints.pop(token, None)
-
-    def _finish_checkpoint(self, ended: StateCompared | StateRefused) -> None:
-        future = self._checkpoints.get(ended.token)
-        if isinstance(ended, StateRefused):
-            if future is not None and not future.done():
-                future.set_exception(CheckpointUnderWay(ended.open_point))
-            return
-        digests = {domain: digest.hex() for domain, digest in ended.digests}
-        self.events.record("checkpoint_complete", point=ended.point, digests=digests)
-        if self.recorder is not None:
-            self.recorder.record_checkpoint(ended.point, dict(ended.digests))
-        if future is not None and not future.done():
-            future.set_result({"point": ended.point, "digests": digests})
-
-    # -- operators' decisions ----------------------------------------------------------------------------------
+        """See `Checkpoints.take`."""
+        return await self._checkpoints.take()
 
     async def resolve(self, sequence: int, action: str) -> str:
         """Have the cell decide about an open request; return why it had no effect, or an empty text."""
@@ -638,8 +407,6 @@ class ReplicaServer:
     @property
     def health(self) -> Health:
         """Whether clients are answered, what the cell tolerates, and why."""
-        return judge(self.monitor.facts(self.driver.core, has_left=self.has_left, is_paused=self.pause.is_paused))
-
-
-def _snake_case(name: str) -> str:
-    return "".join("_" + letter.lower() if letter.isupper() else letter for letter in name).lstrip("_")
+        return judge(
+            self.monitor.facts(self.driver.core, has_left=self.agreement.has_left, is_paused=self.pause.is_paused)
+        )

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Annotated, Any
+from typing import Annotated, Any, NoReturn
 
 import msgspec
 from msgspec import Meta
@@ -175,3 +175,9 @@ class OperatorCommands:
             await asyncio.sleep(LOOK_S)
         hint = "a round or a change of members came first; see spare events"
         raise RequestRefused("no_effect", f"domain {domain} stays {domains[domain].role.value}", hint)
+
+
+def refuse_injection(_parameters: dict[str, Any]) -> NoReturn:
+    """Handle the command `inject` in a cell that does not allow fault injection."""
+    message = "faults are injected only into one-machine cells with embedded hypervisors that allow it"
+    raise RequestRefused("refused", message, "fault_injection = true at the top of the cell's file")

@@ -9,6 +9,7 @@ from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.records.events.log import EventLog
+from replica_manager.server.control.commands import refuse_injection
 from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.system.clock import OffsetClock
@@ -75,8 +76,7 @@ class FaultCommands:
     def _require_allowed(self) -> None:
         is_embedded = self._config.hypervisor.driver == "subprocess" or not self._config.hypervisor.uri
         if not (self._config.fault_injection and self._config.cell.kind == "one-machine" and is_embedded):
-            message = "faults are injected only into one-machine cells with embedded hypervisors that allow it"
-            raise RequestRefused("refused", message, "fault_injection = true at the top of the cell's file")
+            refuse_injection({})
 
     def _step_clock(self, offset_us: int) -> None:
         step_us = offset_us - self._clock.offset_us

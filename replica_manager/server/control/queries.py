@@ -92,7 +92,7 @@ class ServerHandlers:
         return {
             "cell": core.cell.version,
             "newest": core.settings.newest_version,
-            "on_disk": self._server.durable_version,
+            "on_disk": self._server.agreement.durable_version,
             "members": [
                 {
                     "member": str(member),
@@ -105,7 +105,7 @@ class ServerHandlers:
 
     def _silent_servers(self) -> list[dict[str, Any]]:
         """Without witnesses: whom the cell waits for, and what fencing says."""
-        fencing = self._server.fencing
+        fencing = self._server.agreement.fencing
         return [
             {"server": one.server, "fenced": one.is_fenced, "failures": one.failures, "last_failure": one.last_failure}
             for one in (fencing.suspicions if fencing is not None else ())
@@ -125,7 +125,7 @@ class ServerHandlers:
             "log_write_ms_p50": agreement.write_ms.quantile_ms(0.5),
             "syncs": storage.sync_count,
             "log_bytes": storage.byte_count,
-            "votes": server.vote_count,
+            "votes": server.peers.vote_count,
             "answered": server.core.admission.answered,
             "peer_frames_sent": peers.sent_frame_count,
             "peer_bytes_sent": peers.sent_byte_count,

@@ -1,0 +1,111 @@
+"""Boots a server's domains: chooses the disk and the image, and connects to the wrapper."""
+
+import asyncio
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
+from images.errors import ImageError
+from replica_manager.config.schema import Config
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.recovery.fresh_need import domains_that_stay
+from replica_manager.hypervisor.interface import DomainSpec, HypervisorError
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.large_values import NewBuffer
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.roles import Role
+from replica_manager.server.domains.disks import DomainStorage
+from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains
+from replica_manager.server.domains.set_aside import SetAside
+from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
+from replica_manager.server.domains.wrapper_session import WrapperLimits
+from replica_manager.server.storage.clean_stop import FORMER_CELL
+from replica_manager.server.storage.startup import ServerLog
+
+
+def wrapper_connector(config: Config, new_buffer: NewBuffer) -> ConnectLink:
+    """Return the function that connects to a domain's wrapper, with the configured limits."""
+    limits = config.limits
+    settings = LinkSettings(
+        WrapperLimits(limits.frame_bytes_max, limits.state_part_bytes_max),
+        write_buffer_bytes_max=4 * limits.frame_bytes_max,
+        open_timeout_ms=config.timeouts.boot_ms,
+        new_buffer=new_buffer,
+    )
+
+    async def connect(
+        spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]
+    ) -> tuple[DomainLink, WrapperHello]:
+        link = UnixWrapperLink(spec.channel_path, settings, on_frames, lambda end: on_closed(str(end)))
+        hello = await link.open(os.urandom(16))
+        return link, hello
+
+    return connect
+
+
+class Provisioner:
+    """Boots the domains that the core asks for."""
+
+    def __init__(
+        self,
+        core: ManagerCore,
+        domains: LocalDomains,
+        specs: DomainSpecs,
+        storage: DomainStorage,
+        set_aside: SetAside,
+        log: ServerLog,
+    ) -> None:
+        """`storage` must have been claimed for this cell."""
+        self._core, self._domains, self._specs = core, domains, specs
+        self._storage, self._set_aside, self._log = storage, set_aside, log
+
+    async def boot_first(self) -> None:
+        """Boot the first domains of a new cell. Disks of a former cell are set aside, not overwritten."""
+        for domain in {domain for _, domain in await asyncio.to_thread(self._storage.disks)}:
+            await asyncio.to_thread(self._set_aside.clear_name, domain, FORMER_CELL)
+        for index, domain in enumerate(list(self._core.feeds)):
+            # One after the other: with several servers on one machine, more at a time only slow each other down.
+            # In a thread: comparing the image's digests takes seconds, in which peers would miss our heartbeats.
+            spec = await asyncio.to_thread(self._specs.make, domain, index)
+            self._core.note_image(domain, spec.image)
+            await self._domains.start(spec)
+
+    async def boot(self, domain: DomainId, image: str, is_fresh: bool) -> str | None:
+        """Boot a domain from a clean image, or from its own disk; return why that is impossible, or None."""
+        try:
+            if is_fresh and self._log.standing is MemberState.LEARNING and not self._log.has_dropped_former:
+                # A learner boots nothing before a peer serves.  Until then its disks may hold the only state; and also
+                # where that peer has lost its own since.
+                cell = self._core.cell
+                if len(cell.domains_in(Role.ACTIVE)) + len(cell.domains_in(Role.PASSIVE)) < cell.threshold:
+                    return "too few domains are left in the cell to fill it"
+                await self._log.drop_former()
+            if is_fresh:
+                await asyncio.to_thread(self._set_aside.clear_name, domain)
+            index = self._storage_of_fresh() if is_fresh else self._storage.disk_of(domain)
+            if index is None:
+                return "its disk is not there"
+            await asyncio.to_thread(self._storage.delete_old_consoles, self._core.feeds)
+            make = partial(self._specs.make, domain, index, image, reuse_disk=not is_fresh)
+            spec = await asyncio.to_thread(make)
+            if domain not in self._core.feeds:
+                return "it is not wanted any more"
+            self._core.note_image(domain, spec.image)
+            await self._start_on(index, spec, is_filled=not is_fresh)
+        except (HypervisorError, ImageError, OSError) as error:
+            return str(error)
+        return None
+
+    def _storage_of_fresh(self) -> int:
+        return self._storage.choose(
+            self._domains.disks(), domains_that_stay(self._core.cell, self._core.settings.server)
+        )
+
+    async def _start_on(self, storage_index: int, spec: DomainSpec, *, is_filled: bool) -> None:
+        has_answered = False
+        try:
+            has_answered = await self._domains.start(spec, is_filled=is_filled)
+        finally:
+            self._storage.note_boot(storage_index, has_failed=not has_answered)

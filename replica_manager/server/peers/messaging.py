@@ -1,0 +1,140 @@
+"""Routes incoming peer messages to agreement, the core or the health monitor, and sends the core's messages."""
+
+from collections.abc import Callable, Sequence
+
+from agreement.errors import MalformedMessage
+from agreement.identifiers import MemberId
+from agreement.interface import Message
+from replica_manager.core.manager import ManagerCore
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.peer_messages import (
+    FetchPart,
+    FetchResult,
+    Links,
+    ManagerMessage,
+    Overloaded,
+    Part,
+    PeerMessage,
+    Position,
+    Relay,
+    Result,
+    ResultPart,
+    ResultReceived,
+    Returned,
+    StableNotice,
+    StateDigests,
+    StatusMessage,
+    Votes,
+)
+from replica_manager.server.health_monitor import HealthMonitor
+from replica_manager.server.ordering.member_driver import monotonic_ms
+from replica_manager.server.peers.channel import PeerChannel
+from replica_manager.server.peers.errors import RefusalReason
+from replica_manager.server.peers.interface import PeerEvent
+
+MANAGER_MESSAGES = (
+    Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, StatusMessage, Relay, Returned,
+    ResultPart, ResultReceived, Overloaded,
+)  # fmt: skip
+
+
+class PeerMessaging:
+    """The part of a server that exchanges messages with the other members."""
+
+    def __init__(
+        self,
+        core: ManagerCore,
+        channel: PeerChannel[PeerMessage],
+        monitor: HealthMonitor,
+        *,
+        receive: Callable[[MemberId, Message], None],
+        record: Callable[..., None],
+        touch: Callable[[], None],
+    ) -> None:
+        """`receive` passes a message to agreement; `record` logs an event; `touch` schedules a flush of the core."""
+        self._core, self._channel, self._monitor = core, channel, monitor
+        self._receive, self._record, self._touch = receive, record, touch
+        self._sent_positions: dict[int, Position] = {}
+        self.vote_count = 0
+
+    def on_tick(self) -> None:
+        """Send this server's position to every peer that does not have the current one."""
+        for server in self._peers():
+            if self._sent_positions.get(server) != self._core.position:
+                self._send_position(server)
+
+    def on_messages(self, member: MemberId, messages: Sequence[PeerMessage]) -> None:
+        """Messages of another member, in its order."""
+        now_ms = monotonic_ms()
+        try:
+            for message in messages:
+                if isinstance(message, Links):
+                    self._monitor.on_links(member, message)
+                elif not isinstance(message, MANAGER_MESSAGES):
+                    self._receive(member, message)
+                elif member.is_server:
+                    self._core.on_peer_message(member.number, message, now_ms)
+                else:
+                    raise MalformedMessage(f"{type(message).__name__} of a witness, which has no replica manager")
+        except MalformedMessage as error:
+            # What came after it is dropped with the connection; whoever sends it again finds a new one.
+            self._channel.transport.disconnect(member, RefusalReason.MESSAGE, str(error))
+        self._touch()
+
+    def on_up(self, member: MemberId) -> None:
+        """A link to another member is there (again)."""
+        spoken = self._channel.transport.version_with(member)
+        assert spoken is not None, "a link that is up has greeted"
+        self._record("peer_up", member=str(member), version=spoken.version, release=spoken.release)
+        self._core.raising.on_up(member, spoken.version)
+        self._monitor.on_up(member, spoken.version)
+        if member.is_server:
+            self._sent_positions.pop(member.number, None)
+            self._core.on_peer_up(member.number)
+            self._touch()
+
+    def on_down(self, member: MemberId) -> None:
+        """A link broke."""
+        self._record("peer_down", member=str(member))
+        self._core.raising.on_down(member)
+        self._monitor.on_down(member)
+        if member.is_server:
+            self._core.on_peer_down(member.number)
+            self._touch()
+
+    def on_event(self, event: PeerEvent) -> None:
+        """Something about the private network."""
+        data = {name: str(getattr(event, name)) for name in event.__slots__}
+        self._record(_snake_case(type(event).__name__), **data)
+
+    def send(self, output: CoreOutput) -> None:
+        """Queue the core's messages. A changed position is sent first."""
+        if not output.broadcasts and not output.sends:
+            return
+        for message in output.broadcasts:
+            if isinstance(message, Votes):
+                self.vote_count += len(message.sequences)
+        for server in self._peers():
+            if self._sent_positions.get(server) != self._core.position:
+                self._send_position(server)
+            for message in output.broadcasts:
+                self.post(server, message)
+        for server, message in output.sends:
+            self.post(server, message)
+
+    def post(self, server: int, message: ManagerMessage) -> None:
+        """Queue one message for a server."""
+        self._channel.post(MemberId.server(server), message)
+
+    def _peers(self) -> list[int]:
+        own = self._core.settings.server
+        return [server for server in {*self._core.cell.live_servers, *self._core.membership.learners} if server != own]
+
+    def _send_position(self, server: int) -> None:
+        position = self._core.position
+        self._sent_positions[server] = position
+        self.post(server, position)
+
+
+def _snake_case(name: str) -> str:
+    return "".join("_" + letter.lower() if letter.isupper() else letter for letter in name).lstrip("_")

@@ -1,0 +1,151 @@
+"""Opens the agreement log of a server, and decides as what the server starts: returning member or learner."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from agreement.errors import StorageError
+from agreement.interface import is_log_empty, writes_to_undo_departure
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.large_values import NewBuffer
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.peer_messages import NOT_SYNCED
+from replica_manager.server.lifecycle import StartOptions
+from replica_manager.server.storage.agreed_settings import keep_agreed_settings
+from replica_manager.server.storage.clean_stop import DAMAGED, LOG, LogMarks, label_for
+from replica_manager.server.storage.member_log import open_log, require_readable
+from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stored_state import StartState, read_log, recall
+from replica_manager.system.errors import CellHasServed, ImportUnfinished
+
+
+class ServerLog:
+    """The agreement log of one run of a server, with its marker files."""
+
+    storage: SqliteStableStorage
+    start: StartState
+    """`open` sets both."""
+
+    def __init__(
+        self,
+        config: Config,
+        server_id: int,
+        standing: MemberState,
+        options: StartOptions,
+        stack: contextlib.AsyncExitStack,
+        record: Callable[..., None],
+        on_failure: Callable[[Exception], None],
+    ) -> None:
+        """Nothing on disk is touched before `open`.
+
+        Args:
+            config: the complete configuration.
+            server_id: this server.
+            standing: the member state in which the server is asked to start.
+            options: the operator's options, and what the previous run left.
+            stack: closes the log.
+            record: logs an event.
+            on_failure: called in the event loop when a background sync fails.
+        """
+        paths = CellPaths.of(config)
+        self._config, self._stack, self._record, self._on_failure = config, stack, record, on_failure
+        self._state_dir, self._directory = paths.state_dir, paths.state("server", server_id)
+        self._is_loss_accepted, self._has_vouched = options.is_loss_accepted, bool(options.vouched)
+        self._opened: SqliteStableStorage | None = None
+        self._has_former_log = False
+        self.marks = LogMarks(self._directory, config.cell.durability)
+        self.standing = standing
+        """The member state in which this run starts. `open` changes it to `LEARNING` if the log cannot be used."""
+        self.loss = options.loss
+        """Why this server started without the log that it had."""
+        self.has_loss = False
+        """Whether the server continues, with the operator's consent, from a log that may be incomplete."""
+        self.has_dropped_former = False
+        """Whether this learner has stopped keeping the log of an earlier run for `--accept-loss`."""
+
+    @property
+    def can_accept_loss(self) -> bool:
+        """Whether an earlier log is kept that `--accept-loss` could use."""
+        return self._has_former_log and not self.has_dropped_former
+
+    @property
+    def sync_failure(self) -> StorageError | None:
+        """The error of a failed background sync, if the log was opened and one has failed."""
+        return None if self._opened is None else self._opened.sync_failure
+
+    def open(self, new_buffer: NewBuffer) -> None:
+        """Open the log, and decide whether the server may use it or must join as a new member.
+
+        Raises:
+            CellHasServed, ImportUnfinished: the server is to bootstrap, but has a log.
+            OtherSettings: a setting that the cell state depends on was changed.
+            AlreadyRuns, ReleaseTooOld, StorageError: the log cannot be used by this process.
+        """
+        is_sole_survivor = self._is_loss_accepted and self._has_vouched
+        self.has_loss = is_sole_survivor or (self._is_loss_accepted and not self.marks.is_log_whole)
+        if self.has_loss:
+            self.marks.take_up_former()
+        is_complete = self.marks.is_log_whole or self._is_loss_accepted
+        self._open_log()
+        is_empty = is_log_empty(self.storage)
+        if self.standing is MemberState.SERVING and (self.marks.has_former or not is_empty):
+            raise (ImportUnfinished if self.marks.is_importing else CellHasServed)(self._state_dir)
+        require_readable(self.storage, self._config.cell.speak_at_most)
+        if is_sole_survivor:
+            self.storage.write(writes_to_undo_departure(read_log(self.storage, new_buffer())))
+        self.start = recall(self.storage, self.standing, is_complete=is_complete)
+        if self.marks.is_importing and self.start.standing is MemberState.RETURNING:
+            self.start = StartState(
+                MemberState.LEARNING, objection="the import with which the cell began was not finished"
+            )
+        if self.start.standing is MemberState.LEARNING and not is_empty:
+            self.storage.close()
+            if self.start.objection in ("", NOT_SYNCED):
+                self.marks.put_aside(self.start.objection or self.loss)
+            else:
+                self.marks.set_log_aside()
+            self._open_log()
+        self.standing = self.start.standing
+        self.loss = self.marks.former_reason or self.start.objection or self.loss
+        self._has_former_log = self.marks.has_former and not self.loss.startswith(DAMAGED)
+        keep_agreed_settings(self._directory, self._config, is_new=self.standing is MemberState.SERVING)
+        if self.start.objection:
+            self._record("memory_lost", reason=self.loss)
+
+    def _open_log(self) -> None:
+        """Open the log; one that is damaged is put aside, and an empty one takes its place."""
+        directory, durability = self._directory, self._config.cell.durability
+        try:
+            log = open_log(directory, durability, accepts_loss=self._is_loss_accepted)
+            if isinstance(log, str):
+                if self.standing is MemberState.SERVING:
+                    raise CellHasServed(self._state_dir)
+                if self.marks.has_former:
+                    self.marks.set_log_aside(label_for(log))
+                else:
+                    self.marks.put_aside(log)
+                log = SqliteStableStorage(directory / LOG, durability)
+        except StorageError as error:
+            self._record("storage_failed", reason=str(error))
+            raise
+        self.storage = self._opened = log
+        self._stack.callback(log.close)
+        loop = asyncio.get_running_loop()
+        log.on_sync_failure = lambda error: loop.call_soon_threadsafe(self._on_failure, error)
+
+    def begin(self) -> None:
+        """Not before everything that may refuse this start was asked: a refusal leaves the marks as they are."""
+        self.marks.begin()
+        if self.has_loss or self.standing is MemberState.SERVING:
+            self.marks.trust()
+
+    def trust(self) -> None:
+        """A learner has written its log anew, and its domains hold the state of the others."""
+        self.marks.trust()
+        self.marks.end_import()
+
+    async def drop_former(self) -> None:
+        """Stop keeping the log of an earlier run for `--accept-loss`: the cell has continued without it."""
+        self.has_dropped_former = True
+        await asyncio.to_thread(self.marks.drop_former)
