@@ -15,50 +15,43 @@ are verified when the log is opened.  Release 0.1.0 ignores the two columns and 
 opens what the other one wrote.
 """
 
-import os
 import secrets
-import shutil
 import sqlite3
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
-from typing import BinaryIO, Literal
 from zlib import crc32
 
 import msgspec
 import sqlalchemy as sa
-from sqlalchemy.dialects import sqlite as sqlite_dialect
 
 from agreement.errors import StorageError
 from agreement.progress import Run, with_run
 from agreement.storage import DeleteRange, Discard, Put, Write
+from replica_manager.server.storage.log_database import (
+    FILLER_KEY,
+    PUTS_PER_STATEMENT_MAX,
+    RECORD,
+    Durability,
+    LogCutShort,
+    LogDamaged,
+    LogInUse,
+    PeriodicSyncer,
+    StorageCounters,
+    compile_sql,
+    connect_database,
+    create_private,
+    driver_message,
+    preallocate_wal,
+    restore_wal,
+    sqlite_code,
+)
 from replica_manager.server.storage.log_tail import TailWriter, missing_end, read_tail
-from replica_manager.system.durable_files import sync_directory
-from replica_manager.system.histogram import DurationHistogram
 
-Durability = Literal["sync", "async", "none"]
-
-ASYNC_SYNC_INTERVAL_S = 0.010
-"""`durability = "async"`: at most this much acknowledged work is lost in a power cut."""
-PUTS_PER_STATEMENT_MAX = 128
-"""SQLite allows 32,766 parameters; longer statements than this gain nothing and each length is compiled once."""
-CHECKPOINT_PAGES = 1024
-"""Pages in the write-ahead log before SQLite copies them into the database file, inside a commit.  Measured: four times
-as many make that commit longer and the others no cheaper."""
-PAGE_BYTES = 4096
-CACHE_KIB = 4096
-"""Of SQLite's own page cache.  The log is written at its end and deleted at its beginning: more is never read again."""
-STATEMENT_CACHE_SIZE = PUTS_PER_STATEMENT_MAX + 32
-_FILLER_KEY = b"\xff" * 16
-"""Never in the table after `_preallocate`, unless a crash hits it; removed at the next start.
-
-This key and all above it are the storage's own."""
-_RUNS_KEY = _FILLER_KEY + b"runs"
-_SERIAL_KEY = _FILLER_KEY + b"serial"
+_RUNS_KEY = FILLER_KEY + b"runs"
+_SERIAL_KEY = FILLER_KEY + b"serial"
 """Written with every batch that deletes, which may delete the rows with the highest serial number."""
 _DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 """The last one is what a damaged schema gives."""
@@ -70,50 +63,6 @@ SCAN_BYTES = 4 * 1024 * 1024
 """Rows and bytes fetched at once by `scan`: values may be large, the log larger than memory."""
 
 _Statement = tuple[str, tuple[bytes | int, ...]]
-
-_METADATA = sa.MetaData()
-_RECORD = sa.Table(
-    "record",
-    _METADATA,
-    sa.Column("key", sa.LargeBinary, primary_key=True),
-    sa.Column("value", sa.LargeBinary, nullable=False),
-    sa.Column("serial", sa.Integer),
-    sa.Column("checksum", sa.Integer),
-)
-
-
-# NORMAL does not sync at a commit; an own thread does, every `ASYNC_SYNC_INTERVAL_S`.
-_SYNCHRONOUS = {"sync": "FULL", "async": "NORMAL", "none": "OFF"}
-
-
-class LogDamaged(StorageError):
-    """Raised when a log does not hold what was written to it.  Its files hold no less than before."""
-
-    def __init__(self, path: Path, finding: str) -> None:
-        """`finding` says what is wrong."""
-        super().__init__(f"agreement log {path} is damaged: {finding}")
-        self.finding = finding
-
-
-class LogCutShort(LogDamaged):
-    """Raised when a log is intact but for its end; `accepts_loss` opens it."""
-
-
-class LogInUse(StorageError):
-    """Raised when another process has the log open."""
-
-
-@dataclass(slots=True)
-class StorageCounters:
-    """What the disk did; read by metrics from another thread, so only ever replaced by greater numbers."""
-
-    batch_count: int = 0
-    sync_count: int = 0
-    """Batches that were synced before `write` returned, or periodic syncs with `durability = "async"`."""
-    byte_count: int = 0
-    """Bytes of keys and values written."""
-    write_ms: DurationHistogram = field(default_factory=DurationHistogram)
-    """Duration of `write`; with `durability = "sync"` nearly all of it is the sync."""
 
 
 class SqliteStableStorage:
@@ -144,19 +93,19 @@ class SqliteStableStorage:
         """Called in the thread that syncs."""
         self._durability = durability
         self._tail: TailWriter | None = None
-        self._syncer: _PeriodicSyncer | None = None
+        self._syncer: PeriodicSyncer | None = None
         self._discarded: dict[bytes, bytes] = {}
         """The last `end` of each `first`: a witness discards a little more with nearly every vote."""
         self._put_texts: dict[int, str] = {}
-        self._delete_text = _compiled(
-            sa.delete(_RECORD).where(_RECORD.c.key >= sa.bindparam("first"), _RECORD.c.key < sa.bindparam("end"))
+        self._delete_text = compile_sql(
+            sa.delete(RECORD).where(RECORD.c.key >= sa.bindparam("first"), RECORD.c.key < sa.bindparam("end"))
         )
-        self._discard_text = _compiled(
-            sa.delete(_RECORD).where(
-                _RECORD.c.key.in_(
-                    sa.select(_RECORD.c.key)
-                    .where(_RECORD.c.key >= sa.bindparam("first"), _RECORD.c.key < sa.bindparam("end"))
-                    .order_by(_RECORD.c.key)
+        self._discard_text = compile_sql(
+            sa.delete(RECORD).where(
+                RECORD.c.key.in_(
+                    sa.select(RECORD.c.key)
+                    .where(RECORD.c.key >= sa.bindparam("first"), RECORD.c.key < sa.bindparam("end"))
+                    .order_by(RECORD.c.key)
                     .limit(DISCARDED_ROWS)
                     .offset(0)
                 )
@@ -168,13 +117,13 @@ class SqliteStableStorage:
         except BaseException as error:
             self.close()
             if isinstance(error, sa.exc.SQLAlchemyError | sqlite3.Error | OSError):
-                kind = LogInUse if _code(error) == sqlite3.SQLITE_BUSY else StorageError
-                raise kind(f"agreement log {path} cannot be opened: {_reason(error)}") from error
+                kind = LogInUse if sqlite_code(error) == sqlite3.SQLITE_BUSY else StorageError
+                raise kind(f"agreement log {path} cannot be opened: {driver_message(error)}") from error
             raise
 
     def _open(self, *, accepts_loss: bool) -> None:
         wal, tail = (self.path.with_name(self.path.name + suffix) for suffix in ("-wal", "-tail"))
-        _create_private(self.path)
+        create_private(self.path)
         has_wal = wal.exists() and wal.stat().st_size > 0
         with ExitStack() as stack:
             found = stack.enter_context(wal.open("rb")) if has_wal else None
@@ -186,18 +135,18 @@ class SqliteStableStorage:
                     raise LogCutShort(self.path, finding)
             except LogDamaged:
                 self._resources.close()
-                _restore(wal, found)
+                restore_wal(wal, found)
                 raise
         self._tail = TailWriter(tail, self.serial, is_open=has_wal, is_synced=self._durability == "sync")
         self._begin_run(is_break=is_foreign or accepts_loss)
         self._tail.write(self.serial, is_open=True)
         if self._durability == "async":
-            self._syncer = _PeriodicSyncer(wal, self.counters, self._on_sync_failure)
+            self._syncer = PeriodicSyncer(wal, self.counters, self._on_sync_failure)
 
     def _connect_and_verify(self) -> bool:
         """Find `serial` and `runs`; return whether a release without checksums has written last."""
         try:
-            self._connection = _connect(self.path, self._durability, self._resources)
+            self._connection = connect_database(self.path, self._durability, self._resources)
             driver = self._connection.connection.driver_connection
             assert isinstance(driver, sqlite3.Connection)
             self._cursor = driver.cursor()
@@ -206,16 +155,16 @@ class SqliteStableStorage:
             return self._verify()
         except (sa.exc.SQLAlchemyError, sqlite3.Error, UnicodeDecodeError) as error:
             # Without a code it is the driver's own: bytes that are no text where the file says text.
-            if _code(error) in (None, *_DAMAGE_CODES):
-                raise LogDamaged(self.path, _reason(error)) from error
+            if sqlite_code(error) in (None, *_DAMAGE_CODES):
+                raise LogDamaged(self.path, driver_message(error)) from error
             raise
 
     def _verify(self) -> bool:
         newest = (0, False)
         for rowid, key, value, serial, checksum in self._cursor.execute(
-            _compiled(sa.select(sa.literal_column("rowid"), _RECORD))
+            compile_sql(sa.select(sa.literal_column("rowid"), RECORD))
         ):
-            if key == _FILLER_KEY:
+            if key == FILLER_KEY:
                 continue
             is_foreign = serial is None and checksum is None
             is_typed = isinstance(key, bytes) and isinstance(value, bytes) and (is_foreign or isinstance(serial, int))
@@ -236,7 +185,7 @@ class SqliteStableStorage:
         self._execute([self._put((Put(_RUNS_KEY, msgspec.msgpack.encode(self.runs)),), serial)])
         self.serial = serial
         if self._durability == "sync":
-            _preallocate(self._connection)
+            preallocate_wal(self._connection)
         # Without its write-ahead log the file must not look like one of an older release, which is not checked.
         self._connection.exec_driver_sql("PRAGMA wal_checkpoint(RESTART)").close()
 
@@ -247,9 +196,9 @@ class SqliteStableStorage:
     def scan(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield `(key, value)` with `first <= key < end`, ascending; later writes may or may not be seen."""
         rows = (
-            sa.select(_RECORD.c.key, _RECORD.c.value)
-            .where(_RECORD.c.key < min(end, _FILLER_KEY), _RECORD.c.key >= sa.bindparam("from"))
-            .order_by(_RECORD.c.key)
+            sa.select(RECORD.c.key, RECORD.c.value)
+            .where(RECORD.c.key < min(end, FILLER_KEY), RECORD.c.key >= sa.bindparam("from"))
+            .order_by(RECORD.c.key)
             .limit(SCAN_ROWS)
         )
         while True:
@@ -263,7 +212,7 @@ class SqliteStableStorage:
                         if size >= SCAN_BYTES:
                             break
             except sa.exc.SQLAlchemyError as error:
-                raise StorageError(f"agreement log {self.path} cannot be read: {_reason(error)}") from error
+                raise StorageError(f"agreement log {self.path} cannot be read: {driver_message(error)}") from error
             yield from page
             if len(page) < SCAN_ROWS and size < SCAN_BYTES:
                 return
@@ -358,7 +307,7 @@ class SqliteStableStorage:
         text = self._put_texts.get(count)
         if text is None:
             rows = [{"key": b"", "value": b"", "serial": 0, "checksum": 0}] * count
-            text = _compiled(sa.insert(_RECORD).prefix_with("OR REPLACE").values(rows))
+            text = compile_sql(sa.insert(RECORD).prefix_with("OR REPLACE").values(rows))
             self._put_texts[count] = text
         return text
 
@@ -368,123 +317,3 @@ class SqliteStableStorage:
         counters.sync_count += self._durability == "sync"
         counters.byte_count += sum(len(write.key) + len(write.value) for write in batch if isinstance(write, Put))
         counters.write_ms.observe(duration_ms)
-
-
-class _PeriodicSyncer:
-    """Syncs the write-ahead log every 10 ms while there is something new in it (`durability = "async"`).
-
-    A failed sync is not tried again: the kernel has dropped the pages, and the next sync would succeed without them.
-    """
-
-    def __init__(self, path: Path, counters: StorageCounters, on_failure: Callable[[OSError], None]) -> None:
-        self._on_failure = on_failure
-        self._counters = counters
-        # Opening the log file beside SQLite is safe: its POSIX locks are on the database file, never on this one.
-        self._descriptor = os.open(path, os.O_RDONLY)
-        self._is_requested = threading.Event()
-        self._is_closing = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="stable-log-sync", daemon=True)
-        self._thread.start()
-
-    def request(self) -> None:
-        """Ask for a sync within the interval."""
-        self._is_requested.set()
-
-    def close(self) -> None:
-        """Sync once more and stop."""
-        self._is_closing.set()
-        self._is_requested.set()
-        self._thread.join()
-        os.close(self._descriptor)
-
-    def _run(self) -> None:
-        is_last = False
-        while not is_last:
-            self._is_requested.wait()
-            self._is_requested.clear()
-            is_last = self._is_closing.is_set()
-            try:
-                os.fdatasync(self._descriptor)
-            except OSError as error:
-                self._on_failure(error)
-                return
-            self._counters.sync_count += 1
-            self._is_closing.wait(ASYNC_SYNC_INTERVAL_S)
-
-
-def _create_private(path: Path) -> None:
-    """Create the file with mode 0600 before SQLite does with the process's umask; make its name durable."""
-    try:
-        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-    except FileExistsError:
-        return
-    sync_directory(path.parent)
-
-
-def _restore(wal: Path, found: BinaryIO | None) -> None:
-    """Put back the write-ahead log of a damaged log: SQLite removes it on closing, with the frames it did not read."""
-    if found is not None and not wal.exists():
-        _create_private(wal)
-        with wal.open("wb") as copy:
-            shutil.copyfileobj(found, copy)
-
-
-def _connect(path: Path, durability: Durability, resources: ExitStack) -> sa.Connection:
-    """Open the one connection, which `resources` closes; check the file; create the table or add to it."""
-    engine = sa.create_engine(
-        sa.URL.create("sqlite", database=str(path)),
-        isolation_level="AUTOCOMMIT",
-        poolclass=sa.pool.StaticPool,
-        connect_args={"check_same_thread": False, "cached_statements": STATEMENT_CACHE_SIZE, "timeout": 1.0},
-    )
-    resources.callback(engine.dispose)
-    connection = resources.enter_context(engine.connect())
-    for pragma in (
-        # First of all: it decides that the index of the write-ahead log lives in memory and keeps others out.
-        "locking_mode = EXCLUSIVE",
-        f"page_size = {PAGE_BYTES}",
-        "journal_mode = WAL",
-        f"synchronous = {_SYNCHRONOUS[durability]}",
-        f"wal_autocheckpoint = {CHECKPOINT_PAGES}",
-        # Debian's SQLite overwrites what is deleted with zeros, which would write the whole log twice more.
-        "secure_delete = OFF",
-        f"cache_size = -{CACHE_KIB}",
-    ):
-        connection.exec_driver_sql(f"PRAGMA {pragma}")
-    # Not `quick_check`: only this one compares the index, by which records are found, with the table.
-    finding = connection.exec_driver_sql("PRAGMA integrity_check(1)").scalars().first()
-    if finding != "ok":
-        raise LogDamaged(path, " ".join(str(finding).split()))
-    _METADATA.create_all(connection)
-    present = [row.name for row in connection.exec_driver_sql("PRAGMA table_info(record)")]
-    for column in list(_RECORD.c)[max(2, len(present)) :]:
-        connection.exec_driver_sql(f"ALTER TABLE record ADD COLUMN {column.name} INTEGER")
-    return connection
-
-
-def _preallocate(connection: sa.Connection) -> None:
-    """Let the write-ahead log reach its full size now: 4 MiB, some ten milliseconds.
-
-    From then on commits overwrite it from its beginning, and a sync need not make the file system write down a new file
-    size: measured 0.21 ms instead of 0.35 ms.
-    """
-    filler = sa.insert(_RECORD).prefix_with("OR REPLACE")
-    size = CHECKPOINT_PAGES * PAGE_BYTES
-    connection.execute(filler.values(key=_FILLER_KEY, value=sa.func.zeroblob(size)))
-    connection.execute(sa.delete(_RECORD).where(_RECORD.c.key == _FILLER_KEY))
-
-
-def _compiled(statement: sa.sql.ClauseElement) -> str:
-    """Return the text of a Core statement with `?` for its parameters, in the order they are given."""
-    return str(statement.compile(dialect=sqlite_dialect.dialect(paramstyle="qmark")))
-
-
-def _code(error: Exception) -> int | None:
-    """Return SQLite's primary result code, if the error is SQLite's."""
-    code: int | None = getattr(getattr(error, "orig", error), "sqlite_errorcode", None)
-    return None if code is None else code & 0xFF
-
-
-def _reason(error: Exception) -> str:
-    """Return the innermost explanation: SQLAlchemy's own message repeats the statement and its parameters."""
-    return str(getattr(error, "orig", None) or error)

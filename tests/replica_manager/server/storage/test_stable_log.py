@@ -10,7 +10,8 @@ import pytest
 
 from agreement.errors import StorageError
 from agreement.storage import Discard, Put
-from replica_manager.server.storage.stable_log import CHECKPOINT_PAGES, DISCARDED_ROWS, PAGE_BYTES, SqliteStableStorage
+from replica_manager.server.storage.log_database import CHECKPOINT_PAGES, PAGE_BYTES
+from replica_manager.server.storage.stable_log import DISCARDED_ROWS, SqliteStableStorage
 
 WRITER = """
 import resource, sys

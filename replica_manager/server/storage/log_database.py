@@ -1,0 +1,195 @@
+"""The SQLite database under `stable_log`: its schema, settings and errors, and the thread that syncs it."""
+
+import os
+import shutil
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, Literal
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import sqlite as sqlite_dialect
+
+from agreement.errors import StorageError
+from replica_manager.system.durable_files import sync_directory
+from replica_manager.system.histogram import DurationHistogram
+
+Durability = Literal["sync", "async", "none"]
+ASYNC_SYNC_INTERVAL_S = 0.010
+"""`durability = "async"`: at most this much acknowledged work is lost in a power cut."""
+PUTS_PER_STATEMENT_MAX = 128
+"""SQLite allows 32,766 parameters; longer statements than this gain nothing and each length is compiled once."""
+CHECKPOINT_PAGES = 1024
+"""Pages in the write-ahead log before SQLite copies them into the database file, inside a commit.  Measured: four times
+as many make that commit longer and the others no cheaper."""
+PAGE_BYTES = 4096
+CACHE_KIB = 4096
+"""Of SQLite's own page cache.  The log is written at its end and deleted at its beginning: more is never read again."""
+STATEMENT_CACHE_SIZE = PUTS_PER_STATEMENT_MAX + 32
+FILLER_KEY = b"\xff" * 16
+"""Never in the table after `preallocate_wal`, unless a crash hits it; removed at the next start.
+
+This key and all above it are the storage's own."""
+_METADATA = sa.MetaData()
+RECORD = sa.Table(
+    "record",
+    _METADATA,
+    sa.Column("key", sa.LargeBinary, primary_key=True),
+    sa.Column("value", sa.LargeBinary, nullable=False),
+    sa.Column("serial", sa.Integer),
+    sa.Column("checksum", sa.Integer),
+)
+# NORMAL does not sync at a commit; an own thread does, every `ASYNC_SYNC_INTERVAL_S`.
+_SYNCHRONOUS = {"sync": "FULL", "async": "NORMAL", "none": "OFF"}
+
+
+class LogDamaged(StorageError):
+    """Raised when a log does not hold what was written to it.  Its files hold no less than before."""
+
+    def __init__(self, path: Path, finding: str) -> None:
+        """`finding` says what is wrong."""
+        super().__init__(f"agreement log {path} is damaged: {finding}")
+        self.finding = finding
+
+
+class LogCutShort(LogDamaged):
+    """Raised when a log is intact but for its end; `accepts_loss` opens it."""
+
+
+class LogInUse(StorageError):
+    """Raised when another process has the log open."""
+
+
+@dataclass(slots=True)
+class StorageCounters:
+    """What the disk did; read by metrics from another thread, so only ever replaced by greater numbers."""
+
+    batch_count: int = 0
+    sync_count: int = 0
+    """Batches that were synced before `write` returned, or periodic syncs with `durability = "async"`."""
+    byte_count: int = 0
+    """Bytes of keys and values written."""
+    write_ms: DurationHistogram = field(default_factory=DurationHistogram)
+    """Duration of `write`; with `durability = "sync"` nearly all of it is the sync."""
+
+
+class PeriodicSyncer:
+    """Syncs the write-ahead log every 10 ms while there is something new in it (`durability = "async"`).
+
+    A failed sync is not tried again: the kernel has dropped the pages, and the next sync would succeed without them.
+    """
+
+    def __init__(self, path: Path, counters: StorageCounters, on_failure: Callable[[OSError], None]) -> None:
+        self._on_failure = on_failure
+        self._counters = counters
+        # Opening the log file beside SQLite is safe: its POSIX locks are on the database file, never on this one.
+        self._descriptor = os.open(path, os.O_RDONLY)
+        self._is_requested = threading.Event()
+        self._is_closing = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="stable-log-sync", daemon=True)
+        self._thread.start()
+
+    def request(self) -> None:
+        """Ask for a sync within the interval."""
+        self._is_requested.set()
+
+    def close(self) -> None:
+        """Sync once more and stop."""
+        self._is_closing.set()
+        self._is_requested.set()
+        self._thread.join()
+        os.close(self._descriptor)
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            self._is_requested.wait()
+            self._is_requested.clear()
+            is_last = self._is_closing.is_set()
+            try:
+                os.fdatasync(self._descriptor)
+            except OSError as error:
+                self._on_failure(error)
+                return
+            self._counters.sync_count += 1
+            self._is_closing.wait(ASYNC_SYNC_INTERVAL_S)
+
+
+def create_private(path: Path) -> None:
+    """Create the file with mode 0600 before SQLite does with the process's umask; make its name durable."""
+    try:
+        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+    except FileExistsError:
+        return
+    sync_directory(path.parent)
+
+
+def restore_wal(wal: Path, found: BinaryIO | None) -> None:
+    """Put back the write-ahead log of a damaged log: SQLite removes it on closing, with the frames it did not read."""
+    if found is not None and not wal.exists():
+        create_private(wal)
+        with wal.open("wb") as copy:
+            shutil.copyfileobj(found, copy)
+
+
+def connect_database(path: Path, durability: Durability, resources: ExitStack) -> sa.Connection:
+    """Open the one connection, which `resources` closes; check the file; create the table or add to it."""
+    engine = sa.create_engine(
+        sa.URL.create("sqlite", database=str(path)),
+        isolation_level="AUTOCOMMIT",
+        poolclass=sa.pool.StaticPool,
+        connect_args={"check_same_thread": False, "cached_statements": STATEMENT_CACHE_SIZE, "timeout": 1.0},
+    )
+    resources.callback(engine.dispose)
+    connection = resources.enter_context(engine.connect())
+    for pragma in (
+        # First of all: it decides that the index of the write-ahead log lives in memory and keeps others out.
+        "locking_mode = EXCLUSIVE",
+        f"page_size = {PAGE_BYTES}",
+        "journal_mode = WAL",
+        f"synchronous = {_SYNCHRONOUS[durability]}",
+        f"wal_autocheckpoint = {CHECKPOINT_PAGES}",
+        # Debian's SQLite overwrites what is deleted with zeros, which would write the whole log twice more.
+        "secure_delete = OFF",
+        f"cache_size = -{CACHE_KIB}",
+    ):
+        connection.exec_driver_sql(f"PRAGMA {pragma}")
+    # Not `quick_check`: only this one compares the index, by which records are found, with the table.
+    finding = connection.exec_driver_sql("PRAGMA integrity_check(1)").scalars().first()
+    if finding != "ok":
+        raise LogDamaged(path, " ".join(str(finding).split()))
+    _METADATA.create_all(connection)
+    present = [row.name for row in connection.exec_driver_sql("PRAGMA table_info(record)")]
+    for column in list(RECORD.c)[max(2, len(present)) :]:
+        connection.exec_driver_sql(f"ALTER TABLE record ADD COLUMN {column.name} INTEGER")
+    return connection
+
+
+def preallocate_wal(connection: sa.Connection) -> None:
+    """Let the write-ahead log reach its full size now: 4 MiB, some ten milliseconds.
+
+    From then on commits overwrite it from its beginning, and a sync need not make the file system write down a new file
+    size: measured 0.21 ms instead of 0.35 ms.
+    """
+    filler = sa.insert(RECORD).prefix_with("OR REPLACE")
+    size = CHECKPOINT_PAGES * PAGE_BYTES
+    connection.execute(filler.values(key=FILLER_KEY, value=sa.func.zeroblob(size)))
+    connection.execute(sa.delete(RECORD).where(RECORD.c.key == FILLER_KEY))
+
+
+def compile_sql(statement: sa.sql.ClauseElement) -> str:
+    """Return the text of a Core statement with `?` for its parameters, in the order they are given."""
+    return str(statement.compile(dialect=sqlite_dialect.dialect(paramstyle="qmark")))
+
+
+def sqlite_code(error: Exception) -> int | None:
+    """Return SQLite's primary result code, if the error is SQLite's."""
+    code: int | None = getattr(getattr(error, "orig", error), "sqlite_errorcode", None)
+    return None if code is None else code & 0xFF
+
+
+def driver_message(error: Exception) -> str:
+    """Return the innermost explanation: SQLAlchemy's own message repeats the statement and its parameters."""
+    return str(getattr(error, "orig", None) or error)
