@@ -1,18 +1,39 @@
 """`spare server run`, `spare witness run`: one process of a cell in the foreground."""
 
-import time
-from collections.abc import Mapping
+import os
 from pathlib import Path
-from typing import Any
 
 import click
 
-from replica_manager.cli.commands import join_command, leave_command
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.system import event_loop
 
+
+class _BootstrapOption(click.Option):
+    """Also reads the environment variable of the former spelling, such as `SPARE_SERVER_RUN_BORN`."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        return super().resolve_envvar_value(ctx) or os.environ.get(f"{ctx.auto_envvar_prefix}_BORN") or None
+
+
+class _ServerGroup(click.Group):
+    """Imports `join` and `leave` only when they are used, so that a server process does not load them."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return ["join", "leave", *super().list_commands(ctx)]
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in ("join", "leave"):
+            return super().get_command(ctx, cmd_name)
+        from replica_manager.cli.commands import join_command, leave_command
+
+        return join_command if cmd_name == "join" else leave_command
+
+
 bootstrap_option = click.option(
+    "--bootstrap",
     "--born",
+    cls=_BootstrapOption,
     is_flag=True,
     help="The cell is new: its first start ever.  Without it, an empty log counts as a lost memory.",
 )
@@ -23,13 +44,9 @@ loss_option = click.option(
 )
 
 
-@click.group()
+@click.group(cls=_ServerGroup)
 def server() -> None:
     """Run one server of a cell, have it leave, bring it back."""
-
-
-server.add_command(leave_command)
-server.add_command(join_command)
 
 
 @click.group()
@@ -61,7 +78,7 @@ def witness() -> None:
 def run_server_command(
     settings: Settings,
     server_id: int,
-    born: bool,
+    bootstrap: bool,
     accept_loss: bool,
     vouched: tuple[int, ...],
     import_file: Path | None,
@@ -70,7 +87,7 @@ def run_server_command(
     """Run server ID in the foreground until SIGTERM; what `spare cell up` and a unit file start."""
     if (import_file is not None) != bool(digest):
         raise click.UsageError("--import and --digest go together: servers with different states would never agree")
-    if import_file is not None and not born:
+    if import_file is not None and not bootstrap:
         raise click.UsageError("--import is for a server that is --born: any other one has a state")
     config = settings.load()
     _require_member([one.id for one in config.server], "server", server_id)
@@ -84,7 +101,9 @@ def run_server_command(
     preload_hypervisor(config)
     imported = None if import_file is None else ImportedState(import_file, digest)
     return event_loop.run(
-        run_server(config, server_id, is_born=born, vouched=vouched, is_loss_accepted=accept_loss, imported=imported)
+        run_server(
+            config, server_id, is_born=bootstrap, vouched=vouched, is_loss_accepted=accept_loss, imported=imported
+        )
     )
 
 
@@ -94,25 +113,13 @@ def run_server_command(
 @loss_option
 @config_option
 @click.pass_obj
-def run_witness_command(settings: Settings, witness_id: int, born: bool, accept_loss: bool) -> int:
+def run_witness_command(settings: Settings, witness_id: int, bootstrap: bool, accept_loss: bool) -> int:
     """Run witness ID in the foreground until SIGTERM."""
     config = settings.load()
     _require_member([one.id for one in config.witness], "witness", witness_id)
-    from replica_manager.config.paths import CellPaths
-    from replica_manager.records.events.file import EventFile
-    from replica_manager.records.events.log import EventLog
-    from replica_manager.server.witness import run_witness
+    from replica_manager.server.witness import run_witness_process
 
-    file = EventFile(CellPaths.of(config).witness_event_file(witness_id))
-    events = EventLog(witness_id, lambda: time.time_ns() // 1000, file)
-
-    def report(kind: str, data: Mapping[str, Any]) -> None:
-        events.record(kind, **data)
-
-    try:
-        return event_loop.run(run_witness(config, witness_id, report, is_born=born, is_loss_accepted=accept_loss))
-    finally:
-        events.close()
+    return event_loop.run(run_witness_process(config, witness_id, is_born=bootstrap, is_loss_accepted=accept_loss))
 
 
 def _require_member(known: list[int], kind: str, number: int) -> None:

@@ -4,8 +4,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from replica_manager.config.schema import Config
-from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
-from replica_manager.hypervisor.qemu.disk_overlay import backing_file
 
 if TYPE_CHECKING:
     from images.approvals import Ledger
@@ -75,7 +73,14 @@ def image_of_disk(config: Config, server: int, disk: Path) -> "Image":
     Raises:
         ImageError: see `boot_image`; also raised if the disk has no base image.
     """
-    base = backing_file(disk) if config.hypervisor.driver == "libvirt" else base_of_container_disk(disk)
+    if config.hypervisor.driver == "libvirt":  # a server loads only its own driver
+        from replica_manager.hypervisor.qemu.disk_overlay import backing_file
+
+        base = backing_file(disk)
+    else:
+        from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
+
+        base = base_of_container_disk(disk)
     catalog = open_catalog(config)
     image = catalog.resolve(base.parent.name if base else "", is_fault_injection_allowed=config.fault_injection)
     if config.approval.public_key:

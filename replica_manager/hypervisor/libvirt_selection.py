@@ -1,29 +1,32 @@
 """Builds a server's libvirt driver from the configuration: the connection and the choice between KVM and TCG."""
 
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.libvirt_driver import EMBEDDED_URI
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
-from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
-from replica_manager.hypervisor.lxc.containers import Containers
-from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser, OnChoice
-from replica_manager.hypervisor.qemu.domain_xml import DomainType, disk_cache_of
-from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
+
+# The QEMU and LXC modules are imported where they are used: a server loads only its own driver.
+if TYPE_CHECKING:
+    from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser, OnChoice
+    from replica_manager.hypervisor.qemu.domain_xml import DomainType
 
 HOST_DIRECTORY = ".host"
 """The subdirectory of the image directory that caches probe results for all servers and cells on this host."""
 
 
 def open_libvirt(
-    config: Config, server_id: int, paths: CellPaths, on_acceleration: OnChoice | None = None
+    config: Config, server_id: int, paths: CellPaths, on_acceleration: "OnChoice | None" = None
 ) -> LibvirtHypervisor:
     """Return the server's libvirt driver. The caller must still call its `open`."""
     if config.hypervisor.driver == "lxc":
         return open_containers(config, server_id, paths)
+    from replica_manager.hypervisor.qemu.domain_xml import disk_cache_of
+    from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
+
     options, disk_cache = libvirt_options(config, server_id, paths), disk_cache_of(config.cell.durability)
     if options.full_uri.startswith("test:"):
         return LibvirtHypervisor(options, VirtualMachines(_test_type, disk_cache))
@@ -32,8 +35,10 @@ def open_libvirt(
     return LibvirtHypervisor(options, VirtualMachines(chooser.choose, disk_cache, config.hypervisor.qemu_user))
 
 
-def acceleration_chooser(wanted: Literal["auto", "kvm", "tcg"], image_dir: Path) -> AccelerationChooser:
+def acceleration_chooser(wanted: Literal["auto", "kvm", "tcg"], image_dir: Path) -> "AccelerationChooser":
     """Return a chooser that shares its probe result with all processes that use `image_dir`."""
+    from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser
+
     return AccelerationChooser(wanted, image_dir / HOST_DIRECTORY / "acceleration.json")
 
 
@@ -43,6 +48,9 @@ def open_containers(config: Config, server_id: int, paths: CellPaths) -> Libvirt
     Each server has its own daemon, which runs in the server's network namespace and starts and exits with the server
     process. Servers on one machine therefore fail independently, as they would on separate hosts.
     """
+    from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
+    from replica_manager.hypervisor.lxc.containers import Containers
+
     storage = (directory for server in config.server if server.id == server_id for directory in server.storage)
     used = [Path(config.hypervisor.image_dir), *map(Path, storage)]
     daemon = ContainerDaemon(paths.hypervisor_root(server_id), used)
@@ -64,5 +72,5 @@ def libvirt_options(config: Config, server_id: int, paths: CellPaths) -> Libvirt
     )
 
 
-async def _test_type(_kernel: Path) -> DomainType:
+async def _test_type(_kernel: Path) -> "DomainType":
     return "test"

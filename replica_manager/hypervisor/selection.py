@@ -1,12 +1,14 @@
 """From the configuration to the hypervisor of one server."""
 
 import importlib
+from typing import TYPE_CHECKING
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.interface import Hypervisor
-from replica_manager.hypervisor.qemu.acceleration import OnChoice
-from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
+
+if TYPE_CHECKING:
+    from replica_manager.hypervisor.qemu.acceleration import OnChoice
 
 
 def preload_hypervisor(config: Config) -> None:
@@ -25,7 +27,7 @@ def preload_libvirt() -> None:
 
 
 def open_hypervisor(
-    config: Config, server_id: int, paths: CellPaths | None = None, on_acceleration: OnChoice | None = None
+    config: Config, server_id: int, paths: CellPaths | None = None, on_acceleration: "OnChoice | None" = None
 ) -> Hypervisor:
     """Return the hypervisor that `[hypervisor]` asks for; its `open` is still to be called.
 
@@ -39,6 +41,8 @@ def open_hypervisor(
         DomainRefused: `driver = "subprocess"` without `isolation = "none"`.
     """
     if config.hypervisor.driver == "subprocess":
+        from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
+
         return SubprocessHypervisor(
             isolation=config.hypervisor.isolation, start_timeout_s=config.timeouts.boot_ms / 1000
         )

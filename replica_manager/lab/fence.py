@@ -1,6 +1,10 @@
 """`fencing = "local"`: ends another server of this machine, its replica manager and its domains."""
 
+import argparse
+import ctypes
 import os
+import signal
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +14,25 @@ from replica_manager.lab.cleanup import end_containers, find_containers, find_ma
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import ProcessRecords
 from replica_manager.system.processes import ProcessIdentity, end_all, identify, is_alive
+
+_PR_SET_PDEATHSIG = 1
+
+
+def main() -> str | None:
+    """Run the command. Return the argument for `sys.exit`: why the server may still be running, or None."""
+    parser = argparse.ArgumentParser(prog="python -m replica_manager.lab.fence", description=__doc__)
+    parser.add_argument("state_dir", type=Path)
+    parser.add_argument("runtime_dir", type=Path)
+    parser.add_argument("caller", type=int, help="process id of the server that runs this command")
+    parser.add_argument("server", type=int, help="the server to kill")
+    parser.add_argument("host", help="ignored; every fencing command is passed the server's host")
+    arguments = parser.parse_args()
+    # Two servers may fence each other. The command of the one that is killed first must not go on to kill the survivor,
+    # so it dies with its caller. The check covers a caller that died before this call. Source: prctl(2).
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+    if os.getppid() != arguments.caller:
+        return f"process {arguments.caller}, which asked for the fencing, has exited; nothing was killed"
+    return fence_local(CellPaths(arguments.state_dir, arguments.runtime_dir), arguments.server) or None
 
 
 def fence_local(paths: CellPaths, server: int) -> str:
@@ -54,3 +77,7 @@ def lock_holders(path: Path) -> Sequence[int]:
         rows = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
         return sorted({int(row[4]) for row in rows if row[1] != "->" and row[5] == wanted} - {os.getpid(), -1})
     return []
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -24,7 +24,6 @@ from replica_manager.core.membership.fencing import Fencing
 from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.intake.value_spool import ValueSpool
-from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import LogReport, PeerMessage
 from replica_manager.records.audit.file import AuditFile
@@ -34,12 +33,9 @@ from replica_manager.records.events.log import EventLog
 from replica_manager.records.recording.format import RecordingHead
 from replica_manager.records.state_files.fitting import require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
-from replica_manager.server.control.commands import OperatorCommands, refuse_injection
-from replica_manager.server.control.control_socket import ControlSocket, Handler, require_unserved
-from replica_manager.server.control.health_http import AdminServer
+from replica_manager.server.control.control_socket import require_unserved
+from replica_manager.server.control.endpoints import open_endpoints
 from replica_manager.server.control.outage_watch import LOOK_S, OutageWatch
-from replica_manager.server.control.queries import ServerHandlers
-from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests
 from replica_manager.server.control.state_watch import StateWatch
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.domains.local_domains import LocalDomains
@@ -49,7 +45,7 @@ from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.lifecycle import Lifecycle, StartOptions
 from replica_manager.server.listeners import ClientPorts, ProcessSockets, ServerListeners
 from replica_manager.server.ordering.agreement_driver import AgreementDriver
-from replica_manager.server.ordering.member_driver import DriverHandler, monotonic_ms
+from replica_manager.server.ordering.member_driver import DriverHandler
 from replica_manager.server.ordering.paxos import make_node
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.peers.address_lookup import AddressLookup
@@ -64,11 +60,11 @@ from replica_manager.server.settings import core_settings
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.snapshots import delete_all_checkpoints
-from replica_manager.server.storage.startup import ServerLog
+from replica_manager.server.storage.startup import ServerLog, make_directories
 from replica_manager.server.transfer.part_spool import DirectorySpool
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.server.transfer.state_import import StateImport
-from replica_manager.system.clock import OffsetClock
+from replica_manager.system.clock import OffsetClock, monotonic_ms
 from replica_manager.system.host_load import slowdown
 from replica_manager.system.loop_failures import end_on_failure
 from replica_manager.system.release import release
@@ -139,7 +135,7 @@ class ServerAssembly:
             self._loop.add_signal_handler(number, self.lifecycle.stop, f"signal {number.name}")
         # Before anything of it is touched, its events included.
         require_unserved(self._paths.control_socket(self._id))
-        self._make_directories()
+        make_directories(self._config, self._id)
         self.events = EventLog(self._id, self._clock.wall_us, EventFile(self._paths.event_file(self._id)))
         self._stack.callback(self.events.close)
         if self._config.alarm.command:
@@ -202,7 +198,16 @@ class ServerAssembly:
         self.server.attach(self.driver, self._channel, self.domains, spool, self._provisioner.boot, source)
         # These are never cancelled, and so never left half open: a server whose log says that it has left rejoins while
         # it still opens its ports, and would find them taken by itself.
-        await self._open_control()
+        await open_endpoints(
+            self._config,
+            self.server,
+            storage=self._log.storage,
+            specs=self._specs,
+            set_aside=self._set_aside,
+            clock=self._clock,
+            lifecycle=self.lifecycle,
+            stack=self._stack,
+        )
         await self._open_domains()
         # Not before: a learner boots a fresh domain at once, and its disk would be deleted with the old ones.
         self.server.begin()
@@ -216,16 +221,6 @@ class ServerAssembly:
             self._log.marks.end_import()
             await self._ports.open()
             self.lifecycle.booting = None
-
-    def _make_directories(self) -> None:
-        runtime, state = self._paths.runtime("server", self._id), self._paths.state("server", self._id)
-        own = next(server for server in self._config.server if server.id == self._id)
-        for directory in (runtime, state, self._paths.state_dir / "log"):
-            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        for storage in map(Path, own.storage):
-            # Of two disks one may have failed: whoever is to boot from it says so.
-            with contextlib.suppress(OSError):
-                storage.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     def _open_audit(self) -> None:
         """Before the server is made, so that it is closed after it: nothing is recorded behind the last record."""
@@ -385,36 +380,6 @@ class ServerAssembly:
 
     # -- listening ---------------------------------------------------------------------------------------------
 
-    async def _open_control(self) -> None:
-        handlers = ServerHandlers(
-            self._config, self.server, self._log.storage, self._channel.transport, self.lifecycle.stop
-        )
-        service = ServiceRequests(self._config, self.server, self._clock.wall_us)
-        self.lifecycle.repeat(PERIODIC_TICK_S, service.tick)
-        control = ControlSocket(
-            self._paths.control_socket(self._id),
-            handlers.by_name()
-            | OperatorCommands(self.server, self._leave).by_name()
-            | {"run_command": service.run_command}
-            | {"inject": self._inject_handler(), "set_aside": self._set_aside.list_all, "prune": self._set_aside.prune},
-            self._record,
-        )
-        await control.open()
-        self._stack.push_async_callback(control.close)
-        address = next(server for server in self._config.server if server.id == self._id).admin_address
-        if address:
-            admin = AdminServer(parse_address(address), handlers.status, on_event=self._record)
-            await admin.open()
-            self._stack.push_async_callback(admin.close)
-
-    def _inject_handler(self) -> Handler:
-        """Load the code that injects faults only if the configuration enables it."""
-        if not self._config.fault_injection:
-            return refuse_injection
-        from replica_manager.server.control.fault_commands import FaultCommands
-
-        return FaultCommands(self._config, self._clock, self.domains, self._specs, self.events).inject
-
     def _on_listening(self) -> None:
         self.server.monitor.is_listening = True
 
@@ -458,10 +423,6 @@ class ServerAssembly:
         self.server.monitor.host_warnings = tuple(sorted(warnings))
         cpu_s = {domain: seen.cpu_seconds for domain, seen in self.domains.observed.items()}
         self.server.core.on_host_load(slowdown(), cpu_s, monotonic_ms())
-
-    def _leave(self) -> None:
-        self.lifecycle.begin_leaving()
-        self.server.leave_cell()
 
     def _on_standing(self, standing: MemberState) -> None:
         if standing is MemberState.SERVING:

@@ -105,7 +105,7 @@ class ClientPorts:
         record: Callable[..., None],
         on_listening: Callable[[], None],
     ) -> None:
-        """Requests go to `port`. `stack` closes the listeners. `on_listening` is called once the public port is open."""
+        """Requests go to `port`. `stack` closes the listeners. `on_listening` is called when the public port opens."""
         self._config, self._id, self._listeners, self._port = config, server_id, listeners, port
         self._sockets, self._lifecycle, self._stack = sockets, lifecycle, stack
         self._record, self._on_listening = record, on_listening

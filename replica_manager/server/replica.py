@@ -36,7 +36,6 @@ from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.intake_pause import IntakePause
 from replica_manager.server.ordering.agreement_driver import AgreementDriver
 from replica_manager.server.ordering.agreement_events import AgreementEvents
-from replica_manager.server.ordering.member_driver import monotonic_ms
 from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.interface import PeerEvent
 from replica_manager.server.peers.messaging import PeerMessaging
@@ -47,7 +46,7 @@ from replica_manager.server.transfer.checkpoints import Checkpoints
 from replica_manager.server.transfer.part_spool import PartSpool
 from replica_manager.server.transfer.repair_shell import BootDomain, RepairShell
 from replica_manager.server.transfer.state_export import StateExport, StateSource
-from replica_manager.system.clock import Clock, SystemClock
+from replica_manager.system.clock import Clock, SystemClock, monotonic_ms
 from replica_manager.system.random_bytes import RandomBytes
 
 TICK_S = 0.05

@@ -25,7 +25,9 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.peer_messages import NOT_SYNCED, Links, LogReport
 from replica_manager.protocol.version import OLDEST_VERSION
-from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
+from replica_manager.records.events.file import EventFile
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.ordering.settings import agreement_settings, first_members
 from replica_manager.server.peers.address_lookup import AddressLookup
@@ -38,6 +40,7 @@ from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.storage.clean_stop import EMPTY, LOG, LogMarks, label_for
 from replica_manager.server.storage.member_log import open_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.errors import CellHasServed
 from replica_manager.system.loop_failures import end_on_failure
 from replica_manager.system.release import release
@@ -45,6 +48,20 @@ from replica_manager.system.signals import end_signals
 
 Report = Callable[[str, Mapping[str, Any]], None]
 """Takes a named event with its data."""
+
+
+async def run_witness_process(config: Config, witness_id: int, *, is_born: bool, is_loss_accepted: bool) -> int:
+    """Run `run_witness` and write its events to the witness's event file."""
+    file = EventFile(CellPaths.of(config).witness_event_file(witness_id))
+    events = EventLog(witness_id, lambda: time.time_ns() // 1000, file)
+
+    def report(kind: str, data: Mapping[str, Any]) -> None:
+        events.record(kind, **data)
+
+    try:
+        return await run_witness(config, witness_id, report, is_born=is_born, is_loss_accepted=is_loss_accepted)
+    finally:
+        events.close()
 
 
 async def run_witness(

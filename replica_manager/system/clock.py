@@ -34,3 +34,8 @@ class OffsetClock:
     def wall_us(self) -> int:
         """See `Clock.wall_us`."""
         return self._clock.wall_us() + self.offset_us
+
+
+def monotonic_ms() -> int:
+    """Return the monotonic time in whole milliseconds."""
+    return time.monotonic_ns() // 1_000_000

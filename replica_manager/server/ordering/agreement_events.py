@@ -26,11 +26,11 @@ from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import OLDEST_VERSION, ReleaseTooOld
 from replica_manager.server.ordering.agreement_driver import AgreementDriver
-from replica_manager.server.ordering.member_driver import monotonic_ms
 from replica_manager.server.ordering.waiting_snapshots import WaitingSnapshots
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.compaction import LogKeeping, LogStep
 from replica_manager.server.storage.member_log import put_version
+from replica_manager.system.clock import monotonic_ms
 
 
 class AgreementEvents:

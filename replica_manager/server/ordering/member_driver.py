@@ -14,7 +14,6 @@ larger batches of everything that follows: writes, frames, slots.
 """
 
 import asyncio
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
@@ -24,15 +23,11 @@ from agreement.interface import MemberCore, Message, SlotProposal
 from agreement.output import NOTHING, Delivery, Event, Output, SnapshotInstalled
 from agreement.storage import StableStorage
 from replica_manager.server.storage.storage_worker import StorageWorker
+from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.histogram import DurationHistogram
 
 OUTPUTS_PER_PASS_MAX = 16
 """Outputs taken before other callbacks of the event loop get their turn."""
-
-
-def monotonic_ms() -> int:
-    """Return the monotonic clock in whole milliseconds."""
-    return time.monotonic_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)

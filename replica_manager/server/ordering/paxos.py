@@ -10,11 +10,11 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.lifecycle import StartOptions
-from replica_manager.server.ordering.member_driver import monotonic_ms
 from replica_manager.server.ordering.settings import agreement_settings, first_members
 from replica_manager.server.settings import lower_timestamp
 from replica_manager.server.storage.startup import ServerLog
 from replica_manager.server.storage.stored_state import read_log
+from replica_manager.system.clock import monotonic_ms
 
 
 def make_node(

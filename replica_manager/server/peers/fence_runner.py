@@ -1,11 +1,12 @@
 """Carries out fencing beside the event loop, and has the departure ordered once a server has surely stopped."""
 
 import asyncio
+import os
 import shlex
+import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.membership.fencing import Fencing
 from replica_manager.system.command_run import run_command
@@ -67,7 +68,7 @@ def fence_of(config: Config) -> Fence:
         case "none":
             return _assume_stopped
         case "local":
-            return partial(_fence_here, CellPaths.of(config))
+            return partial(_fence_by_command, config, _local_command(config))
         case command:
             return partial(_fence_by_command, config, shlex.split(command))
 
@@ -77,10 +78,11 @@ async def _assume_stopped(_server: int) -> str:
     return ""
 
 
-async def _fence_here(paths: CellPaths, server: int) -> str:
-    from replica_manager.lab.fence import fence_local
-
-    return await asyncio.to_thread(fence_local, paths, server)
+def _local_command(config: Config) -> list[str]:
+    """Return the command of `fencing = "local"`. It is a separate process, so that a server never loads the lab."""
+    # -P: the working directory must not provide modules.
+    program = [sys.executable, "-P", "-m", "replica_manager.lab.fence"]
+    return [*program, config.cell.state_dir, config.cell.runtime_dir, str(os.getpid())]
 
 
 async def _fence_by_command(config: Config, command: list[str], server: int) -> str:

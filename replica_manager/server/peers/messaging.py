@@ -27,10 +27,10 @@ from replica_manager.protocol.peer_messages import (
     Votes,
 )
 from replica_manager.server.health_monitor import HealthMonitor
-from replica_manager.server.ordering.member_driver import monotonic_ms
 from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.interface import PeerEvent
+from replica_manager.system.clock import monotonic_ms
 
 MANAGER_MESSAGES = (
     Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, StatusMessage, Relay, Returned,

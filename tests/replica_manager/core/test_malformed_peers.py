@@ -21,10 +21,12 @@ from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
 from replica_manager.server.ordering.agreement_driver import AgreementDriver
-from replica_manager.server.ordering.member_driver import DriverHandler, monotonic_ms
+from replica_manager.server.ordering.member_driver import DriverHandler
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.replica import ReplicaServer
+from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.transfer.state_export import StateSource
+from replica_manager.system.clock import monotonic_ms
 from tests.replica_manager.core.lockstep_cell import core_settings
 from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder
 from tests.simulation.fake_hypervisor import FakeHypervisor
@@ -36,7 +38,7 @@ from tests.simulation.fake_storage import FakeStableStorage
 class OneServer:
     """The shell of server 0 with a real node, on a network in memory."""
 
-    def __init__(self, standing: MemberState = MemberState.SERVING) -> None:
+    def __init__(self, standing: MemberState = MemberState.SERVING, audit: AuditLog | None = None) -> None:
         self.events = EventLog(0, lambda: 0)
         self.stopped: list[str] = []
         self.outdated: list[ReleaseTooOld] = []
@@ -47,6 +49,7 @@ class OneServer:
             self.stopped.append,
             lambda reason, _incarnation: self.stopped.append(reason),
             self.outdated.append,
+            audit=audit,
         )
         handler = ChannelHandler(server.on_peer_messages, server.on_peer_up, server.on_peer_down, server.on_peer_event)
         self.channel: PeerChannel[PeerMessage] = PeerChannel(

@@ -73,3 +73,26 @@ def test_a_manager_that_was_started_by_hand_is_found_by_its_log(paths: CellPaths
 def test_a_server_of_which_nothing_is_left_is_fenced_already(paths: CellPaths) -> None:
     """A crash is what fencing wants to bring about."""
     assert fence_local(paths, 1) == ""
+
+
+@pytest.mark.parametrize("is_caller_alive", [True, False])
+def test_the_command_kills_only_while_its_caller_runs(paths: CellPaths, is_caller_alive: bool) -> None:
+    """If two servers fence each other, the command of the first victim must not kill the survivor."""
+    with subprocess.Popen(["sleep", "1000"]) as process:
+        try:
+            identity = identify(process.pid)
+            assert identity is not None
+            ProcessRecords(paths.processes).write(ProcessRecord("server", 1, identity, "", 0))
+            # An orphan has another parent than the caller that it was given.
+            caller = os.getpid() if is_caller_alive else process.pid
+            words = map(str, (paths.state_dir, paths.runtime_dir, caller, 1, ""))
+            command = [sys.executable, "-P", "-m", "replica_manager.lab.fence", *words]
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            if is_caller_alive:
+                assert (done.returncode, done.stderr) == (0, "")
+                assert process.wait(60) in KILLED
+            else:
+                assert (done.returncode, process.poll()) == (1, None)
+                assert "nothing was killed" in done.stderr
+        finally:
+            process.kill()

@@ -20,14 +20,14 @@ def test_agreed_changes_are_recorded_at_their_positions_and_a_snapshot_is_a_gap(
     """A learner reads a piece of the order, is given the state of a peer, and reads on."""
 
     async def scenario() -> None:
-        one = OneServer(MemberState.LEARNING)
-        one.server.audit = log.start("learning")
+        audit = log.start("learning")
+        one = OneServer(MemberState.LEARNING, audit)
         one.server.on_deliveries([suspicion(1)])
         await asyncio.sleep(0)
         one.server.on_agreement_events([SnapshotInstalled(40, cell_at(40).encode())])
         one.server.on_deliveries([suspicion(41)])
         await asyncio.sleep(0)
-        one.server.audit.close()
+        audit.close()
         one.server.halt()
         one.driver.close()
 

@@ -17,12 +17,13 @@ from agreement.paxos.records import PREFIX, PREFIX_END
 from agreement.paxos.settings import AgreementSettings
 from agreement.paxos.witness import Witness
 from replica_manager.server.ordering.agreement_driver import AgreementDriver
-from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver, monotonic_ms
+from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.interface import PeerHandler
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.system.clock import monotonic_ms
 from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, tls_of, until
 
 MEMBERS = (S0, S1, W0)

@@ -1,0 +1,74 @@
+"""Opens the two endpoints for operators: the control socket with all its handlers, and the HTTP health endpoint."""
+
+import contextlib
+from collections.abc import Mapping
+from typing import Any
+
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.server.control.commands import OperatorCommands, refuse_injection
+from replica_manager.server.control.control_socket import ControlSocket, Handler
+from replica_manager.server.control.health_http import AdminServer
+from replica_manager.server.control.queries import ServerHandlers
+from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests
+from replica_manager.server.domains.set_aside import SetAside
+from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.replica import ReplicaServer
+from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.system.clock import OffsetClock
+
+
+async def open_endpoints(
+    config: Config,
+    server: ReplicaServer,
+    *,
+    storage: SqliteStableStorage,
+    specs: DomainSpecs,
+    set_aside: SetAside,
+    clock: OffsetClock,
+    lifecycle: Lifecycle,
+    stack: contextlib.AsyncExitStack,
+) -> None:
+    """Open the endpoints of `server` and start its periodic jobs. `stack` closes the endpoints."""
+    server_id = server.core.settings.server
+
+    def record(kind: str, data: Mapping[str, Any]) -> None:
+        server.events.record(kind, **data)
+
+    def leave() -> None:
+        lifecycle.begin_leaving()
+        server.leave_cell()
+
+    handlers = ServerHandlers(config, server, storage, server.channel.transport, lifecycle.stop)
+    service = ServiceRequests(config, server, clock.wall_us)
+    lifecycle.repeat(PERIODIC_TICK_S, service.tick)
+    control = ControlSocket(
+        CellPaths.of(config).control_socket(server_id),
+        handlers.by_name()
+        | OperatorCommands(server, leave).by_name()
+        | {"run_command": service.run_command}
+        | {
+            "inject": _inject_handler(config, server, clock, specs),
+            "set_aside": set_aside.list_all,
+            "prune": set_aside.prune,
+        },
+        record,
+    )
+    await control.open()
+    stack.push_async_callback(control.close)
+    address = next(one for one in config.server if one.id == server_id).admin_address
+    if address:
+        admin = AdminServer(parse_address(address), handlers.status, on_event=record)
+        await admin.open()
+        stack.push_async_callback(admin.close)
+
+
+def _inject_handler(config: Config, server: ReplicaServer, clock: OffsetClock, specs: DomainSpecs) -> Handler:
+    """Load the code that injects faults only if the configuration enables it."""
+    if not config.fault_injection:
+        return refuse_injection
+    from replica_manager.server.control.fault_commands import FaultCommands
+
+    return FaultCommands(config, clock, server.domains, specs, server.events).inject
