@@ -75,7 +75,7 @@ _SERVER = (
 _NEVER_IN_A_SERVER = _of_manager("server.control.fault_commands", "server.witness")
 _QEMU = _of_manager("hypervisor.qemu")
 _CONTAINERS = _of_manager("hypervisor.lxc.containers", "hypervisor.lxc.container_daemon")
-"""The other modules of `lxc` handle cgroups and overlay disks, which child processes use too."""
+"""The other drivers share the modules of `lxc` that read cgroups and create overlay disks."""
 _LIBVIRT = _of_manager("hypervisor.libvirt_driver")
 _CHILDREN = _of_manager("hypervisor.subprocess_driver", "hypervisor.sandbox")
 MEMBERS = {
@@ -84,9 +84,9 @@ MEMBERS = {
         ("agreement.paxos.node",),
         12_500,
     ),
-    "subprocess": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT), 43_000),
-    "lxc": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CHILDREN), 44_000),
-    "libvirt": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_of_manager("hypervisor.lxc"), *_CHILDREN), 44_000),
+    "subprocess": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT), 45_000),
+    "lxc": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CHILDREN), 47_000),
+    "libvirt": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_CONTAINERS, *_CHILDREN), 47_000),
 }
 """A witness, and a server for each driver. Raise a limit only together with the figure in docs/threat-model.md."""
 

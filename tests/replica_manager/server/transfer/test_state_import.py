@@ -257,7 +257,7 @@ def test_a_state_of_another_service_is_refused_before_it_is_sent() -> None:
     bench = Bench(content=file_of(parts(), other))
     failure = bench.failure()
     assert isinstance(failure, StateUnfit)
-    assert str(failure) == "f is a state of the service rubis, the domains run registers"
+    assert str(failure) == "f holds the state of the service rubis, but the domains run registers"
     assert bench.link.sent == []
     unknown = Bench(content=file_of(parts(), StateHead("shop", "", 1, 1000, 777, 0)))
     asyncio.run(unknown.connect())
