@@ -1,4 +1,4 @@
-"""Ports of 127.0.0.1 for cells that run beside others."""
+"""Allocates ports on 127.0.0.1 for cells that run at the same time."""
 
 import fcntl
 import functools
@@ -14,15 +14,15 @@ _handed_out: set[int] = set()
 
 
 def free_port() -> int:
-    """Return a port that nobody listens on, that nobody else was given here, and that no connection gets by chance.
+    """Return an unused port, and reserve it until this process exits.
 
-    A port of the range for outgoing connections may be another one's when a killed server wants it again; it may even
-    be taken by who tries to reach the dead server. And seconds may pass until a port that was given out is opened, or a
-    killed server opens it again: until this process ends, no other one of the same user is given it.
+    The port is below the ephemeral range. Otherwise an outgoing connection, even one to the killed server itself, could
+    take it while the server restarts. The reservation keeps this user's other processes from allocating the port before
+    it is opened.
     """
     first_outgoing = int(_RANGE_FILE.read_text().split()[0])
     while True:
-        # Not the process's generator, which a test may have seeded: others draw at the same time.
+        # A test may have seeded the global generator, and parallel tests would then draw the same ports.
         port = random.SystemRandom().randrange(LOWEST, first_outgoing)
         if port not in _handed_out and _reserve(port) and _is_free(port):
             _handed_out.add(port)
@@ -30,9 +30,9 @@ def free_port() -> int:
 
 
 def _reserve(port: int) -> bool:
-    """Try to make `port` this process's own: the byte of that number is locked in a file that all share.
+    """Try to reserve `port` by locking the byte at that offset in a shared file.
 
-    The kernel takes a lock back when its process ends, however it ends.
+    The kernel releases the lock when the process exits.
     """
     try:
         fcntl.lockf(_reservations(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
