@@ -1,6 +1,6 @@
-"""What a slot holds: a batch of ordinary entries, and at its end at most one change of the configuration.
+"""The value of a slot: a batch of entries, followed by at most one membership change.
 
-Source: design "Agreement stage", A2, A3, Configurations.
+Source: docs/protocol.md, A2: at most once, and A3: membership in the order.
 """
 
 from typing import cast
@@ -10,28 +10,28 @@ import msgspec
 from agreement.errors import MalformedMessage
 
 VIEW_BYTES_MIN = 64 * 1024
-"""From this size on, a stored value need not be in memory: see `decode_stored_batch`."""
+"""Stored values of at least this size need not be copied into memory; see `decode_stored_batch`."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """An ordinary entry; `(server, incarnation, number)` is delivered at most once."""
+    """An entry of the application. Each `(server, incarnation, number)` is delivered at most once."""
 
     server: int
-    """The origin: the server that proposed it."""
+    """The origin: the server that proposed the entry."""
     incarnation: int
     """The incarnation of the origin."""
     number: int
-    """Given by the origin: gap-free within one life of it, see `identifiers.number_follows`."""
+    """Assigned by the origin, without gaps within one process run; see `identifiers.number_follows`."""
     payload: bytes
-    """Opaque here."""
+    """Opaque to agreement."""
 
 
 class ServerLeft(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=1):
-    """A server leaves the configuration: crashed, unreachable, or on its own wish."""
+    """A server leaves the configuration because it crashed, is unreachable, or asked to leave."""
 
     server: int
     fenced: bool
-    """Whether it has surely stopped, with everything on it."""
+    """Whether the server and all its domains are known to have stopped."""
 
 
 class ServerJoined(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=2):
@@ -39,28 +39,28 @@ class ServerJoined(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
     server: int
     incarnation: int
-    """Newer than every incarnation of this server that a configuration has named."""
+    """Higher than every incarnation of this server in any earlier configuration."""
     payload: bytes
-    """Opaque here: what the application says about the joiner."""
+    """The application's data about the joining server. Opaque to agreement."""
 
 
 class WitnessReplaced(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=3):
-    """A witness that lost its memory votes again, as a new incarnation."""
+    """A witness that lost its persistent state votes again, as a new incarnation."""
 
     witness: int
     incarnation: int
 
 
 Change = ServerLeft | ServerJoined | WitnessReplaced
-"""What ends the log of a configuration."""
+"""A membership change. It ends the log of the current configuration."""
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The value of one slot; an empty batch fills a hole that a leader left."""
+    """The value of one slot. An empty batch fills a gap that an earlier leader left."""
 
     entries: tuple[Entry, ...] = ()
     change: Change | None = None
-    """Follows the entries; everything above it in this configuration's log is void."""
+    """Takes effect after the entries. All later slots in this configuration's log are ignored."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -68,10 +68,10 @@ _decoder = msgspec.msgpack.Decoder(Batch)
 
 
 def encode_batch(batch: Batch) -> bytes:
-    """The bytes that are voted on, stored and sent; made once, by the leader.
+    """Return the bytes that are voted on, stored and sent. The leader encodes each batch once.
 
-    Copied into their own size: the encoder's result occupies the whole of its buffer, a fifth more on average, and a
-    batch is kept for long.
+    The result is copied to its exact size. The encoder's own result keeps its whole buffer, a fifth more on average,
+    and a batch stays in memory for a long time.
     """
     buffer = bytearray()
     _encoder.encode_into(batch, buffer)
@@ -79,7 +79,7 @@ def encode_batch(batch: Batch) -> bytes:
 
 
 def decode_batch(raw: bytes) -> Batch:
-    """The reverse of `encode_batch`.
+    """Decode the result of `encode_batch`.
 
     Raises:
         MalformedMessage: `raw` is not an encoded batch.

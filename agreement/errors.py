@@ -1,46 +1,46 @@
-"""Errors of the agreement stage."""
+"""The errors of the agreement library."""
 
 
 class AgreementError(Exception):
-    """Root of this package's errors."""
+    """The base class of this package's errors."""
 
 
 class StorageError(AgreementError):
-    """Raised when the durable medium refuses a write or cannot be read: an operating error.
+    """Raised when the storage cannot be written or read: an operating error.
 
-    The caller ends the process; the member then counts as crashed.
+    The caller must end the process. The member then counts as crashed.
     """
 
 
 class AmnesiaError(AgreementError):
-    """Raised when a member is started with a memory that does not fit its identity: our own misuse.
+    """Raised when a member is started with persistent state that does not match its identity: a caller error.
 
-    The storage is empty where there should be a memory, holds one where there should be none, or is another member's.
-    The caller starts the member as `without_state`, with an incarnation that it has never used.
+    The storage is empty although it should hold state, holds state although it should be empty, or belongs to another
+    member. The caller should start the member with `without_state` and an incarnation that it has never used.
     """
 
 
 class ProposalError(AgreementError):
-    """Raised when an entry is refused; it was surely not ordered."""
+    """Raised when an entry is refused. The entry will certainly not be ordered."""
 
 
 class ProposalQueueFull(ProposalError):
-    """Raised by `Node.propose` when too many own entries await their delivery.
+    """Raised by `Node.propose` when too many of this server's entries are waiting for delivery.
 
-    The entry was surely not ordered; the caller may refuse its client or try later.
+    The caller may refuse its client or retry later.
     """
 
 
 class EntryTooLarge(ProposalError):
-    """Raised by `Node.propose` for a payload above `entry_bytes_max`: the caller's mistake; do not try again."""
+    """Raised by `Node.propose` for a payload above `entry_bytes_max`: a caller error. Do not retry."""
 
 
 class NotAMember(ProposalError):
-    """Raised by `Node.propose` on a server that is in no configuration: a learner, or one that was declared gone.
+    """Raised by `Node.propose` on a server outside the configuration: a learner, or a server that was removed.
 
-    The caller rejoins, or sends its client to another server.
+    The caller should rejoin, or send its client to another server.
     """
 
 
 class MalformedMessage(AgreementError):
-    """Raised by `decode_message` for bytes that are no message: the peer's fault; the caller ends the connection."""
+    """Raised when bytes from a peer are not a valid message or batch. The caller must close the connection."""

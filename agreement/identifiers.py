@@ -1,6 +1,6 @@
-"""The names of things: members, incarnations, slots, ballots.
+"""The identifiers of agreement: members, incarnations, slots, ballots and entry numbers.
 
-Source: Lamport, "Paxos Made Simple" (2001), section 2; design "Agreement stage", Identity.
+Source: Lamport, "Paxos Made Simple" (2001), section 2; docs/protocol.md, S4: lost persistent state.
 """
 
 from enum import IntEnum
@@ -10,19 +10,19 @@ ServerId = NewType("ServerId", int)
 """The configured number of a server: 0, 1, …; never an address."""
 
 Slot = NewType("Slot", int)
-"""0-based position in the log of one configuration; holds one batch."""
+"""A position in the log of one configuration, starting at 0. It holds one batch."""
 
 Sequence = NewType("Sequence", int)
-"""1-based, dense position of an entry in the agreed order, across all configurations."""
+"""The position of an entry in the agreed log, across all configurations. It starts at 1 and has no gaps."""
 
 NUMBER_BITS = 32
-"""Bits of an entry number that count entries; the bits above count the restarts of its origin with intact storage."""
+"""The low bits of an entry number count entries. The higher bits count the origin's restarts with intact storage."""
 
 NUMBER_MASK = (1 << NUMBER_BITS) - 1
 
 
 class MemberKind(IntEnum):
-    """What a member is: a server orders and delivers, a witness only votes."""
+    """A server orders and delivers entries; a witness only votes."""
 
     SERVER = 0
     WITNESS = 1
@@ -46,7 +46,7 @@ class MemberId(NamedTuple):
 
     @property
     def is_server(self) -> bool:
-        """Whether it orders and delivers."""
+        """Whether this member is a server rather than a witness."""
         return self.kind is MemberKind.SERVER
 
     def __str__(self) -> str:
@@ -54,10 +54,10 @@ class MemberId(NamedTuple):
 
 
 class Identity(NamedTuple):
-    """An acceptor: a member, and which of its memories it speaks from.
+    """An acceptor: a member, and the incarnation that identifies its persistent state.
 
-    Invariant: two processes with the same identity have the same durable state, one after the other.
-    A member whose durable state may be incomplete takes an incarnation that it has never used.
+    Invariant: processes with the same identity run one after the other, and each has all the persistent state of the
+    previous one. A member whose state may be incomplete takes an incarnation that it has never used.
     """
 
     member: MemberId
@@ -68,7 +68,7 @@ class Identity(NamedTuple):
 
 
 class Ballot(NamedTuple):
-    """A numbered attempt of one server to lead one configuration; ordered, and no two servers share one."""
+    """One server's numbered attempt to lead one configuration. Ballots are totally ordered and unique per server."""
 
     round: int
     member: MemberId
@@ -78,18 +78,18 @@ class Ballot(NamedTuple):
 
 
 NO_BALLOT = Ballot(0, MemberId.server(0))
-"""Below every ballot that is ever used: rounds start at 1."""
+"""Lower than every ballot in use, because rounds start at 1."""
 
 
 def first_number(life: int) -> int:
-    """The number of the first entry that an origin proposes after `life` restarts with intact storage."""
+    """Return the first entry number of an origin that has restarted `life` times with intact storage."""
     return (life << NUMBER_BITS) | 1
 
 
 def number_follows(number: int, last: int) -> bool:
-    """Whether `number` may be delivered right after `last` of the same origin.
+    """Return whether entry `number` may be delivered directly after entry `last` of the same origin.
 
-    Numbers are gap-free within one life of the origin.  A restart with intact storage begins a new life: what was
-    under way before may be lost or may arrive late, and must not be mistaken for an entry of the new life.
+    Entry numbers have no gaps within one process run of the origin. A restart with intact storage starts a new range,
+    because entries of the previous run may be lost or arrive late, and must not be mistaken for new ones.
     """
     return number == last + 1 or (number > last and number & NUMBER_MASK == 1)

@@ -1,10 +1,10 @@
-"""What a member wants done: one frozen value, and the buffer it is made from.
+"""The output of a member: a frozen value for the caller to carry out, and the buffer that collects it.
 
-The caller's order is fixed: hand `writes` to storage (in a worker thread; batches that come meanwhile may be merged,
-in order), send `sends`, deliver `deliveries`, act on `events`, re-arm the timer.  Messages that rely on `writes` are
-not in `sends`: they come out after `on_persisted(token)`.
+The caller must keep this order: pass `writes` to the storage, send `sends`, deliver `deliveries`, handle `events`, set
+the timer. Writes may run in a worker thread, and waiting batches may be merged in order. Messages that depend on
+`writes` are not in `sends`; they appear in a later output, after `on_persisted(token)`.
 
-Source: SPARE §4.2.4; design "Agreement stage", A4.
+Source: SPARE §4.2.4; docs/protocol.md, A4: durability.
 """
 
 from collections import deque
@@ -20,16 +20,16 @@ from agreement.storage import Write
 
 
 class Delivery(msgspec.Struct, frozen=True, gc=False):
-    """The next entry of the agreed order."""
+    """The next entry of the agreed log."""
 
     sequence: int
-    """1-based, dense; the same on every server."""
+    """Starts at 1, has no gaps, and is the same on every server."""
     entry: Entry | Change
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderChanged:
-    """This server now follows (or is) another leader, or none."""
+    """This server's view of the leader has changed. `leader` may be this server itself, or None."""
 
     configuration: int
     leader: MemberId | None
@@ -37,15 +37,17 @@ class LeaderChanged:
 
 @dataclass(frozen=True, slots=True)
 class ConfigurationChanged:
-    """A change was delivered; the members are these from now on."""
+    """A membership change was delivered. `configuration` applies from now on."""
 
     configuration: Configuration
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotWanted:
-    """`member` lacks entries that are not kept here any more: call `provide_snapshot`, with a state that covers at
-    least `sequence_min`; one that covers everything delivered is best."""
+    """`member` lacks entries that this server no longer has.
+
+    Call `provide_snapshot` with a state that covers at least `sequence_min`, and preferably everything delivered.
+    """
 
     member: MemberId
     sequence_min: int
@@ -53,8 +55,11 @@ class SnapshotWanted:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInstalled:
-    """Replace the application's state by `application`, which covers everything up to `sequence`; then, when that is
-    durable, call `compact(sequence)`.  All deliveries of the same output, and later ones, are above `sequence`."""
+    """Replace the application's state with `application`, which covers everything up to `sequence`.
+
+    Once that state is durable, call `compact(sequence)`. The deliveries of this output and of later ones are above
+    `sequence`.
+    """
 
     sequence: int
     application: bytes
@@ -62,14 +67,14 @@ class SnapshotInstalled:
 
 @dataclass(frozen=True, slots=True)
 class WitnessUsed:
-    """The leader asks witnesses from now on, because `silent` servers do not answer."""
+    """The leader now includes the witnesses in its quorums, because the `silent` servers do not answer."""
 
     silent: tuple[MemberId, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ServerSuspected:
-    """The leader has not heard of `server` for `crash_timeout_ms`; said again once per that time while it lasts."""
+    """The leader has received nothing from `server` for `crash_timeout_ms`. Repeated at that interval."""
 
     server: int
     silent_ms: int
@@ -77,7 +82,9 @@ class ServerSuspected:
 
 @dataclass(frozen=True, slots=True)
 class ServerRestarted:
-    """A server of the configuration speaks with a new incarnation, or as one that starts: its former process ended."""
+    """A server of the configuration has a new incarnation or says that it is starting, so its former process
+    has ended.
+    """
 
     server: int
     incarnation: int
@@ -85,16 +92,18 @@ class ServerRestarted:
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """This incarnation is in no configuration any more: rejoin with a new one."""
+    """This incarnation is no longer in the configuration. The server must rejoin with a new one."""
 
     configuration: int
     latest_incarnation: int
-    """Of this server, that any configuration has named: the new one has to be higher."""
+    """The highest incarnation of this server in any configuration. The new one must be higher."""
 
 
 @dataclass(frozen=True, slots=True)
 class RejoinNeeded:
-    """In a cell without witnesses this server restarted while `peer` went on: rejoin with a new incarnation."""
+    """In a cell without witnesses, this server restarted while `peer` continued. It must rejoin with a new
+    incarnation.
+    """
 
     configuration: int
     peer: int
@@ -102,7 +111,7 @@ class RejoinNeeded:
 
 @dataclass(frozen=True, slots=True)
 class ChangeRefused:
-    """A change asked for is impossible, or not justified yet; `reason` is a sentence."""
+    """A proposed membership change is impossible or not justified yet. `reason` explains why."""
 
     change: Change
     reason: str
@@ -110,7 +119,7 @@ class ChangeRefused:
 
 @dataclass(frozen=True, slots=True)
 class LimitReached:
-    """Something was refused because of a limit of `AgreementSettings`."""
+    """Something was refused because it would exceed a limit in `AgreementSettings`."""
 
     limit: str
     detail: str
@@ -133,14 +142,16 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """Everything that came out since the last one."""
+    """Everything that a member has produced since its previous output."""
 
     sends: tuple[tuple[MemberId, Message], ...] = ()
-    """May go out at once."""
+    """Messages that may be sent at once."""
     writes: tuple[Write, ...] = ()
     """One atomic batch."""
     token: int | None = None
-    """To give back when `writes` is durable; None if there are none.  Grows; a token stands for all smaller ones."""
+    """Pass this to `on_persisted` once `writes` is durable; None if there are no writes. Tokens increase, and
+    confirming one confirms all lower ones.
+    """
     deliveries: tuple[Delivery, ...] = ()
     events: tuple[Event, ...] = ()
 
@@ -149,7 +160,7 @@ NOTHING = Output()
 
 
 class Outbox:
-    """Collects what a member wants done; holds back the messages that rely on writes that are not durable."""
+    """Collects a member's output, and holds back messages that depend on writes that are not durable yet."""
 
     def __init__(self, own: Identity) -> None:
         self._own = own.member
@@ -161,17 +172,17 @@ class Outbox:
         self._token = 0
         self._persisted = 0
         self.local: deque[Message] = deque()
-        """Messages of this member to itself, to be received before the caller gets control again."""
+        """The member's messages to itself. It processes them before it returns to the caller."""
 
     def send(self, to: MemberId, message: Message) -> None:
-        """Send as soon as the caller takes the output."""
+        """Send a message with the next output."""
         if to == self._own:
             self.local.append(message)
         else:
             self._sends.append((to, message))
 
     def send_when_durable(self, to: MemberId, message: Message) -> None:
-        """Send once everything written so far is durable."""
+        """Send a message once all writes so far are durable."""
         token = self.pending_token
         if token <= self._persisted:
             self.send(to, message)
@@ -180,33 +191,35 @@ class Outbox:
 
     @property
     def pending_token(self) -> int:
-        """The token that will stand for everything written so far."""
+        """The token that will cover all writes so far."""
         return self._token + 1 if self._writes else self._token
 
     def is_durable(self, token: int) -> bool:
-        """Whether everything up to `token` is durable."""
+        """Return whether all writes up to `token` are durable."""
         return token <= self._persisted
 
     def write(self, write: Write) -> None:
-        """Add to the batch of the next output."""
+        """Add a write to the batch of the next output."""
         self._writes.append(write)
 
     def deliver(self, deliveries: list[Delivery]) -> None:
-        """Hand entries to the application, in order."""
+        """Add entries for the application, in order."""
         self._deliveries += deliveries
 
     def report(self, event: Event) -> None:
-        """Tell the caller."""
+        """Add an event to the next output."""
         self._events.append(event)
 
     def replace_deliveries(self, sequence: int) -> None:
-        """Forget deliveries not taken yet: a snapshot covers everything up to `sequence`."""
-        assert not self._deliveries or self._deliveries[-1].sequence <= sequence, "a snapshot goes forward"
+        """Drop the pending deliveries, because a snapshot covers everything up to `sequence`."""
+        assert not self._deliveries or self._deliveries[-1].sequence <= sequence, (
+            "a snapshot must cover all pending deliveries"
+        )
         self._deliveries.clear()
 
     def persisted(self, token: int) -> None:
-        """Everything up to `token` is durable: let go what waited for it."""
-        assert token <= self._token, f"token {token} was never given out"
+        """Note that all writes up to `token` are durable, and release the messages that waited for them."""
+        assert token <= self._token, f"token {token} was never issued"
         self._persisted = max(self._persisted, token)
         held = self._held
         while held and held[0][0] <= self._persisted:
@@ -214,7 +227,7 @@ class Outbox:
             self.send(to, message)
 
     def take(self) -> Output:
-        """Everything collected, as one value."""
+        """Return everything that was collected as one output, and clear the buffer."""
         if not (self._sends or self._writes or self._deliveries or self._events):
             return NOTHING
         token = None

@@ -1,30 +1,28 @@
-"""What agreement needs of a durable medium: an ordered map of bytes with atomic batches.
-
-Source: design "Agreement stage", Storage.
-"""
+"""The storage interface of agreement: an ordered map of bytes with atomic batches."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 
 class Put(NamedTuple):
-    """Store `value` under `key`, replacing what was there."""
+    """Store `value` under `key`, replacing any existing value."""
 
     key: bytes
     value: bytes
 
 
 class DeleteRange(NamedTuple):
-    """Forget every key with `first <= key < end`."""
+    """Delete every key with `first <= key < end`."""
 
     first: bytes
     end: bytes
 
 
 class Discard(NamedTuple):
-    """Nobody will write a key with `first <= key < end` again, or miss one: delete them at leisure, in pieces.
+    """Delete every key with `first <= key < end` eventually, possibly in pieces. None of them is written or needed
+    again.
 
-    Whoever opens the storage again may still find some of them.
+    Some of the keys may still exist when the storage is opened again.
     """
 
     first: bytes
@@ -35,22 +33,23 @@ Write = Put | DeleteRange | Discard
 
 
 class StableStorage(Protocol):
-    """An ordered map of bytes; each `write` is one atomic batch.  Contract suite: `tests/contracts`."""
+    """An ordered map of bytes in which each `write` is one atomic batch. Contract suite: `tests/contracts`."""
 
     def scan(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield `(key, value)` with `first <= key < end`, ascending."""
         ...
 
     def write(self, batch: Sequence[Write]) -> None:
-        """Apply `batch` atomically and in order, but for `Discard`; with `durability = "sync"` it is durable on return.
+        """Apply `batch` atomically and in order, except that `Discard` may take effect later.
 
-        Blocks on the medium: shells call it from a worker thread, one call at a time.
+        With `durability = "sync"`, the batch is durable on return. This blocks, so callers use a worker thread, one
+        call at a time.
 
         Raises:
-            StorageError: the medium refuses (full, broken); the process must end, a crash is inside the fault model.
+            StorageError: the disk is full or has failed. The process must exit; the fault model tolerates a crash.
         """
         ...
 
     def close(self) -> None:
-        """Release the medium; idempotent."""
+        """Close the storage. Idempotent."""
         ...

@@ -1,4 +1,7 @@
-"""`spare server run`, `spare witness run`: one process of a cell in the foreground."""
+"""`spare server run` and `spare witness run`: run one member of a cell in the foreground.
+
+Every member process loads this module, so it imports as little as possible. `tests/test_trusted_base.py` checks that.
+"""
 
 import os
 from pathlib import Path
@@ -35,18 +38,18 @@ bootstrap_option = click.option(
     "--born",
     cls=_BootstrapOption,
     is_flag=True,
-    help="The cell is new: its first start ever.  Without it, an empty log counts as a lost memory.",
+    help="Bootstrap a new cell. Otherwise a member with an empty log joins as a new member.",
 )
 loss_option = click.option(
     "--accept-loss",
     is_flag=True,
-    help="Take the log for complete although it may lack acknowledged writes.",
+    help="Use the log even if it may lack acknowledged writes.",
 )
 
 
 @click.group(cls=_ServerGroup)
 def server() -> None:
-    """Run one server of a cell, have it leave, bring it back."""
+    """Run a server, remove it from its cell, or bring it back."""
 
 
 @click.group()
@@ -55,7 +58,7 @@ def witness() -> None:
 
 
 @server.command("run")
-@click.option("--id", "server_id", type=int, required=True, help="Number of the server, from 0.")
+@click.option("--id", "server_id", type=int, required=True, help="Id of the server, starting at 0.")
 @bootstrap_option
 @loss_option
 @click.option(
@@ -63,14 +66,17 @@ def witness() -> None:
     "vouched",
     type=int,
     multiple=True,
-    help="Go on without this server, which is lost and surely does not run; may be given again.",
+    help="Continue without this server, which must be lost and certainly not running. May be repeated.",
 )
 @click.option(
     "--import",
     "import_file",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="With --born: fill the first domains with this state; the same one on every server, so name its --digest.",
+    help=(
+        "With --bootstrap: load this state file into the first domains. Every server must import the same state, "
+        "so --digest is required."
+    ),
 )
 @click.option("--digest", metavar="HEX", default="", help="The digest that the imported state must have.")
 @config_option
@@ -84,11 +90,13 @@ def run_server_command(
     import_file: Path | None,
     digest: str,
 ) -> int:
-    """Run server ID in the foreground until SIGTERM; what `spare cell up` and a unit file start."""
+    """Run one server in the foreground until SIGTERM. `spare cell up` and the systemd units use this command."""
     if (import_file is not None) != bool(digest):
-        raise click.UsageError("--import and --digest go together: servers with different states would never agree")
+        raise click.UsageError(
+            "--import and --digest must be used together: servers with different states would never agree"
+        )
     if import_file is not None and not bootstrap:
-        raise click.UsageError("--import is for a server that is --born: any other one has a state")
+        raise click.UsageError("--import requires --bootstrap: a server of an existing cell already has a state")
     config = settings.load()
     _require_member([one.id for one in config.server], "server", server_id)
     for lost in vouched:
@@ -108,13 +116,13 @@ def run_server_command(
 
 
 @witness.command("run")
-@click.option("--id", "witness_id", type=int, required=True, help="Number of the witness, from 0.")
+@click.option("--id", "witness_id", type=int, required=True, help="Id of the witness, starting at 0.")
 @bootstrap_option
 @loss_option
 @config_option
 @click.pass_obj
 def run_witness_command(settings: Settings, witness_id: int, bootstrap: bool, accept_loss: bool) -> int:
-    """Run witness ID in the foreground until SIGTERM."""
+    """Run one witness in the foreground until SIGTERM."""
     config = settings.load()
     _require_member([one.id for one in config.witness], "witness", witness_id)
     from replica_manager.server.witness import run_witness_process

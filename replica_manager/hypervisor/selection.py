@@ -1,4 +1,4 @@
-"""From the configuration to the hypervisor of one server."""
+"""Creates the hypervisor driver that the configuration selects, and imports no other."""
 
 import importlib
 from typing import TYPE_CHECKING
@@ -12,16 +12,16 @@ if TYPE_CHECKING:
 
 
 def preload_hypervisor(config: Config) -> None:
-    """Load the libraries of the hypervisor that `[hypervisor]` asks for; before the process has an event loop."""
+    """Load the libraries that the configured driver needs. Call this before the process has an event loop."""
     if config.hypervisor.driver != "subprocess":
         preload_libvirt()
 
 
 def preload_libvirt() -> None:
-    """Load libvirt before the process has an event loop.
+    """Load libvirt. Call this before the process has an event loop.
 
-    Loaded by a process whose event loop runs, libvirt's embedded driver starts no machine: "Unable to notify child
-    process: Bad file descriptor" is in QEMU's log, "unexpected exit status 1" in the error.
+    If libvirt is loaded while an event loop runs, its embedded driver cannot start a VM. QEMU's log then has "Unable to
+    notify child process: Bad file descriptor", and the error has "unexpected exit status 1".
     """
     importlib.import_module("replica_manager.hypervisor.libvirt_selection")
 
@@ -29,13 +29,13 @@ def preload_libvirt() -> None:
 def open_hypervisor(
     config: Config, server_id: int, paths: CellPaths | None = None, on_acceleration: "OnChoice | None" = None
 ) -> Hypervisor:
-    """Return the hypervisor that `[hypervisor]` asks for; its `open` is still to be called.
+    """Return the driver that `[hypervisor]` selects. The caller must still call its `open`.
 
     Args:
-        config: A loaded (complete) configuration.
-        server_id: Whose hypervisor; `[[server]] uri` goes before `[hypervisor] uri`.
-        paths: Where the cell's files are, if not where the configuration says.
-        on_acceleration: Told how virtual machines are run, before the first boot and whenever that changes.
+        config: the complete configuration.
+        server_id: the server that uses the driver. Its `[[server]] uri` overrides `[hypervisor] uri`.
+        paths: the cell's paths, if they differ from the configured ones.
+        on_acceleration: called with the choice between KVM and emulation, before the first boot and on each change.
 
     Raises:
         DomainRefused: `driver = "subprocess"` without `isolation = "none"`.
@@ -46,7 +46,7 @@ def open_hypervisor(
         return SubprocessHypervisor(
             isolation=config.hypervisor.isolation, start_timeout_s=config.timeouts.boot_ms / 1000
         )
-    # Only where it is needed: libvirt and the libraries that it needs are 12 MiB.
+    # Import this only when it is needed: libvirt and its dependencies take 12 MiB.
     from replica_manager.hypervisor.libvirt_selection import open_libvirt
 
     return open_libvirt(config, server_id, paths or CellPaths.of(config), on_acceleration)

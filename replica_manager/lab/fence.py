@@ -1,4 +1,7 @@
-"""`fencing = "local"`: ends another server of this machine, its replica manager and its domains."""
+"""The command of `fencing = "local"`: kills the replica manager and the domains of another server on this machine.
+
+A server runs it as a subprocess, like any other fencing command. Exit code 0 means that the target has stopped.
+"""
 
 import argparse
 import ctypes
@@ -36,13 +39,14 @@ def main() -> str | None:
 
 
 def fence_local(paths: CellPaths, server: int) -> str:
-    """Kill everything of `server`; return why it may still run, or an empty text.
+    """Kill all processes of `server`. Return why it may still be running, or an empty string.
 
-    Its keeper may start it again at once: that one is nobody, and finds that the cell goes on.
+    The supervisor may restart the server at once. That is safe: the new process is not a member, and finds that the
+    cell has continued without it.
 
     Args:
-        paths: of the cell.
-        server: whom.
+        paths: the cell's paths.
+        server: the server to kill.
     """
     found = {identity.pid: identity for identity in _processes(paths, server)}
     try:
@@ -53,23 +57,23 @@ def fence_local(paths: CellPaths, server: int) -> str:
     except ProcessError as error:
         return str(error)
     remaining = [identity.pid for identity in found.values() if is_alive(identity)]
-    return f"process {remaining[0]} of server {server} does not end" if remaining else ""
+    return f"process {remaining[0]} of server {server} did not exit" if remaining else ""
 
 
 def _processes(paths: CellPaths, server: int) -> Sequence[ProcessIdentity]:
-    """Return the server's manager, as recorded and as the owner of its log, and its machines."""
+    """Return the server's replica manager, found by its process record and by its lock on the log, and its VMs."""
     records = ProcessRecords(paths.processes).read()
     recorded = [record.identity for record in records if (record.kind, record.member) == ("server", server)]
-    # One that an operator started by hand is on no record, but it has the log, which only one process can have.
+    # A manager that was started by hand has no process record, but it holds the exclusive lock on the log.
     owners = [identify(pid) for pid in lock_holders(paths.state("server", server) / "agreement.db")]
     return [*recorded, *(owner for owner in owners if owner is not None), *find_machines(paths, server)]
 
 
 def lock_holders(path: Path) -> Sequence[int]:
-    """Return the processes that hold a lock on the file `path`, this one excepted.
+    """Return the other processes that hold a lock on the file `path`.
 
-    Source: proc(5), /proc/locks: the fifth field is the process, the sixth is major:minor:inode, in hexadecimal
-    but for the inode.
+    Source: proc(5), /proc/locks. The fifth field is the process id. The sixth is major:minor:inode, with the device
+            numbers in hexadecimal.
     """
     with suppress(FileNotFoundError):
         status = path.stat()

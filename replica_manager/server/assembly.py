@@ -1,4 +1,4 @@
-"""Puts one server together: storage, agreement, links, domains, listeners, control; and takes it apart again."""
+"""Builds one server from its parts (storage, agreement, links, domains, listeners, control) and shuts it down."""
 
 import asyncio
 import contextlib
@@ -79,7 +79,7 @@ FENCE_TICK_S = 0.1
 
 
 class ServerAssembly:
-    """The parts of one server; each is closed in the reverse order of its making."""
+    """The parts of one run of a server. They are closed in the reverse order of their creation."""
 
     def __init__(
         self,
@@ -91,14 +91,15 @@ class ServerAssembly:
         options: StartOptions | None = None,
         sockets: ProcessSockets | None = None,
     ) -> None:
-        """Prepare; `build` does the work.
+        """Store the arguments; `build` creates the parts.
 
         Args:
-            config: complete configuration.
-            server_id: a server of it.
+            config: the complete configuration.
+            server_id: the server to build.
             stack: closes the parts.
-            clock: the wall clock, which an order may set wrong.
-            standing: `SERVING` in a new cell, `RETURNING` with a memory (or the loss of it), `LEARNING` without.
+            standing: `SERVING` to bootstrap a cell, `RETURNING` to resume from the log if it is usable, `LEARNING` to
+                join without persistent state.
+            clock: the wall clock, which fault injection may offset.
             options: the operator's options, and what the previous run left.
             sockets: the listening sockets that outlive this run.
         """
@@ -118,22 +119,22 @@ class ServerAssembly:
 
     @property
     def is_over(self) -> bool:
-        """Whether this assembly has nothing more to do: it was told to stop, has failed, or has to rejoin."""
+        """Whether this run has ended: the server was stopped, has failed, or must restart or rejoin."""
         return self.lifecycle.is_over
 
     # -- building ----------------------------------------------------------------------------------------------
 
     async def build(self) -> None:
-        """Make everything up to and including the boot of the domains.
+        """Create all parts and, in a new cell, boot the first domains. The order of the steps matters.
 
         Raises:
-            CancelledError: see `is_over`.
+            CancelledError: the run ended while the domains were booting; `is_over` is then true.
         """
-        # From here on no signal raises KeyboardInterrupt: uvloop would take one that is raised in a protocol's
-        # `get_buffer` for an error of that protocol, "unhandled error (or an empty buffer) in get_buffer()".
+        # From here on, no signal raises KeyboardInterrupt. If one is raised in a protocol's `get_buffer`, uvloop
+        # reports it as a protocol error: "unhandled error (or an empty buffer) in get_buffer()".
         for number in (signal.SIGINT, *end_signals()):
             self._loop.add_signal_handler(number, self.lifecycle.stop, f"signal {number.name}")
-        # Before anything of it is touched, its events included.
+        # Refuse a second process for this server before touching any of its files, including the event log.
         require_unserved(self._paths.control_socket(self._id))
         make_directories(self._config, self._id)
         self.events = EventLog(self._id, self._clock.wall_us, EventFile(self._paths.event_file(self._id)))
@@ -183,11 +184,11 @@ class ServerAssembly:
         self._audit.open(self._log.standing.value, core.cell, is_loss=self._log.has_loss)
         self.lifecycle.repeat(SYNC_INTERVAL_S, self._audit.tend)
         self.lifecycle.on_halt.append(self.server.halt)
-        # Who rejoins lives on in this process, as another server: this one must not go on beside it.
+        # After a rejoin, a new server runs in this process. This one must not keep running next to it.
         self._stack.callback(self.server.halt)
         end_on_failure(self._loop, self._record, self.lifecycle.halt)
         self._maybe_record()
-        # Before anything is written: a file that is refused leaves nothing of a cell behind.
+        # Verify the import before anything is written, so that a refused file leaves no partial cell behind.
         await self._open_import()
         self._make_agreement()
         self._make_domains()
@@ -196,8 +197,8 @@ class ServerAssembly:
         part_bytes_max = self._config.limits.state_part_bytes_max
         source = StateSource(self._config.cell.name, part_bytes_max, self.domains.service, self._clock.wall_us)
         self.server.attach(self.driver, self._channel, self.domains, spool, self._provisioner.boot, source)
-        # These are never cancelled, and so never left half open: a server whose log says that it has left rejoins while
-        # it still opens its ports, and would find them taken by itself.
+        # The following steps are never cancelled, so they never leave a port half open. A server whose log says that it
+        # has left starts to rejoin while it is still opening its ports, and the next run would find them taken.
         await open_endpoints(
             self._config,
             self.server,
@@ -209,7 +210,7 @@ class ServerAssembly:
             stack=self._stack,
         )
         await self._open_domains()
-        # Not before: a learner boots a fresh domain at once, and its disk would be deleted with the old ones.
+        # Not earlier: a learner boots a fresh domain at once, and opening the domains would destroy it as a leftover.
         self.server.begin()
         await self._channel.transport.open()
         self._stack.push_async_callback(self._channel.transport.close)
@@ -223,7 +224,9 @@ class ServerAssembly:
             self.lifecycle.booting = None
 
     def _open_audit(self) -> None:
-        """Before the server is made, so that it is closed after it: nothing is recorded behind the last record."""
+        """Open the audit log before the server is created, so that it closes later and its closing record is
+        the last.
+        """
         self._audit = AuditLog(
             self._id,
             self._clock.wall_us,
@@ -254,7 +257,7 @@ class ServerAssembly:
         newest = self._config.cell.speak_at_most
         tls = PeerTls(peer_credentials(self._paths.keys, self._config.cell.name, own), says_hello=newest >= HELLO_SINCE)
         self.lifecycle.spawn(watch_certificates(member_files(self._paths.keys, own), self._record))
-        # A cell never goes back behind the version that it has agreed on.
+        # The greeting is computed per link: it never offers a version below the one that the cell has agreed on.
         hello = partial(self._hello, release())
         addresses, look_up = private_addresses(self._config), AddressLookup(self._config).address_of
         directory, is_born = self._paths.state("server", self._id), self._log.standing is MemberState.SERVING
@@ -313,10 +316,14 @@ class ServerAssembly:
         self.lifecycle.repeat(LOOK_S, watch.look)
 
     async def leave_mark(self) -> None:
-        """Say that the log is complete, if everything was closed in good order."""
+        """Mark the log as complete if the server shut down cleanly. Call this after everything else is closed.
+
+        Raises:
+            StorageError: the final sync of the log failed.
+        """
         is_needless = self.lifecycle.has_to_rejoin or (self.lifecycle.has_to_restart and self._log.marks.is_log_whole)
         if self._log.sync_failure is not None:
-            if not self.lifecycle.has_failed:  # the last sync, at the close
+            if not self.lifecycle.has_failed:  # the final sync, during close, has failed
                 raise self._log.sync_failure
         elif not self.lifecycle.has_failed and not is_needless:
             await asyncio.to_thread(self._log.marks.end)
@@ -329,7 +336,9 @@ class ServerAssembly:
         self.lifecycle.fail(f"the agreement log cannot be written: {error}")
 
     def _make_fencing(self) -> None:
-        """Without witnesses a silent server blocks the cell until it has surely stopped."""
+        """Start fencing in a cell without witnesses, where a silent server blocks progress until it is known to be
+        down.
+        """
         if self._config.cell.witnesses:
             return
         timeouts = self._config.timeouts
@@ -344,7 +353,7 @@ class ServerAssembly:
         self.lifecycle.repeat(FENCE_TICK_S, tick)
 
     async def _open_import(self) -> None:
-        """Read the whole state that is to be imported, in a thread: it may be large."""
+        """Verify the state file to import, if there is one. This reads the whole file, so it runs in a thread."""
         imported = self._options.imported
         if imported is None or self._log.standing is not MemberState.SERVING:
             return
@@ -384,7 +393,9 @@ class ServerAssembly:
         self.server.monitor.is_listening = True
 
     def release_ports(self) -> None:
-        """Stop listening; clients of a cell that restarts by itself wait for it a moment instead of being refused."""
+        """Close the listening sockets. During a cell restart they stay open briefly, so that clients are not
+        refused.
+        """
         if self.lifecycle.has_to_restart:
             self._sockets.kept.close_soon()
         else:
@@ -403,7 +414,7 @@ class ServerAssembly:
     # -- serving -----------------------------------------------------------------------------------------------
 
     async def serve(self) -> int:
-        """Serve until told to stop; return the exit code."""
+        """Serve until the run ends, and return the exit code."""
         if not self.is_over:
             self.lifecycle.repeat(OBSERVE_INTERVAL_S, self._observe)
             self.lifecycle.repeat(STATE_INTERVAL_S, partial(StateWatch(self.events.record).note, self.server))

@@ -1,4 +1,4 @@
-"""Collects the facts about one server: from its cores, from its peers' reports, and from watching its requests."""
+"""Collects the facts from which a server's health is judged: core state, peer reports and stalled requests."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -18,29 +18,31 @@ from replica_manager.protocol.roles import Role
 LOOK_MS = 250
 REPORT_MS = 1_000
 STEP_MS_MAX = 2 * LOOK_MS
-"""The monitor's clock advances by at most this per look: a pause of this process is not the silence of another."""
+"""The most that the monitor's clock advances per check, so that a pause of this process does not make peers look
+silent.
+"""
 
 
 class _Peer(NamedTuple):
-    """A member to which a connection is open."""
+    """A member with an open link."""
 
     is_reporting: bool
-    """Whether it sends `Links`.  An older program counts as heard for as long as its connection is open."""
+    """Whether it sends `Links`. A member of an older release counts as reachable for as long as its link is open."""
     heard_ms: int
     report: Links | None = None
 
 
 class HealthMonitor:
-    """Watches one server.  The shell sets the public attributes."""
+    """Watches one server. The assembly sets the public attributes."""
 
     def __init__(self, core: ManagerCore) -> None:
-        """Have heard no member."""
+        """Start with no known peers."""
         self._core = core
         self.silence_ms = 4_000
-        """A member that has not reported for so long is missing."""
+        """A member that has sent no report for this long counts as unreachable."""
         self.unanswered_ms = 5_000
         self.is_listening = True
-        """Whether the ports for clients are open."""
+        """Whether the public port for clients is open."""
         self.emulation_reason = ""
         self.host_warnings: tuple[str, ...] = ()
         self._peers: dict[MemberId, _Peer] = {}
@@ -53,19 +55,19 @@ class HealthMonitor:
         self._awaited_since_ms = 0
 
     def on_up(self, member: MemberId, version: int) -> None:
-        """A link is new; `version` is spoken on it."""
+        """Note a new link that uses protocol `version`."""
         self._peers[member] = _Peer(version >= LINKS_SINCE, self._clock_ms)
 
     def on_down(self, member: MemberId) -> None:
-        """A link broke."""
+        """Note that a link has closed."""
         self._peers.pop(member, None)
 
     def on_links(self, member: MemberId, report: Links) -> None:
-        """A member says whom it hears."""
+        """Store a member's report of the members that it can reach."""
         self._peers[member] = _Peer(True, self._clock_ms, report)
 
     def on_timer(self, now_ms: int, node: AgreementNode, post: Callable[[MemberId, Links], None]) -> None:
-        """A tick; `post` sends a report to a member."""
+        """Check for stalled requests, and `post` this server's report to its peers if it has changed or is due."""
         if self._looked_ms is None or now_ms - self._looked_ms >= LOOK_MS:
             self._clock_ms += 0 if self._looked_ms is None else min(STEP_MS_MAX, now_ms - self._looked_ms)
             self._looked_ms = now_ms
@@ -90,7 +92,7 @@ class HealthMonitor:
         return frozenset(one for one, peer in self._peers.items() if not peer.is_reporting or peer.heard_ms > limit_ms)
 
     def _unanswered(self) -> list[RequestRecord]:
-        """Return the requests behind the newest one that has an outcome, oldest first."""
+        """Return the requests that follow the newest one with an outcome, oldest first."""
         requests, found = self._core.requests, []
         for sequence in range(requests.last, self._core.buffer.prefix, -1):
             record = requests.get(sequence)
@@ -102,9 +104,9 @@ class HealthMonitor:
         return found[::-1]
 
     def _awaited_now(self, unanswered: list[RequestRecord]) -> tuple[int, ...] | None:
-        """Return a value that stays the same for as long as clients wait in vain; None: no client waits."""
+        """Return a value that stays the same while waiting clients see no progress; None if no client is waiting."""
         core = self._core
-        # One request on which votes differ does not hold up the next.  Two in a row may mean that all of them differ.
+        # One request with conflicting votes does not block the next. Two in a row may mean that all votes conflict.
         if len(unanswered) > 1 or (unanswered and not unanswered[0].is_contested):
             return (unanswered[0].sequence,)
         if core.gate.is_full:
@@ -116,7 +118,7 @@ class HealthMonitor:
         return None
 
     def facts(self, node: AgreementNode, *, has_left: bool = False, is_paused: bool = False) -> Facts:
-        """Return what is known now."""
+        """Return the current facts, as the input of `judge`."""
         core, cell = self._core, self._core.cell
         own, heard = MemberId.server(core.settings.server), self._heard()
         reports = {one: peer.report for one, peer in self._peers.items() if one in heard and peer.report is not None}

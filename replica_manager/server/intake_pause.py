@@ -1,6 +1,6 @@
-"""Pauses the intake of a server, so that a state can be exported after the last request that a client saw succeed.
+"""Pauses the intake of a server, so that an export contains every request that a client saw succeed.
 
-A pause lasts as long as its connection to the control socket, so a command that is killed never leaves a cell paused.
+A pause ends with its connection to the control socket, so a killed command never leaves a cell paused.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ class IntakePause:
     """While `is_paused`, the server refuses new requests as unavailable."""
 
     def __init__(self, waiting_count: Callable[[], int], record: Callable[[str], object]) -> None:
-        """`waiting_count` counts the admitted requests that have no outcome yet; `record` takes event kinds."""
+        """`waiting_count` returns the number of admitted requests without an outcome; `record` logs an event."""
         self._waiting_count = waiting_count
         self._record = record
         self._holder_count = 0
@@ -28,10 +28,10 @@ class IntakePause:
         return self._holder_count > 0
 
     async def hold(self, _parameters: dict[str, Any]) -> AsyncIterator[dict[str, bool]]:
-        """Pause until the client hangs up.  The only item is sent once every admitted request has its outcome.
+        """Pause until the control client disconnects. Yield one item once every admitted request has an outcome.
 
         Raises:
-            RequestRefused: an admitted request stays open.
+            RequestRefused: an admitted request is still open after `DRAIN_TIMEOUT_S`.
         """
         was_paused = self.is_paused
         self._holder_count += 1

@@ -79,7 +79,7 @@ class Lifecycle:
     def begin_leaving(self) -> None:
         """Exit instead of rejoining when the cell removes this server."""
         self._is_leaving = True
-        self._record("leaving", reason="the operator wishes it")
+        self._record("leaving", reason="the operator asked this server to leave")
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background until the run ends. An exception in it halts the server."""
@@ -89,7 +89,7 @@ class Lifecycle:
         task.add_done_callback(raise_failure)
 
     def stop(self, reason: str) -> None:
-        """The operator's word is the last one, also for a server that was about to rejoin."""
+        """End the process at the operator's request. This overrides a pending restart or rejoin."""
         self.has_to_rejoin = self.has_to_restart = False
         self._end(reason)
 
@@ -98,7 +98,7 @@ class Lifecycle:
             return
         self._ended.set_result(reason)
         if self.booting is not None:
-            # What is built may wait for a domain for minutes.
+            # A boot can wait for a domain for minutes, so do not wait for it to finish.
             self.booting.cancel()
 
     def fail(self, reason: str) -> None:
@@ -112,7 +112,7 @@ class Lifecycle:
         If the operator asked the server to leave, the process exits instead.
         """
         if self._is_leaving:
-            self._end("the operator had this server leave the cell")
+            self._end("this server left the cell at the operator's request")
         elif not self.is_over:
             self.has_to_rejoin, self.rejoin_reason = True, reason
             self.former_incarnation = max(self.former_incarnation, former_incarnation)
@@ -123,10 +123,10 @@ class Lifecycle:
         """End this run and start the next from the same log."""
         if not self.is_over:
             self.has_to_restart = True
-            self._end("too few domains are left: the cell restarts, and boots those that have ended")
+            self._end("too few domains are left: the cell restarts and boots the stopped domains from their disks")
 
     def stay(self) -> None:
-        """All others have left meanwhile; if this server is expelled later it is to come back."""
+        """Cancel `begin_leaving`, because this is now the last server. If it is evicted later, it rejoins."""
         self._is_leaving = False
 
     def end_outdated(self, error: ReleaseTooOld) -> None:
@@ -136,7 +136,7 @@ class Lifecycle:
         self.halt(str(error))
 
     def halt(self, reason: str) -> None:
-        """A broken invariant: nothing that was computed since may leave the process."""
+        """Stop all output at once and fail. After a broken invariant, no result may leave the process."""
         for halt in self.on_halt:
             halt()
         self.fail(reason)

@@ -1,4 +1,4 @@
-"""The listeners of one server, as its configuration wants them."""
+"""Creates the client listeners of a server and opens their ports."""
 
 import asyncio
 import contextlib
@@ -39,13 +39,13 @@ class ProcessSockets:
 
 
 class ServerListeners:
-    """Makes them."""
+    """Creates HTTP and framed listeners with the configured limits and TLS settings."""
 
     def __init__(self, config: Config, new_buffer: NewBuffer, record: Callable[..., object]) -> None:
-        """Read the certificate, if there is one; `record` takes the kind of an event, and its data by name.
+        """Load the site certificate, if one is configured. `record` logs an event.
 
         Raises:
-            CertificateUnusable: it cannot be used.
+            CertificateUnusable: the certificate or its key cannot be used.
         """
         self._config = config
         self._record = record
@@ -54,7 +54,7 @@ class ServerListeners:
         self._door = FrontDoor.of(config, new_buffer) if is_http else plain
 
     async def watch_certificate(self) -> None:
-        """Follow the certificate's files, if there are any."""
+        """Reload the site certificate, if there is one, whenever its files change."""
         if self._door.certificate is not None:
             await self._door.certificate.watch(
                 lambda expires: self._record("site_certificate_loaded", expires=expires),
@@ -78,7 +78,7 @@ class ServerListeners:
         return listener
 
     def _is_trusted(self, peer: IpAddress | None) -> bool:
-        """Whether a framed client may name its own clients: it runs on this machine, or is a trusted proxy."""
+        """Return whether a framed client may report client addresses: it must be local or a trusted proxy."""
         cell = self._config.cell
         is_local = (peer is not None and peer.is_loopback) or (cell.kind, cell.network) == ("one-machine", "namespaces")
         if is_local or self._door.trusts(peer):
@@ -111,7 +111,7 @@ class ClientPorts:
         self._record, self._on_listening = record, on_listening
 
     async def open(self) -> None:
-        """Listen for clients; a cell that serves HTTP listens for those of the framed protocol beside it."""
+        """Listen for clients. An HTTP cell also opens a port for the framed protocol, if it has an address for it."""
         public, framed = public_address(self._config, self._id), framed_address(self._config, self._id)
         if self._config.service.listen == "framed":
             await self._open_listener(
@@ -124,11 +124,11 @@ class ClientPorts:
         await self._open_listener(self._listeners.http(self._port, connections_max), public)
 
     def _admit_connections(self, listener_count: int) -> int:
-        """Return how many connections each of the listeners may have."""
+        """Return the connection limit per listener, lowered if the limit on open files requires it."""
         wanted = self._config.limits.connections_max
         admitted = admit_connections(wanted * listener_count) // listener_count
         if admitted < wanted:
-            detail = f"{admitted} of {wanted}: the system allows no more open files"
+            detail = f"only {admitted} of {wanted} connections fit the limit on open files; raise it (ulimit -n)"
             self._record("limit_reached", limit="connections_max", detail=detail)
         return admitted
 
@@ -145,7 +145,7 @@ class ClientPorts:
         self._record("intake_open", address=f"{address.host}:{address.port}")
 
     def _published_sockets(self) -> list[socket.socket]:
-        # A copy: the inherited one stays open for a later life of this server in the same process.
+        # Use a duplicate: the inherited socket stays open for the next run in this process.
         published = self._sockets.published
         return [] if published is None else [socket.socket(fileno=os.dup(published))]
 

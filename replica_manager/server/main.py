@@ -27,24 +27,24 @@ async def run_server(
     is_loss_accepted: bool = False,
     imported: ImportedState | None = None,
 ) -> int:
-    """Run server `server_id` until it is told to stop; return the exit code of the process.
+    """Run server `server_id` until it is stopped, and return the exit code of the process.
 
-    A server that starts again first comes back with its memory.  If the cell has gone on without it, it gives that up,
-    here or at any later time, and joins as somebody new.
+    A restarted server first tries to resume from its persistent state. If the cell has continued without it, at startup
+    or at any later time, it abandons that state and joins as a new member, in the same process.
 
     Args:
-        config: complete configuration, checked.
-        server_id: a server of it.
-        is_born: whether the cell starts for the first time.
-        vouched: servers for which the operator vouches that they have stopped for ever.
-        is_loss_accepted: take the log for complete although its end may be missing; with `vouched` also that of a
-            server which has left the cell.
-        imported: with what the domains of a cell that starts for the first time are filled; None: with nothing.
+        config: the complete, validated configuration.
+        server_id: the server to run.
+        is_born: whether to bootstrap a new cell.
+        vouched: servers that the operator declares permanently stopped.
+        is_loss_accepted: use the log even if its end may be missing. Together with `vouched`, this also applies to the
+            log of a server that has left the cell.
+        imported: the state to load into the domains of a new cell; None starts them empty.
 
     Raises:
-        StorageError, TransportError, HypervisorError, ImageError: what it needs cannot be had.
+        StorageError, TransportError, HypervisorError, ImageError: a required resource is unavailable.
         StateFileError, OSError: the state cannot be imported.
-        ProgramTooOld: the cell, or what is on the disk, is of a version that this program does not know.
+        ReleaseTooOld: the cell or the log uses a protocol version that this release does not support.
     """
     standing = MemberState.SERVING if is_born else MemberState.RETURNING
     clock = OffsetClock(SystemClock())
@@ -55,7 +55,8 @@ async def run_server(
             options = StartOptions(frozenset(vouched), is_loss_accepted, imported, former_incarnation, loss)
             assembly = ServerAssembly(config, server_id, stack, standing, clock, options, sockets)
             stack.callback(assembly.release_ports)
-            stack.push_async_callback(assembly.leave_mark)  # the last thing of all, also if a port is taken
+            # runs after everything else is closed, even if `build` fails
+            stack.push_async_callback(assembly.leave_mark)
             try:
                 await assembly.build()
             except asyncio.CancelledError:
@@ -68,7 +69,8 @@ async def run_server(
         run = assembly.lifecycle
         if run.outdated is not None:
             raise run.outdated
-        # The operator's word is about this start: a server that was vouched for may have joined again since.
+        # The operator's options apply only to this start: a server that was declared stopped may have joined again
+        # since.
         is_loss_accepted, vouched = False, () if run.has_served else vouched
         if run.has_to_restart:
             standing, loss = MemberState.RETURNING, ""
@@ -79,9 +81,9 @@ async def run_server(
 
 
 def _take_published_socket() -> int | None:
-    """Return the descriptor of the listening socket that this process was given, if any; keep it from all it starts.
+    """Return the descriptor of the inherited listening socket, if any, and hide it from child processes.
 
-    A domain or an alarm command that outlives this process would keep the port from the next one.
+    Otherwise a domain or an alarm command that outlives this process would keep the next one from binding the port.
     """
     inherited = os.environ.pop(PUBLISH_VARIABLE, None)
     if inherited is None:

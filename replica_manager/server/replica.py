@@ -1,6 +1,7 @@
-"""The asyncio shell of one replica manager: carries what comes in to the core and does what the core wants done.
+"""Runs the core of one replica manager in asyncio: passes every input to it and carries out its output.
 
-The order of work is fixed: propose, tell peers, feed domains, ask the hypervisor, answer clients, record events.
+Output is carried out in a fixed order: propose entries, send to peers, send to domains, call the hypervisor, reply to
+clients, log events.
 """
 
 import asyncio
@@ -54,9 +55,10 @@ RANDOM_BYTES = 16
 
 
 class ReplicaServer:
-    """One server of a cell at work; an `IntakePort` and a `DomainHandler`.
+    """A running server. It implements `IntakePort` and `DomainHandler`.
 
-    `attach` completes it: driver, channel and domains call back into it and are made after it.
+    The driver, the channel and the domains call back into this object, so they are created after it and passed to
+    `attach`. Every input ends with `_touch`, which schedules one flush for all inputs of a loop iteration.
     """
 
     def __init__(
@@ -76,19 +78,20 @@ class ReplicaServer:
         on_staying: Callable[[], None] = lambda: None,
         on_restart_wanted: Callable[[], None] = lambda: None,
     ) -> None:
-        """Make the shell around `core`.
+        """Wrap `core`. Call `attach` and then `begin` to start it.
 
         Args:
-            core: what decides.
-            events: takes named events.
+            core: makes all decisions.
+            events: the event log.
             stop: ends the process with a reason.
-            rejoin: has this server come back without its memory, with a reason; as an incarnation above the number.
-            end_outdated: ends the process because it does not know what the cell speaks.
-            on_standing: called when this server has become something else to the cell.
-            clock: of the machine, by default.
-            before_first_answer: called once, before anything is told to a client that must not be forgotten.
-            log_entries_max: entries between two durable checkpoints of the cell state, at which the log is cut.
-            log_bytes_max: the same in bytes of the log.
+            rejoin: makes this server join again without its persistent state. Takes the reason, and an incarnation that
+                the new one must exceed.
+            end_outdated: ends the process because this release does not support the cell's protocol version.
+            before_first_answer: called once, before the first response to any client.
+            on_standing: called when the member state of this server changes.
+            clock: the wall clock; by default the system's.
+            log_entries_max: entries between two checkpoints of the cell state, at which the log is compacted.
+            log_bytes_max: the same interval in bytes of log.
             audit: records changes of roles and membership.
             on_staying: called when agreement refuses this server's departure because it is the last one.
             on_restart_wanted: called when this server must restart from its log to boot domains that have stopped.
@@ -112,9 +115,9 @@ class ReplicaServer:
         self._audit, self._on_staying, self._on_restart_wanted = audit, on_staying, on_restart_wanted
         self.recorder: Recorder | None = None
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
-        """How far the import of a state into the first domains is; its owner sets it."""
+        """Returns the progress of a state import, for the status. Set by the assembly."""
         self.outage: Callable[[], dict[str, Any] | None] = lambda: None
-        """What keeps this server from serving, and the command that helps; its owner sets it."""
+        """Returns why this server cannot serve and which command helps, for the status. Set by the assembly."""
         self.pause = IntakePause(lambda: core.admission.waiting_count, events.record)
         self.monitor = HealthMonitor(core)
         self._is_halted = False
@@ -130,7 +133,7 @@ class ReplicaServer:
         boot: BootDomain,
         source: StateSource,
     ) -> None:
-        """Complete the shell; its time begins with `begin`."""
+        """Connect the parts that call back into this server."""
         self.driver, self.channel, self.domains = driver, channel, domains
         self.agreement = AgreementEvents(
             self.core,
@@ -150,11 +153,11 @@ class ReplicaServer:
         self._repairs = RepairShell(self.core, spool, boot, self.peers.post, domains.spawn, self._touch, self._record)
 
     def begin(self) -> None:
-        """Let the core's time begin: from now on it may ask for domains."""
+        """Start the periodic tick. From now on the core may ask for domains to be booted."""
         self._tick()
 
     def halt(self) -> None:
-        """Let nothing out any more: what the core computes from here on is not to be believed."""
+        """Stop carrying out the core's output, which can no longer be trusted."""
         self._is_halted = True
         if self._flush_handle is not None:
             self._flush_handle.cancel()
@@ -170,7 +173,7 @@ class ReplicaServer:
         self._loop.call_later(TICK_S, self._tick)
 
     def _arm(self) -> None:
-        """Have the core's timer called when something is due that cannot wait for the next tick."""
+        """Set a timer for the core's next deadline, which may come before the next tick."""
         due_ms = self.core.next_due_ms()
         if due_ms is not None and self._timer_handle is None:
             self._timer_handle = self._loop.call_later(max(0, due_ms - monotonic_ms()) / 1000, self._on_due)
@@ -184,12 +187,12 @@ class ReplicaServer:
     # -- IntakePort --------------------------------------------------------------------------------------------
 
     def open_client(self, sink: ReplySink, token: int) -> None:
-        """Order a client id."""
+        """Submit the registration of a new client for ordering."""
         self.core.open_client(sink, token, self._random.take(RANDOM_BYTES))
         self._touch()
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
-        """Order a request, unless the intake is paused."""
+        """Submit a request for ordering. While the intake is paused, refuse it as unavailable."""
         if self.pause.is_paused:
             sink.replied(submission.client, submission.number, Outcome.UNAVAILABLE, b"")
             return
@@ -197,7 +200,7 @@ class ReplicaServer:
         self._touch()
 
     def forget(self, sink: ReplySink) -> None:
-        """A connection is gone; its sink ignores what still comes."""
+        """Do nothing: the sink of a closed connection ignores later replies by itself."""
 
     # -- agreement and peers: the driver and the channel get these callbacks before `attach` -------------------
 
@@ -228,22 +231,22 @@ class ReplicaServer:
     # -- DomainHandler -----------------------------------------------------------------------------------------
 
     def on_domain_linked(self, domain: DomainId, hello: WrapperHello) -> None:
-        """A wrapper said Hello."""
+        """See `DomainHandler`."""
         self.core.on_domain_linked(domain, hello)
         self._touch()
 
     def on_domain_frames(self, domain: DomainId, frames: Sequence[FromWrapper]) -> None:
-        """A wrapper sent frames."""
+        """See `DomainHandler`."""
         self.core.on_domain_frames(domain, frames, monotonic_ms())
         self._touch()
 
     def on_domain_gone(self, domain: DomainId, reason: str) -> None:
-        """A domain stopped."""
+        """See `DomainHandler`."""
         self.core.on_domain_gone(domain, reason)
         self._touch()
 
     def on_power_done(self, domain: DomainId, action: PowerAction) -> None:
-        """The hypervisor did what was asked."""
+        """See `DomainHandler`. The suspension that ends a refresh also completes its duration in the status."""
         self.core.on_power_done(domain, action)
         started = self._refresh_started_ms
         if action is PowerAction.SUSPEND and domain in started and self.last_refresh is not None:
@@ -251,20 +254,20 @@ class ReplicaServer:
         self._touch()
 
     def on_domain_event(self, kind: str, domain: DomainId, **data: Any) -> None:
-        """Something about a domain."""
+        """See `DomainHandler`."""
         self.events.record(kind, domain=domain, **data)
 
-    # -- doing what the core wants -----------------------------------------------------------------------------
+    # -- carrying out the core's output ------------------------------------------------------------------------
 
     def _touch(self) -> None:
         if self._flush_handle is None and not self._is_halted:
             self._flush_handle = self._loop.call_soon(self._flush)
 
     def flush(self) -> None:
-        """Do now what the core wants done, and send what is posted.
+        """Carry out the core's pending output now, and send all queued messages.
 
-        For the end of the agreement stage's pass: its messages and the manager's leave as one frame, and what it has
-        delivered goes to the domains a turn of the event loop earlier.
+        The agreement driver calls this at the end of each pass. Its messages and the core's then leave in one frame,
+        and delivered entries reach the domains one loop iteration earlier.
         """
         if self._flush_handle is not None and not self._is_halted:
             self._flush_handle.cancel()
@@ -302,7 +305,7 @@ class ReplicaServer:
         self._arm()
 
     def _move(self, output: CoreOutput) -> None:
-        """Do what this server's way into the cell, or out of it, takes."""
+        """Carry out the output that concerns membership: join, leave, restart or rejoin."""
         if output.has_new_standing:
             self._on_standing(self.core.standing)
         self.agreement.propose_changes(output)
@@ -331,14 +334,14 @@ class ReplicaServer:
             data["ms"] = None if started is None else monotonic_ms() - started
         self.events.record(kind, **data)
 
-    # -- operators' decisions ----------------------------------------------------------------------------------
+    # -- operator commands -------------------------------------------------------------------------------------
 
     async def checkpoint(self) -> dict[str, Any]:
         """See `Checkpoints.take`."""
         return await self._checkpoints.take()
 
     async def resolve(self, sequence: int, action: str) -> str:
-        """Have the cell decide about an open request; return why it had no effect, or an empty text."""
+        """Order a decision about an open request. Return why it had no effect, or an empty string."""
         objection = self.core.resolving.objection_to(sequence, action)
         if objection:
             return objection
@@ -353,7 +356,7 @@ class ReplicaServer:
             self._resolving.pop(token, None)
 
     def order_recovery(self, kind: str) -> int:
-        """Begin a proactive recovery; return the token under which `core.recovery.asked` tells what came of it."""
+        """Order a proactive recovery. Return the key under which `core.recovery.asked` will hold the result."""
         token = int.from_bytes(os.urandom(7))
         self.core.recovery.asked[token] = None
         self.core.order_recovery(kind, token)
@@ -361,7 +364,7 @@ class ReplicaServer:
         return token
 
     def order_roll_out(self, images: Mapping[int, str]) -> int:
-        """Begin a roll-out; return the token under which `core.rolling.asked` tells what came of it."""
+        """Order a rollout. Return the key under which `core.rolling.asked` will hold the result."""
         token = int.from_bytes(os.urandom(7))
         self.core.rolling.asked[token] = None
         self.core.order_roll_out(images, token)
@@ -369,26 +372,26 @@ class ReplicaServer:
         return token
 
     def halt_roll_out(self, reason: str) -> None:
-        """Have the roll-out that is under way go back."""
+        """Order the current rollout to stop and roll back."""
         self.core.halt_roll_out(reason)
         self._touch()
 
     def order_activation(self, domain: DomainId) -> None:
-        """Have a passive domain become active."""
+        """Order the activation of a passive replica."""
         self.core.order_activation(domain)
         self._touch()
 
     def order_retirement(self, domain: DomainId, reason: str) -> None:
-        """Have a domain given up."""
+        """Order the retirement of a domain."""
         self.core.order_retirement(domain, reason)
         self._touch()
 
     def leave_cell(self) -> None:
-        """Have this server leave the cell; agreement's `Removed` tells when it has."""
+        """Propose this server's departure. The agreement event `Removed` confirms it."""
         self.driver.propose_change(ServerLeft(self.core.settings.server, fenced=False))
 
     def declare_fenced(self, server: int) -> None:
-        """Another server has surely stopped, for ever: have it leave."""
+        """Propose the removal of another server that is known to have stopped permanently."""
         self.driver.propose_change(ServerLeft(server, fenced=True))
 
     def _finish_resolution(self, resolved: RequestResolved) -> None:
@@ -396,7 +399,7 @@ class ReplicaServer:
         if future is not None and not future.done():
             future.set_result(resolved.objection)
 
-    # -- looking -----------------------------------------------------------------------------------------------
+    # -- status ------------------------------------------------------------------------------------------------
 
     @property
     def state(self) -> str:
@@ -405,7 +408,7 @@ class ReplicaServer:
 
     @property
     def health(self) -> Health:
-        """Whether clients are answered, what the cell tolerates, and why."""
+        """Whether the server answers clients, how many faults the cell tolerates now, and why."""
         return judge(
             self.monitor.facts(self.driver.core, has_left=self.agreement.has_left, is_paused=self.pause.is_paused)
         )

@@ -1,4 +1,4 @@
-"""From the cell's configuration to the settings of the parts.  Pure."""
+"""Derives the settings of the core from the cell's configuration. Pure."""
 
 import msgspec
 
@@ -18,11 +18,13 @@ from replica_manager.protocol import large_values
 from replica_manager.protocol.modes import mode_of
 
 ENTRY_OVERHEAD_BYTES = large_values.ENTRY_OVERHEAD_BYTES
-"""What an entry adds to a client's request: ids, numbers, random bytes."""
+"""Bytes that a log entry adds to a client's request: ids, counters and random bytes."""
 SYNC_MS = 5_000
-"""How often domains make their state durable; it bounds the log, and what is fed again after a power cut."""
+"""How often domains sync their state to disk. This bounds the log, and the replay after a power failure."""
 REFRESH_LAG_MAX = 20_000
-"""Numbers without effect after which a passive domain is told of them anyway, so that the log can be dropped."""
+"""A passive replica that is this many sequence numbers behind is refreshed even if none of them changed the state, so
+that the log can be compacted.
+"""
 
 
 def core_settings(config: Config, server_id: int) -> CoreSettings:
@@ -71,10 +73,10 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
 
 def _recovery_settings(config: Config) -> RecoverySettings:
     recovery = config.recovery
-    # A recovery may need the boots of a generation that fails, each up to its limit.
-    patience_ms = BOOTS_MAX * config.timeouts.boot_ms + config.timeouts.state_ms
+    # In the worst case a recovery waits for every allowed boot attempt to time out, and then for the state transfer.
+    timeout_ms = BOOTS_MAX * config.timeouts.boot_ms + config.timeouts.state_ms
     return RecoverySettings(
-        recovery.updates, 1000 * recovery.interval_s, recovery.resilient_every, patience_ms, recovery.proving_votes
+        recovery.updates, 1000 * recovery.interval_s, recovery.resilient_every, timeout_ms, recovery.proving_votes
     )
 
 
@@ -91,15 +93,14 @@ def _feed_settings(config: Config) -> FeedSettings:
 
 
 def request_bytes_max(config: Config) -> int:
-    """Return the largest request that is ordered: a client's, and the lines that tell the service of the client."""
+    """Return the size limit of an ordered request: the client's request plus the forwarding headers, if enabled."""
     return config.limits.request_bytes_max + (ADDED_BYTES_MAX if config.http.forwarded_headers else 0)
 
 
 def lower_timestamp(payload: bytes, now_us: int, max_clock_skew_us: int) -> bytes:
-    """Return the entry with its timestamp lowered to the leader's clock if it is too far ahead of it.
+    """Return the entry, with its timestamp set to the leader's clock if it is more than the allowed skew ahead.
 
-    One intake clock that is a year ahead would otherwise freeze the service's time for a year.
-    Source: design "The replicated cell state", Timestamps.
+    The service's time never goes back. Without this, one server whose clock is a year ahead would freeze it for a year.
     """
     entry = decode_entry(payload)
     if not isinstance(entry, Request | Fragment) or entry.timestamp_us <= now_us + max_clock_skew_us:

@@ -1,6 +1,6 @@
-"""Puts one witness together: storage, agreement, links; nothing else.
+"""Builds and runs a witness, which consists only of a log, an acceptor and links to the other members.
 
-A witness holds no domain, talks to no client and delivers nothing: it votes while a server is silent.
+A witness hosts no domain, serves no client and delivers no entry. It votes while a server is unresponsive.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ from replica_manager.system.release import release
 from replica_manager.system.signals import end_signals
 
 Report = Callable[[str, Mapping[str, Any]], None]
-"""Takes a named event with its data."""
+"""Logs an event, given its kind and its data."""
 
 
 async def run_witness_process(config: Config, witness_id: int, *, is_born: bool, is_loss_accepted: bool) -> int:
@@ -67,20 +67,22 @@ async def run_witness_process(config: Config, witness_id: int, *, is_born: bool,
 async def run_witness(
     config: Config, witness_id: int, report: Report, *, is_born: bool, is_loss_accepted: bool = False
 ) -> int:
-    """Run witness `witness_id` until a signal ends it; return the exit code of the process.
+    """Run witness `witness_id` until a signal stops it, and return the exit code of the process.
+
+    If a peer shows that the log is an older copy, the witness starts again without it, in the same process.
 
     Args:
-        config: complete configuration, checked.
-        witness_id: a witness of it.
-        report: takes what happens, by name.
-        is_born: whether the cell starts for the first time; else an empty log is a lost memory.
-        is_loss_accepted: take the log for complete although it was not synced before an unclean end.
+        config: the complete, validated configuration.
+        witness_id: the witness to run.
+        report: logs an event.
+        is_born: whether to bootstrap a new cell. Otherwise an empty log counts as lost state.
+        is_loss_accepted: use the log even if it was not synced before an unclean shutdown.
 
     Raises:
-        AlreadyRuns: another process is this witness.
-        StorageError: its log cannot be opened.
-        TransportError: its keys cannot be loaded or its peer port cannot be opened.
-        ProgramTooOld: a newer program has written its log.
+        AlreadyRuns: another process is running this witness.
+        StorageError: the log cannot be opened.
+        TransportError: the keys cannot be loaded, or the peer port cannot be opened.
+        ReleaseTooOld: a newer release wrote the log.
     """
     loss = ""
     while True:
@@ -116,10 +118,11 @@ class WitnessServer:
         is_loss_accepted: bool = False,
         loss: str = "",
     ) -> None:
-        """Open the storage and take up its memory, unless `loss` says why not; `open` begins to talk.
+        """Open the log and resume from it. If `loss` gives a reason, set the log aside instead. `open` starts the
+        links.
 
         Raises:
-                StorageError, TransportError, ProgramTooOld: as for `run_witness`.
+            StorageError, TransportError, ReleaseTooOld: see `run_witness`.
         """
         own = MemberId.witness(witness_id)
         paths = CellPaths.of(config)
@@ -127,10 +130,10 @@ class WitnessServer:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._report = report
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        """Done with the reason when the witness is to stop."""
+        """Resolves to the reason when the witness must stop."""
         self.has_failed = False
         self.older_copy = ""
-        """Why the witness has ended to begin again without its log."""
+        """Set to the reason if the log is an older copy and the witness must start again without it."""
         newest = config.cell.speak_at_most
         tls = PeerTls(peer_credentials(paths.keys, config.cell.name, own), says_hello=newest >= HELLO_SINCE)
         hello = Hello(OLDEST_VERSION, newest, release())
@@ -172,55 +175,55 @@ class WitnessServer:
             ),
         )
         self._exchange.channel = self.channel
-        # Not before everything that may refuse this start was asked: a refusal leaves the marks as they are.
+        # Change the markers only after every check that may refuse this start, so that a refusal changes nothing.
         self.marks.begin()
         self.driver = MemberDriver(
             self.core,
             self.storage,
             post=self.channel.post,
             flush=self.channel.flush,
-            # What is written first replaces a memory that is not to be trusted.  Before that the log must not count as
-            # complete: after a crash the witness would vote from what is left of it, under its old identity.
+            # The first write replaces any untrusted contents of the log, and only then may the log count as complete.
+            # Otherwise, after a crash, the witness would vote from an incomplete log under its old identity.
             handler=DriverHandler(lambda _: None, self._on_agreement_events, self._on_failure, self.marks.trust),
         )
 
     async def open(self) -> None:
-        """Begin to talk to the servers."""
+        """Open the links to the other members."""
         self._report("witness_started", {"identity": str(self.core.identity)})
         await self.channel.transport.open()
         self._exchange.begin()
 
     async def close(self) -> None:
-        """Stop talking and writing; idempotent."""
+        """Stop the driver and close the links. Idempotent."""
         self.driver.close()
         await self._exchange.close()
         await self.channel.transport.close()
 
     def close_storage(self) -> None:
-        """Release the log; idempotent."""
+        """Close the log. Idempotent."""
         self.driver.close()
         self.storage.close()
 
     def leave_mark(self) -> None:
-        """Say that the log is complete, if everything was closed in good order."""
+        """Mark the log as complete if the witness shut down cleanly."""
         if self.has_failed:
             return
-        if self.storage.sync_failure is not None:  # the last sync, at the close
+        if self.storage.sync_failure is not None:  # the final sync, during close, has failed
             raise self.storage.sync_failure
         self.marks.end()
 
     def end(self, reason: str) -> None:
-        """Let `run_witness` return."""
+        """End this run. Only the first reason is kept."""
         if not self.ended.done():
             self.ended.set_result(reason)
 
     def stop(self, reason: str) -> None:
-        """End on the operator's word, also if the witness was about to begin again."""
+        """End the process at the operator's request. This overrides a pending restart."""
         self.older_copy = ""
         self.end(reason)
 
     def halt(self, reason: str) -> None:
-        """A broken invariant: nothing may be said or written any more."""
+        """Fail after a broken invariant. The driver sends and writes nothing more."""
         self.driver.close()
         self.has_failed = True
         self.end(reason)
@@ -260,13 +263,14 @@ class WitnessServer:
 
 
 def make_witness(config: Config, own: MemberId, storage: StableStorage, *, is_born: bool, is_complete: bool) -> Witness:
-    """Return the witness with the memory that `storage` holds.
+    """Return the witness's acceptor, with the persistent state in `storage`.
 
-    Its incarnation survives a restart only if the storage is complete; otherwise, and if its disk was lost, it takes
-    one that it has never used, votes in nothing, and asks the servers to name it.
+    The witness keeps its incarnation across a restart only if the log is complete, because an acceptor that has
+    forgotten a promise or a vote could help choose two values for one slot. Otherwise it takes a new incarnation, and
+    does not vote until the servers have added that incarnation to the configuration.
 
     Raises:
-        CellHasServed: it is to be born, and has a memory: a former cell's, in whose last word it would believe.
+        CellHasServed: `is_born` is set, but the log is not empty. The witness would act on a former cell's votes.
     """
     settings, members = agreement_settings(config), first_members(config)
     content = list(storage.scan(PREFIX, PREFIX_END))
@@ -281,6 +285,6 @@ def make_witness(config: Config, own: MemberId, storage: StableStorage, *, is_bo
 
 
 def named(event: PeerEvent | Event) -> tuple[str, Mapping[str, Any]]:
-    """Return an event's name and data as a log has them: `PeerRefused` is `peer_refused`."""
+    """Return the kind and the data under which an event is logged: `PeerRefused` becomes `peer_refused`."""
     words = "".join(f"_{letter.lower()}" if letter.isupper() else letter for letter in type(event).__name__)
     return words.lstrip("_"), {name: str(getattr(event, name)) for name in type(event).__dataclass_fields__}

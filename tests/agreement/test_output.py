@@ -69,5 +69,5 @@ def test_what_a_member_says_to_itself_is_kept_inside(outbox: Outbox) -> None:
 
 def test_a_token_that_was_never_given_out_is_a_mistake(outbox: Outbox) -> None:
     """Nothing can be durable that was not handed over."""
-    with pytest.raises(AssertionError, match="never given out"):
+    with pytest.raises(AssertionError, match="never issued"):
         outbox.persisted(1)

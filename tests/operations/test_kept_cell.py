@@ -111,7 +111,7 @@ def test_a_server_whose_certificate_has_run_out_comes_back(make_cell: Callable[.
         keys.issue(cell.paths.keys, cell.config.cell.name, MemberId.server(server), now=then, always=True)
     status = cell.spare_status()
     assert status["state"] == "serving"
-    assert sum(".crt has run out" in line for line in status["trouble"]) == 2
+    assert sum(".crt expired" in line for line in status["trouble"]) == 2
     cell.kill("server 1")
     cell.wait("its end", lambda: not cell.record("server 1").is_alive)
     assert cell.spare("cell", "up")[0] == 3

@@ -79,7 +79,7 @@ def test_a_request_that_is_stable_cannot_be_resolved(make_cell: Callable[..., Li
     cell.put_and_get()
     code, _, err = cell.spare("resolve", "2", "--skip", "--yes")
     assert code == 1
-    assert "sequence 2 stays as it is" in err
+    assert "sequence 2 is unchanged" in err
 
 
 def test_a_poisonous_request_is_held_and_skipped_by_order(make_cell: Callable[..., LiveCell]) -> None:

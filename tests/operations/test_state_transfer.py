@@ -145,7 +145,7 @@ def test_a_service_that_does_not_keep_what_it_is_given_ends_the_start(
     new = make_cell(cell=NEVER, rest=SMALL_PARTS, service="tests.operations.forgetful_service")
     code, _, err = new.spare("cell", "up", "--import", str(tmp_path / "shop.state"))
     assert code == 1
-    assert "that it gives back is another one than it was given" in err
+    assert "of the state that it returned differs from the file" in err
     assert_not_started(new)
     said = new.ok("cell", "up")
     assert "restarting" not in said

@@ -135,7 +135,7 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
     for path in cell.paths.state("server", 1).glob("agreement.db*"):
         path.unlink()
     start(cell, "server", 1, old_program)
-    refused = f"it speaks {VersionRange(1, version)}, this member version {NEWEST_VERSION}"
+    refused = f"the peer supports {VersionRange(1, version)}, this member supports version {NEWEST_VERSION}"
     cell.wait("the refusal", lambda: refused in str(cell.events("peer_refused")))
     assert cell.put_and_get().endswith(b"1"), "the other one serves"
 

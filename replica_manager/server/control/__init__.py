@@ -1,1 +1,7 @@
-"""TODO."""
+"""The operator's interface to a running server: control socket, status, metrics and health check.
+
+In:     requests on the control socket, HTTP requests on the admin address.
+Out:    status documents, event streams, metrics, commands for the core, health events and alarms.
+Owns:   the control socket and the HTTP thread.
+Never:  lets a failing request stop the server.
+"""

@@ -1,4 +1,4 @@
-"""What an operator may order of a running server, on its control socket: each waits until it shows what came of it."""
+"""The operator commands that change a running cell. Most of them wait until their effect is visible."""
 
 import asyncio
 from collections.abc import Callable
@@ -19,14 +19,16 @@ from replica_manager.server.replica import ReplicaServer
 ImageName = Annotated[str, Meta(min_length=1, max_length=200)]
 LOOK_S = 0.05
 EFFECT_S = 10.0
-"""An order that has shown no effect in this time had none: a round or a change of members came first."""
+"""A command with no visible effect after this time has had none: a round or a membership change came first."""
 
 
 class OperatorCommands:
-    """Orders to one running server."""
+    """The control socket handlers for these commands. Each raises `RequestRefused` if it is invalid or has no
+    effect.
+    """
 
     def __init__(self, server: ReplicaServer, leave: Callable[[], None]) -> None:
-        """Give orders to `server`; `leave` has it leave the cell, and its process end then."""
+        """`leave` makes the server leave the cell and then exit."""
         self._server = server
         self._leave = leave
 
@@ -43,50 +45,46 @@ class OperatorCommands:
         }
 
     async def resolve(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Decide about an open request: `sequence`, and `skip` or `retry` as `action`.
-
-        Raises:
-            RequestRefused: it had no effect, and why.
-        """
+        """Decide about the open request `sequence`. `action` is `skip` or `retry`."""
         sequence, action = parameters.get("sequence"), parameters.get("action")
         if not isinstance(sequence, int) or sequence < 1 or action not in ("skip", "retry"):
-            raise RequestRefused("bad_request", "resolve needs a sequence number from 1, and skip or retry")
+            raise RequestRefused(
+                "bad_request", "resolve needs a sequence number of at least 1, and the action skip or retry"
+            )
         self._require_serving()
         objection = await self._server.resolve(sequence, str(action))
         if objection:
-            raise RequestRefused("no_effect", f"sequence {sequence} stays as it is: {objection}", "see spare explain")
+            raise RequestRefused("no_effect", f"sequence {sequence} is unchanged: {objection}", "see spare explain")
         return {"sequence": sequence, "action": action}
 
     async def activate(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Make a passive domain active."""
+        """Activate the passive replica `domain`."""
         record = self._domain(parameters, Role.PASSIVE)
         self._server.order_activation(record.domain)
         return await self._await_role(record.domain, Role.ACTIVE)
 
     async def retire(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Give up a domain; repair replaces it."""
+        """Retire `domain`. A repair then replaces it."""
         record = self._domain(parameters, Role.PASSIVE, Role.ACTIVE, Role.STARTING)
         cell = self._server.core.cell
         if record.role is not Role.STARTING and len(copies(cell)) <= cell.threshold:
-            reason = f"without {record.domain} too few domains would be left to answer, or to fill a fresh one"
+            reason = (
+                f"without {record.domain}, too few domains would be left to answer requests or to load a replacement"
+            )
             raise RequestRefused("no_effect", reason, "wait for the repair; see spare status")
         self._server.order_retirement(record.domain, str(parameters.get("reason") or "the operator retired it"))
         return await self._await_role(record.domain, Role.RETIRED)
 
     async def recover(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Begin a proactive recovery, of the wanted `kind`; return its number.
-
-        Raises:
-            RequestRefused: one is under way.
-        """
+        """Start a proactive recovery of the given `kind`, and return its number."""
         kind = parameters.get("kind", LIGHTWEIGHT)
         if kind not in (LIGHTWEIGHT, RESILIENT):
-            raise RequestRefused("bad_request", f"kind is {LIGHTWEIGHT} or {RESILIENT}")
+            raise RequestRefused("bad_request", f"kind must be {LIGHTWEIGHT} or {RESILIENT}")
         self._require_serving()
         mode = self._server.core.cell.mode
         if not mode.has_passive_replicas:
-            reason = f'mode = "{mode.name}" has no passive domains, and so no proactive recovery'
-            raise RequestRefused("no_effect", reason, "it is a baseline, to be measured against")
+            reason = f'mode = "{mode.name}" has no passive domains and therefore no proactive recovery'
+            raise RequestRefused("no_effect", reason, "this mode is only a baseline for measurements")
         asked, token = self._server.core.recovery.asked, self._server.order_recovery(str(kind))
         for _ in range(round(EFFECT_S / LOOK_S)):
             if asked[token] is not None:
@@ -95,15 +93,15 @@ class OperatorCommands:
         number = asked.pop(token)
         if number:
             return {"number": number, "kind": kind}
-        why = "it was not ordered in time" if number is None else "one, or a roll-out, is under way"
-        raise RequestRefused("no_effect", f"no recovery was begun: {why}", "see spare status")
+        why = (
+            "the cell did not agree on the command in time"
+            if number is None
+            else "another recovery or a rollout is in progress"
+        )
+        raise RequestRefused("no_effect", f"no recovery was started: {why}", "see spare status")
 
     async def roll(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Begin a roll-out of the wanted `images` by server; return its number.
-
-        Raises:
-            RequestRefused: and why.
-        """
+        """Start a rollout of `images`, which maps servers to image names, and return its number."""
         try:
             images = msgspec.convert(parameters.get("images"), dict[int, ImageName], strict=False)
         except msgspec.ValidationError as error:
@@ -117,35 +115,39 @@ class OperatorCommands:
         answer = asked.pop(token)
         if isinstance(answer, int):
             return {"number": answer}
-        raise RequestRefused("no_effect", f"nothing is rolled out: {answer or 'it was not ordered in time'}")
+        raise RequestRefused(
+            "no_effect", f"no rollout was started: {answer or 'the cell did not agree on the command in time'}"
+        )
 
     async def halt_roll(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Halt the roll-out that is under way; return its number.
-
-        Raises:
-            RequestRefused: none is under way, or it goes back already.
-        """
+        """Halt the current rollout, which then rolls back, and return its number."""
         self._require_serving()
         roll_outs = self._server.core.cell.roll_outs
         current = roll_outs.current
         if current is None or current.halted:
-            why = "no roll-out is under way" if current is None else f"it goes back already: {current.halted}"
+            why = (
+                "no rollout is in progress"
+                if current is None
+                else f"the rollout is already rolling back: {current.halted}"
+            )
             raise RequestRefused("no_effect", f"nothing to halt: {why}", "see spare image history")
         self._server.halt_roll_out(str(parameters.get("reason") or "the operator halted it")[:200])
         for _ in range(round(EFFECT_S / LOOK_S)):
             if current.halted or current.ended_at or roll_outs.current is not current:
                 return {"number": current.number}
             await asyncio.sleep(LOOK_S)
-        raise RequestRefused("no_effect", "the order to halt was not taken in time", "see spare events")
+        raise RequestRefused("no_effect", "the cell did not agree on the halt in time", "see spare events")
 
     def leave(self, _parameters: dict[str, Any]) -> dict[str, Any]:
-        """Have this server leave the cell and its process end; answers before that."""
+        """Make this server leave the cell and exit. The response is sent before it has left."""
         self._require_serving()
         core = self._server.core
         if core.cell.live_servers == (core.settings.server,):
-            raise RequestRefused("last_server", "the last server cannot leave", "end the cell: spare cell down")
+            raise RequestRefused(
+                "last_server", "the last server cannot leave", "to stop the whole cell, run spare cell down"
+            )
         if not has_enough_without(core.cell, core.settings.server):
-            reason = "the other servers have too few domains to go on without this one"
+            reason = "the other servers have too few domains to continue without this one"
             raise RequestRefused("no_effect", reason, "wait for the repair; see spare status")
         self._leave()
         return {"leaving": core.settings.server}
@@ -173,11 +175,11 @@ class OperatorCommands:
             if record is None or record.role is role:
                 return {"domain": domain, "role": role.value}
             await asyncio.sleep(LOOK_S)
-        hint = "a round or a change of members came first; see spare events"
-        raise RequestRefused("no_effect", f"domain {domain} stays {domains[domain].role.value}", hint)
+        hint = "a round or a membership change came first; see spare events"
+        raise RequestRefused("no_effect", f"domain {domain} is still {domains[domain].role.value}", hint)
 
 
 def refuse_injection(_parameters: dict[str, Any]) -> NoReturn:
     """Handle the command `inject` in a cell that does not allow fault injection."""
-    message = "faults are injected only into one-machine cells with embedded hypervisors that allow it"
-    raise RequestRefused("refused", message, "fault_injection = true at the top of the cell's file")
+    message = "fault injection works only in a one-machine cell that enables it and has an embedded hypervisor"
+    raise RequestRefused("refused", message, "set fault_injection = true at the top of the configuration file")

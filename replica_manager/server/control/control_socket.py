@@ -1,7 +1,7 @@
-"""The server's end of a control socket: answers the operator's commands by named handlers.
+"""The server's end of the control socket. It dispatches the operator's requests to handlers by name.
 
-The socket is a file of mode 0600 in a directory of mode 0700: who may open it is the operator.
-Nothing that arrives there ends more than its own connection.
+Access is controlled by file permissions: the socket has mode 0600, in a directory of mode 0700. A bad request ends at
+most its own connection.
 """
 
 import asyncio
@@ -25,20 +25,20 @@ from replica_manager.protocol.control_messages import (
 )
 
 Handler = Callable[[dict[str, Any]], Any | Awaitable[Any] | AsyncIterator[Any]]
-"""Parameters → the result, at once or awaited, or an asynchronous iterator of a stream's items."""
+"""Takes a request's parameters. Returns the result, an awaitable of it, or an async iterator for a stream."""
 
 CONNECTIONS_MAX = 64
 IDLE_TIMEOUT_S = 600.0
 """A connection without a request is closed after this time."""
 WRITE_TIMEOUT_S = 10.0
-"""A client that does not take its answer for this long is dropped."""
+"""A client that does not read its response for this long is disconnected."""
 PROBE_TIMEOUT_S = 2.0
 
 _END = object()
 
 
 class ControlSocket:
-    """Listens on one Unix socket; every connection is served one request at a time."""
+    """Listens on one Unix socket, and serves each connection one request at a time."""
 
     def __init__(
         self,
@@ -46,12 +46,12 @@ class ControlSocket:
         handlers: Mapping[str, Handler],
         on_event: Callable[[str, dict[str, Any]], None] = lambda _kind, _data: None,
     ) -> None:
-        """Make the control socket of a process.
+        """Create the control socket; `open` starts listening.
 
         Args:
-            path: the socket's file; at most 107 bytes.
-            handlers: by method name; they may raise `RequestRefused`.
-            on_event: hears of `control_garbage`, `control_refused`, `control_full` and `control_handler_failed`.
+            path: the socket file; the path may have at most 107 bytes.
+            handlers: the handler for each method name. A handler may raise `RequestRefused`.
+            on_event: logs `control_garbage`, `control_refused`, `control_full` and `control_handler_failed`.
         """
         self._path = path
         self._handlers = dict(handlers)
@@ -60,11 +60,11 @@ class ControlSocket:
         self._connections: set[asyncio.Task[None]] = set()
 
     async def open(self) -> None:
-        """Listen.
+        """Start listening.
 
         Raises:
-            AlreadyRuns: another process answers on this socket.
-            OSError: the directory or the socket cannot be made.
+            AlreadyRuns: another process is listening on this socket.
+            OSError: the directory or the socket cannot be created.
         """
         self._path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._path.parent.chmod(0o700)
@@ -79,7 +79,7 @@ class ControlSocket:
         await self._server.start_serving()
 
     async def close(self) -> None:
-        """Stop listening, end all connections and remove the socket."""
+        """Stop listening, close all connections and remove the socket file."""
         server, self._server = self._server, None
         if server is None:
             return
@@ -91,7 +91,7 @@ class ControlSocket:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._server is None:
-            # The loop had accepted it before `close`, and hands it over only now.
+            # The loop accepted this connection before `close`, but delivers it only now.
             writer.transport.abort()
             return
         if len(self._connections) >= CONNECTIONS_MAX:
@@ -103,7 +103,7 @@ class ControlSocket:
         task.add_done_callback(lambda _: self._end(task, writer))
 
     def _end(self, task: asyncio.Task[None], writer: asyncio.StreamWriter) -> None:
-        """Hang up; here and not in the task, because one that is cancelled before its first step runs no `finally`."""
+        """Close the connection. The task cannot do this: if it is cancelled before it starts, it runs no `finally`."""
         self._connections.discard(task)
         if writer.transport.get_write_buffer_size():
             writer.transport.abort()
@@ -111,22 +111,22 @@ class ControlSocket:
             writer.close()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer requests until the client goes away, is silent for too long, or does not take its answer."""
+        """Answer requests until the client disconnects, is idle for too long, or stops reading."""
         try:
             while (request := await self._read(reader, writer)) is not None:
                 await self._answer(request, reader, writer)
         except (OSError, TimeoutError):
-            return  # the client is gone or stuck; it knows
+            return  # the client is gone or stuck, so there is no one to notify
 
     async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Request | None:
-        """Return the next request; `None` at the end, which garbage brings about too."""
+        """Return the next request; None at the end of the input, or after a malformed request."""
         try:
             async with asyncio.timeout(IDLE_TIMEOUT_S):
                 line = await reader.readuntil(b"\n")
         except asyncio.IncompleteReadError:
             return None
         except asyncio.LimitOverrunError:
-            await self._refuse_garbage(writer, f"a request has at most {REQUEST_BYTES_MAX} bytes")
+            await self._refuse_garbage(writer, f"a request may have at most {REQUEST_BYTES_MAX} bytes")
             return None
         try:
             return decode_request(line)
@@ -155,7 +155,7 @@ class ControlSocket:
             await _write(writer, Response(request.id, result=result))
 
     async def _supervise(self, request: Request, action: Callable[[], Any]) -> Any | Failure:
-        """Named supervisor of handlers: a command that fails must not end the server that it asks."""
+        """Run a handler and turn every exception into a `Failure`, so that a failing command cannot stop the server."""
         try:
             result = action()
             return await result if inspect.isawaitable(result) else result
@@ -163,14 +163,14 @@ class ControlSocket:
             if error.code == "bad_request":
                 self._on_event("control_refused", {"method": request.method, "reason": str(error)})
             return Failure(error.code, str(error), error.hint)
-        except Exception as error:  # noqa: BLE001  (supervisor; the failure is answered and a named event)
+        except Exception as error:  # noqa: BLE001  (the failure is returned and logged)
             self._on_event("control_handler_failed", {"method": request.method, "error": repr(error)})
             return Failure("internal", f"{request.method} failed: {error!r}", "see the server's log")
 
     async def _stream(
         self, request: Request, items: AsyncIterator[Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Send items until they end or the client hangs up; a byte from the client ends the stream too."""
+        """Send items until the stream ends, or until the client disconnects or sends any byte."""
         hang_up: asyncio.Future[Any] = asyncio.ensure_future(reader.read(1))
         item: asyncio.Future[Any] = hang_up
         try:
@@ -178,7 +178,7 @@ class ControlSocket:
                 item = asyncio.ensure_future(self._supervise(request, lambda: anext(items, _END)))
                 await asyncio.wait((item, hang_up), return_when=asyncio.FIRST_COMPLETED)
                 if hang_up.done():
-                    raise ConnectionResetError("the client has hung up")
+                    raise ConnectionResetError("the client has disconnected")
                 if item.result() is _END:
                     await _write(writer, Response(request.id, end=True))
                     return
@@ -187,7 +187,7 @@ class ControlSocket:
                     return
                 await _write(writer, Response(request.id, item=item.result()))
         finally:
-            # The item too: a generator that still waits for it cannot be closed.
+            # Cancel the pending item too: a generator cannot be closed while it is running.
             await _cancel(item)
             await _cancel(hang_up)
             if isinstance(items, AsyncGenerator):
@@ -195,17 +195,17 @@ class ControlSocket:
 
 
 async def _cancel(task: asyncio.Future[Any]) -> None:
-    """End `task` and wait until it has ended."""
+    """Cancel `task` and wait until it has finished."""
     task.cancel()
     await asyncio.wait((task,))
     if not task.cancelled():
-        task.exception()  # looked at, so that nobody complains
+        task.exception()  # retrieve it, or asyncio logs "exception was never retrieved"
 
 
 async def _write(writer: asyncio.StreamWriter, response: Response) -> None:
     line = encode(response)
     if len(line) > RESPONSE_BYTES_MAX:
-        message = f"the answer has {len(line)} bytes, more than {RESPONSE_BYTES_MAX}"
+        message = f"the response has {len(line)} bytes, more than the limit of {RESPONSE_BYTES_MAX}"
         line = encode(Response(response.id, error=Failure("too_large", message, "ask for less at once")))
     writer.write(line)
     async with asyncio.timeout(WRITE_TIMEOUT_S):
@@ -213,17 +213,19 @@ async def _write(writer: asyncio.StreamWriter, response: Response) -> None:
 
 
 def require_unserved(path: Path) -> None:
-    """Refuse a control socket on which another process answers.
+    """Check that no other process is listening on the control socket `path`.
 
     Raises:
-        AlreadyRuns: so it is.
+        AlreadyRuns: another process is listening.
     """
     if _answers(path):
-        raise AlreadyRuns(f"another process serves {path}", "stop it first: spare cell down, or its systemd unit")
+        raise AlreadyRuns(
+            f"another process is listening on {path}", "stop it first, with spare cell down or through its systemd unit"
+        )
 
 
 def _answers(path: Path) -> bool:
-    """Say whether somebody listens on `path`; a file left by a killed process answers nobody."""
+    """Return whether a process is listening on `path`. A file left by a killed process refuses connections."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.settimeout(PROBE_TIMEOUT_S)
         try:
@@ -231,5 +233,5 @@ def _answers(path: Path) -> bool:
         except (FileNotFoundError, ConnectionRefusedError):
             return False
         except TimeoutError:
-            return True  # its queue of connections is full: somebody is there
+            return True  # the backlog is full, so a process is listening
     return True

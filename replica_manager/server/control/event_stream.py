@@ -1,4 +1,4 @@
-"""The `events` method of the control socket: what is there, and with `follow` what comes."""
+"""The `events` method of the control socket: returns logged events, and with `follow` streams new ones."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -17,12 +17,12 @@ class EventsQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Parameters of `events`."""
 
     since_id: int = -1
-    """Events above this id, oldest first; negative: the newest `limit`."""
+    """Return the events after this id, oldest first. If negative, return the newest `limit` events."""
     limit: int = 100
     kinds: list[str] | None = None
-    """Only these kinds; `None`: all."""
+    """Return only these kinds; None for all."""
     follow: bool = False
-    """Stream what is there and then every new event."""
+    """Stream the logged events, and then every new one."""
 
 
 def events_handler(log: EventLog) -> Handler:
@@ -43,12 +43,12 @@ def _query(params: dict[str, Any]) -> EventsQuery:
     except msgspec.ValidationError as error:
         raise RequestRefused("bad_request", f"events: {error}") from error
     if not 1 <= query.limit <= EVENTS_AT_ONCE_MAX:
-        raise RequestRefused("bad_request", f"limit {query.limit} is not from 1 to {EVENTS_AT_ONCE_MAX}")
+        raise RequestRefused("bad_request", f"limit {query.limit} is not between 1 and {EVENTS_AT_ONCE_MAX}")
     return query
 
 
 async def _follow(log: EventLog, query: EventsQuery) -> AsyncIterator[Any]:
-    """Yield events; a slow reader that the ring has overtaken misses some and sees it by their ids."""
+    """Yield events. A reader that falls behind the ring buffer misses some, which shows as a gap in the ids."""
     news = asyncio.Event()
     leave = log.watch(news.set)
     try:

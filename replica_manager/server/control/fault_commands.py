@@ -1,4 +1,7 @@
-"""Control commands that break things on purpose; refused unless the cell is a one-machine cell that allows it."""
+"""The control command `inject`, which causes faults on purpose.
+
+A server loads this module only with `fault_injection = true`, and accepts the command only in a one-machine cell.
+"""
 
 from typing import Any, Literal
 
@@ -16,36 +19,36 @@ from replica_manager.system.clock import OffsetClock
 
 
 class StepClock(msgspec.Struct, tag_field="action", tag="step-clock", forbid_unknown_fields=True):
-    """The server's clock is wrong from now on."""
+    """Offset the server's wall clock from now on."""
 
     offset_us: int
-    """Against the machine's clock; 0: it is right again."""
+    """Relative to the machine's clock; 0 restores the correct time."""
 
 
 class StopDomain(msgspec.Struct, tag_field="action", tag="stop-domain", forbid_unknown_fields=True):
-    """The hypervisor ends a domain, or takes its CPU away, behind the replica manager's back."""
+    """Destroy or suspend a domain through the hypervisor, without the core's knowledge."""
 
     domain: str
     how: Literal["destroy", "suspend"]
 
 
 class BootImage(msgspec.Struct, tag_field="action", tag="boot-image", forbid_unknown_fields=True):
-    """The server's next domains boot from another image."""
+    """Boot the server's next domains from another image."""
 
     image: str
-    """Empty: what the configuration says."""
+    """Empty restores the configured image."""
 
 
 Command = StepClock | StopDomain | BootImage
 
 
 class FaultCommands:
-    """The command `inject` of one server."""
+    """The handler of `inject` for one server."""
 
     def __init__(
         self, config: Config, clock: OffsetClock, domains: LocalDomains, specs: DomainSpecs, events: EventLog
     ) -> None:
-        """Break the given parts on order."""
+        """Faults are injected into `clock`, `domains` and `specs`, and logged in `events`."""
         self._config = config
         self._clock = clock
         self._domains = domains
@@ -53,10 +56,10 @@ class FaultCommands:
         self._events = events
 
     async def inject(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Do what `parameters` say, one `Command`.
+        """Carry out the `Command` in `parameters`.
 
         Raises:
-            RequestRefused: it is no command, or not allowed here.
+            RequestRefused: the command is invalid or has failed, or this cell does not allow it.
         """
         self._require_allowed()
         try:
@@ -81,7 +84,7 @@ class FaultCommands:
     def _step_clock(self, offset_us: int) -> None:
         step_us = offset_us - self._clock.offset_us
         self._clock.offset_us = offset_us
-        # The first event with the new time.
+        # This is the first event that carries the new time.
         self._events.record("clock_stepped", offset_us=offset_us, step_us=step_us)
 
     async def _stop_domain(self, domain: str, how: Literal["destroy", "suspend"]) -> None:

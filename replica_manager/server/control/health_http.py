@@ -1,8 +1,9 @@
-"""`/metrics` and `/healthz` of one server on its administration address.
+"""Serves `/metrics` and `/healthz` on a server's admin address.
 
-Answers come from a thread with an event loop of its own: a scrape never delays a vote, and when the replica
-manager's loop hangs the health check says so instead of hanging too.
-Only the little of HTTP/1.1 that scrapers and load balancers speak: GET and HEAD, one request per connection.
+A separate thread with its own event loop answers the requests. A scrape therefore never delays a vote, and if the
+replica manager's loop hangs, the health check reports that instead of hanging too.
+
+Only the part of HTTP/1.1 that scrapers and load balancers need is supported: GET and HEAD, one request per connection.
 """
 
 import asyncio
@@ -21,10 +22,10 @@ from replica_manager.server.control.metrics import Snapshot, new_registry, rende
 REQUEST_HEAD_BYTES_MAX = 8 * 1024
 CONNECTIONS_MAX = 32
 READ_TIMEOUT_S = 5.0
-"""Time for a whole request head: a slow client is not waited for."""
+"""The time allowed for receiving a whole request head."""
 WRITE_TIMEOUT_S = 5.0
 SNAPSHOT_TIMEOUT_S = 2.0
-"""A replica manager whose loop does not give its status within this time does not serve."""
+"""If the replica manager's loop does not return its status within this time, the server counts as not serving."""
 SERVING_STATES = SERVES
 _HEALTH_KEYS = ("cell", "server", "leader", "delivered", "stable", "faults_tolerated_now", "conditions")
 
@@ -34,13 +35,13 @@ _JSON = "application/json"
 
 
 class _Answer(NamedTuple):
-    """What one request gets."""
+    """An HTTP response."""
 
     status: HTTPStatus
     content_type: str
     body: bytes
     extra: str = ""
-    """Further header lines, each with its line end."""
+    """Additional header lines, each ending in CRLF."""
 
 
 class AdminServer:
@@ -54,14 +55,14 @@ class AdminServer:
         snapshot_timeout_s: float = SNAPSHOT_TIMEOUT_S,
         on_event: Callable[[str, dict[str, Any]], None] = lambda _kind, _data: None,
     ) -> None:
-        """Make the server.
+        """Create the HTTP server; `open` starts it.
 
         Args:
-            address: where it listens.
-            snapshot: gives the status; called in the loop that calls `open`.
-            read_timeout_s: time for a whole request head.
-            snapshot_timeout_s: time for `snapshot` to be called and to return.
-            on_event: hears of `admin_refused` and `admin_failed`; called in the loop that calls `open`.
+            address: the address to listen on.
+            snapshot: returns the status. It runs in the loop that calls `open`.
+            read_timeout_s: the time allowed for receiving a whole request head.
+            snapshot_timeout_s: the time allowed for `snapshot` to be scheduled and to return.
+            on_event: logs `admin_refused` and `admin_failed`. It runs in the loop that calls `open`.
         """
         self._address = address
         self._snapshot = snapshot
@@ -76,15 +77,15 @@ class AdminServer:
 
     @property
     def port(self) -> int:
-        """The port that is listened on; useful when the configured one is 0."""
+        """The listening port, which is useful when the configured port is 0."""
         assert self._server is not None, "open() has been awaited"
         return int(self._server.sockets[0].getsockname()[1])
 
     async def open(self) -> None:
-        """Listen.
+        """Start the thread and listen.
 
         Raises:
-            ProcessError: the address cannot be used.
+            ProcessError: the address cannot be bound.
         """
         self._main_loop = asyncio.get_running_loop()
         self._thread.start()
@@ -93,11 +94,11 @@ class AdminServer:
         except OSError as error:
             await self.close()
             host, port = self._address
-            hint = "is it taken, or not an address of this server? see admin_address"
+            hint = "check that admin_address is an address of this host and that the port is free"
             raise ProcessError(f"admin_address {host}:{port} cannot be used: {error.strerror}", hint) from error
 
     async def close(self) -> None:
-        """Stop listening and end the thread."""
+        """Stop listening and stop the thread."""
         if not self._thread.is_alive():
             return
         await self._in_thread(self._stop())
@@ -122,7 +123,7 @@ class AdminServer:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._tasks) >= CONNECTIONS_MAX:
-            self._tell("admin_refused", f"more than {CONNECTIONS_MAX} connections")
+            self._log_event("admin_refused", f"more than {CONNECTIONS_MAX} connections")
             writer.transport.abort()
             return
         task = self._loop.create_task(self._serve(reader, writer))
@@ -132,8 +133,8 @@ class AdminServer:
     def _end(self, task: asyncio.Task[None], writer: asyncio.StreamWriter) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            # A supervisor: this thread decides nothing and holds no state, so its failure is no reason to stop serving.
-            self._tell("admin_failed", repr(error))
+            # Only log the error. This thread makes no decisions and holds no state, so the server can keep serving.
+            self._log_event("admin_failed", repr(error))
         if writer.transport.get_write_buffer_size():
             writer.transport.abort()
         else:
@@ -144,7 +145,7 @@ class AdminServer:
             async with asyncio.timeout(self._read_timeout_s):
                 head = await reader.readuntil(b"\r\n\r\n")
         except TimeoutError:
-            self._tell("admin_refused", f"no request within {self._read_timeout_s:g} s")
+            self._log_event("admin_refused", f"no request within {self._read_timeout_s:g} s")
             return
         except (OSError, asyncio.IncompleteReadError):
             return  # the client is gone
@@ -152,7 +153,7 @@ class AdminServer:
             head = b""
         method, answer = await self._route(head)
         if HTTPStatus.BAD_REQUEST <= answer.status < HTTPStatus.INTERNAL_SERVER_ERROR:
-            self._tell("admin_refused", answer.body.decode().strip())
+            self._log_event("admin_refused", answer.body.decode().strip())
         try:
             writer.write(_encode(answer, with_body=method != "HEAD"))
             async with asyncio.timeout(WRITE_TIMEOUT_S):
@@ -160,10 +161,10 @@ class AdminServer:
         except (OSError, TimeoutError):
             return
 
-    def _tell(self, kind: str, reason: str) -> None:
-        """Have the main loop, to which events belong, record one."""
+    def _log_event(self, kind: str, reason: str) -> None:
+        """Log an event through the main loop, which owns the event log."""
         if self._main_loop is not None:
-            with contextlib.suppress(RuntimeError):  # that loop has ended
+            with contextlib.suppress(RuntimeError):  # the main loop is closed
                 self._main_loop.call_soon_threadsafe(self._on_event, kind, {"reason": reason})
 
     async def _route(self, head: bytes) -> tuple[str, _Answer]:
@@ -177,7 +178,7 @@ class AdminServer:
             return method, await self._metrics()
         if target == "/healthz":
             return method, await self._health()
-        return method, _plain(HTTPStatus.NOT_FOUND, "there are /metrics and /healthz\n")
+        return method, _plain(HTTPStatus.NOT_FOUND, "the only paths are /metrics and /healthz\n")
 
     async def _metrics(self) -> _Answer:
         status = await self._take_snapshot()
@@ -194,7 +195,7 @@ class AdminServer:
         return _Answer(code, _JSON, body)
 
     async def _take_snapshot(self) -> Mapping[str, Any] | None:
-        """Return the status as the replica manager's own loop sees it; `None` if that hangs or has ended."""
+        """Return the status, computed in the replica manager's loop; None if that loop hangs or is closed."""
 
         async def take() -> Mapping[str, Any]:
             return self._snapshot()
@@ -211,7 +212,7 @@ class AdminServer:
 
 
 def read_request_line(head: bytes) -> tuple[str, str] | None:
-    """Return method and path, without a query, of a request's head; None if it is no HTTP/1 request."""
+    """Return the method and the path, without the query, of a request head; None if it is not HTTP/1."""
     parts = head.split(b"\r\n", 1)[0].decode("latin-1").split(" ")
     if len(parts) != 3 or not parts[2].startswith("HTTP/1."):
         return None

@@ -1,7 +1,8 @@
-"""Prometheus metrics of one server, made from a snapshot of its status when somebody asks.
+"""The Prometheus metrics of one server, derived from its status at each scrape.
 
-The paths of requests only count plain integers; names, labels and text cost nothing until a scrape.
-Every server has a registry of its own, so that several can live in one process.
+The request path only increments integers; names, labels and text cost nothing until a scrape. Each server has its own
+registry, so that several can run in one process.
+
 Source: Prometheus, "Metric and label naming".
 """
 
@@ -18,89 +19,91 @@ from replica_manager.protocol.health import Kind
 SERVER_STATES = ("starting", "serving", "degraded", "not_serving", "returning", "restarting", "learning")
 ROLES = ("starting", "passive", "active", "retired")
 COUNTERS_MAX = 500
-"""Counters are named in the code; this bounds a scrape should one ever be named by others."""
+"""Bounds a scrape, in case counter names ever come from outside the code."""
 _MEDIAN = "log_write_ms_p50"
-"""Stands among the counters of the status, but is a gauge."""
+"""This value is listed among the counters in the status, but it is a gauge."""
 
 Snapshot = Callable[[], Mapping[str, Any]]
-"""Gives the status of the server, as the control socket's `status`."""
+"""Returns the server's status, as the control socket's `status` does."""
 Samples = Sequence[tuple[tuple[str, ...], Mapping[str, Any]]]
-"""Label values, and the status or domain that has the number."""
+"""Pairs of label values and the status, or domain row, that contains the value."""
 
 
 class _Measure(NamedTuple):
-    """One number of the status."""
+    """A metric that exposes one number of the status."""
 
     name: str
     help: str
     key: tuple[str, ...]
-    """Where it stands in the status, or in one of its domains."""
+    """The path of keys to the number, in the status or in a domain row."""
     is_counter: bool = False
     scale: float = 1.0
-    """From the status's unit to the metric's."""
+    """The factor that converts the status's unit to the metric's."""
 
 
 _SERVER_MEASURES = (
-    _Measure("spare_is_leader", "Whether this server leads the agreement.", ("is_leader",)),
+    _Measure("spare_is_leader", "Whether this server is the leader.", ("is_leader",)),
     _Measure("spare_configuration", "Number of the current configuration of the cell.", ("configuration",)),
     _Measure("spare_faults_tolerated", "Faults that the whole cell is configured to tolerate.", ("f",)),
-    _Measure("spare_faults_tolerated_now", "Further faults that the cell survives now.", ("faults_tolerated_now",)),
-    _Measure("spare_protocol_version", "Protocol version that the cell speaks.", ("version", "cell")),
+    _Measure(
+        "spare_faults_tolerated_now", "Additional faults that the cell can tolerate now.", ("faults_tolerated_now",)
+    ),
+    _Measure("spare_protocol_version", "Protocol version that the cell uses.", ("version", "cell")),
     _Measure("spare_log_write_median_seconds", "Median time of a log write.", ("counters", _MEDIAN), False, 1e-3),
-    _Measure("spare_log_write_ms_p50_total", "Deprecated: the same in milliseconds.", ("counters", _MEDIAN)),
+    _Measure("spare_log_write_ms_p50_total", "Deprecated: median log write time in ms.", ("counters", _MEDIAN)),
     _Measure("spare_stability_threshold", "Matching votes that make a reply stable.", ("threshold",)),
     _Measure("spare_delivered_sequence", "Newest sequence number delivered by the agreement.", ("delivered",)),
     _Measure("spare_stable_sequence", "End of the contiguous stable prefix.", ("stable",)),
-    _Measure("spare_clients", "Entries of the client table.", ("clients",)),
-    _Measure("spare_update_buffer_updates", "Stable updates that wait for the passive domain.", ("buffer", "updates")),
-    _Measure("spare_update_buffer_bytes", "Bytes of these updates.", ("buffer", "bytes")),
-    _Measure("spare_refreshes", "Times the passive domain was woken and brought up to date.", ("refreshes",), True),
+    _Measure("spare_clients", "Entries in the client table.", ("clients",)),
+    _Measure("spare_update_buffer_updates", "Stable updates buffered for the passive replica.", ("buffer", "updates")),
+    _Measure("spare_update_buffer_bytes", "Bytes of updates buffered for the passive replica.", ("buffer", "bytes")),
+    _Measure("spare_refreshes", "Times the passive replica was resumed and brought up to date.", ("refreshes",), True),
     _Measure("spare_last_refresh_updates", "Updates applied by the last refresh.", ("last_refresh", "updates")),
     _Measure(
         "spare_last_refresh_duration_seconds",
-        "Length of the last refresh.",
+        "Duration of the last refresh.",
         ("last_refresh", "duration_ms"),
         False,
         1e-3,
     ),
     _Measure(
-        "spare_last_refresh_timestamp_seconds", "When it ended, since 1970.", ("last_refresh", "at_us"), False, 1e-6
+        "spare_last_refresh_timestamp_seconds", "Unix time of the last refresh.", ("last_refresh", "at_us"), False, 1e-6
     ),
-    _Measure("spare_recoveries", "Proactive recoveries that the cell has begun.", ("recoveries", "begun"), True),
+    _Measure("spare_recoveries", "Proactive recoveries that the cell has started.", ("recoveries", "begun"), True),
     _Measure(
         "spare_recoveries_incomplete_in_a_row",
-        "The newest of them that did not renew every server.",
+        "Latest consecutive recoveries that did not renew every server.",
         ("recoveries", "incomplete_in_a_row"),
     ),
-    _Measure("spare_roll_outs", "Roll-outs of images that the cell has begun.", ("rolling", "begun"), True),
-    _Measure("spare_roll_out_under_way", "Whether images are being changed.", ("rolling", "under_way")),
-    _Measure("spare_roll_out_goes_back", "Whether that was halted, and goes back.", ("rolling", "goes_back")),
-    _Measure("spare_state_format", "Format in which domains give their states.", ("state_format",)),
+    _Measure("spare_roll_outs", "Image rollouts that the cell has started.", ("rolling", "begun"), True),
+    _Measure("spare_roll_out_under_way", "Whether an image rollout is in progress.", ("rolling", "under_way")),
+    _Measure("spare_roll_out_goes_back", "Whether a halted rollout is rolling back.", ("rolling", "goes_back")),
+    _Measure("spare_state_format", "Format in which domains send their snapshots.", ("state_format",)),
     _Measure("spare_manager_cpu_seconds", "CPU time of the replica manager.", ("cpu_seconds",), True),
     _Measure("spare_manager_resident_bytes", "Resident memory of the replica manager.", ("rss_bytes",)),
 )
 _DOMAIN_MEASURES = (
     _Measure("spare_domain_cpu_seconds", "CPU time of the domain's process.", ("cpu_seconds",), True),
     _Measure("spare_domain_memory_bytes", "Resident memory of the domain's process.", ("memory_bytes",)),
-    _Measure("spare_domain_written_bytes", "What the domain had written to disks.", ("written_bytes",), True),
+    _Measure("spare_domain_written_bytes", "Bytes that the domain has written to disk.", ("written_bytes",), True),
     _Measure("spare_domain_suspended_seconds", "Time the domain was suspended.", ("suspended_seconds",), True),
-    _Measure("spare_domain_cursor", "First sequence number not yet handed to the domain.", ("cursor",)),
+    _Measure("spare_domain_cursor", "First sequence number not yet sent to the domain.", ("cursor",)),
 )
 _NOT_IN_A_NAME = re.compile(r"[^a-z0-9_]")
 
 
 class StatusCollector(Collector):
-    """Turns a status into metric families at every scrape."""
+    """Converts the status to metric families at each scrape."""
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
 
     def describe(self) -> Iterable[Metric]:
-        """Name nothing beforehand: registering must not take a snapshot."""
+        """Describe no metrics, so that registration does not read the status."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the metrics of one snapshot."""
+        """Read the status once and yield its metrics."""
         status = self._snapshot()
         for measure in _SERVER_MEASURES:
             yield _family(measure, (), [((), status)])
@@ -119,7 +122,7 @@ class StatusCollector(Collector):
 
 
 def new_registry(snapshot: Snapshot) -> CollectorRegistry:
-    """Return a registry whose scrapes show `snapshot`."""
+    """Return a registry that exposes the status from `snapshot`."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(StatusCollector(snapshot))
     return registry
@@ -141,7 +144,7 @@ def _family(measure: _Measure, labels: tuple[str, ...], samples: Samples) -> Met
 
 
 def _look_up(source: Mapping[str, Any], key: tuple[str, ...]) -> float | None:
-    """Return the number at `key`; `None` if there is none: a server that starts has not measured everything."""
+    """Return the number at `key`; None if it is missing, as some are while a server starts."""
     value: Any = source
     for part in key:
         if not isinstance(value, Mapping):
@@ -158,7 +161,7 @@ def _one_of(
     samples: Samples,
     key: str,
 ) -> Metric:
-    """Return one series per choice, 1 for the true one."""
+    """Return a gauge with one series per choice: 1 for the current choice and 0 for the others."""
     family = GaugeMetricFamily(name, text, labels=labels)
     for label_values, source in samples:
         for choice in choices:
@@ -167,14 +170,16 @@ def _one_of(
 
 
 def _conditions(conditions: Sequence[Mapping[str, Any]]) -> Metric:
-    family = GaugeMetricFamily("spare_conditions", "What is wrong now: conditions of each kind.", labels=("kind",))
+    family = GaugeMetricFamily("spare_conditions", "Current health conditions, by kind.", labels=("kind",))
     for kind in Kind:
         family.add_metric((kind.value,), sum(one["kind"] == kind for one in conditions))
     return family
 
 
 def _emulation(reason: str | None) -> Metric:
-    family = GaugeMetricFamily("spare_emulation_fallback", "Whether KVM was given up, and why.", labels=("reason",))
+    family = GaugeMetricFamily(
+        "spare_emulation_fallback", "Whether VMs are emulated because KVM is unusable, and why.", labels=("reason",)
+    )
     family.add_metric((reason or "",), bool(reason))
     return family
 

@@ -1,4 +1,4 @@
-"""Looks at one running server, and reports an outage (`outage.py`) once it has lasted."""
+"""Watches a running server, and reports an outage once it has persisted. `core.health.outage` diagnoses it."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,22 +10,22 @@ from replica_manager.server.replica import ReplicaServer
 
 LOOK_S = 0.5
 LOOKS_MIN = 5
-"""A server whose configuration is out of date hears of the newer one in less time."""
+"""Consecutive checks before an outage is reported. A server with an outdated configuration catches up sooner."""
 
 
 class OutageWatch:
-    """For `spare status`, `spare cell up` and the alarm `recovery_needed`."""
+    """Provides the outage for `spare status`, `spare cell up` and the alarm `recovery_needed`."""
 
     def __init__(
         self, diagnosis: Diagnosis, server: ReplicaServer, exchange: ProgressExchange, own: Callable[[], LogReport]
     ) -> None:
-        """`own` gives what this server says of its log."""
+        """`own` returns this server's report on its log."""
         self._diagnosis, self._server, self._exchange, self._own = diagnosis, server, exchange, own
         self._outage: Outage | None = None
         self._look_count = 0
 
     def look(self) -> None:
-        """Call every `LOOK_S`."""
+        """Check for an outage. Call this every `LOOK_S`."""
         own, node, peers = self._own(), self._server.driver.core, self._exchange.peers
         if own.loss:
             outage = self._diagnosis.without_log(own, peers)
@@ -37,5 +37,5 @@ class OutageWatch:
             self._server.events.record("recovery_needed", reason=outage.reason, hint=outage.hint)
 
     def report(self) -> dict[str, Any] | None:
-        """Return the outage as `status` has it."""
+        """Return the outage for the status; None if there is none that has persisted."""
         return self._outage._asdict() if self._outage is not None and self._look_count >= LOOKS_MIN else None

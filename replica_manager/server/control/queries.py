@@ -1,4 +1,4 @@
-"""What the control socket of a server answers: reads of its state, and the few things an operator may ask for."""
+"""The control socket handlers that read a server's state, and those for checkpoint, export, pause and stop."""
 
 import os
 import resource
@@ -24,7 +24,7 @@ from replica_manager.system.release import release
 
 
 class ServerHandlers:
-    """Handlers over one running server."""
+    """These handlers, for one running server."""
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class ServerHandlers:
         transport: PeerTransport,
         stop: Callable[[str], None],
     ) -> None:
-        """Answer for `server`; `stop` ends its process."""
+        """`stop` ends the server's process."""
         self._config = config
         self._server = server
         self._storage = storage
@@ -56,7 +56,7 @@ class ServerHandlers:
         }
 
     def status(self) -> dict[str, Any]:
-        """Return everything an operator sees at a glance."""
+        """Return the server's status, from which `spare status`, `/metrics` and `/healthz` are derived."""
         server, core = self._server, self._server.core
         node = server.driver.core
         suspended_s = {domain: server.domains.suspended_s(domain) for domain in core.feeds}
@@ -86,7 +86,9 @@ class ServerHandlers:
         }
 
     def _version(self) -> dict[str, Any]:
-        """What the cell speaks, what this server could, and what is spoken with each member that it hears."""
+        """Return the protocol versions of the cell, of this server and its log, and of the link to each other
+        member.
+        """
         core, transport = self._server.core, self._transport
         spoken = {member: transport.version_with(member) for member in core.raising.others}
         return {
@@ -104,7 +106,7 @@ class ServerHandlers:
         }
 
     def _silent_servers(self) -> list[dict[str, Any]]:
-        """Without witnesses: whom the cell waits for, and what fencing says."""
+        """Return the silent servers that block a cell without witnesses, with the state of their fencing."""
         fencing = self._server.agreement.fencing
         return [
             {"server": one.server, "fenced": one.is_fenced, "failures": one.failures, "last_failure": one.last_failure}
@@ -134,29 +136,29 @@ class ServerHandlers:
         }
 
     def explain(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Return who said what about `sequence`."""
+        """Return the votes on request `sequence`, and its outcome."""
         sequence = parameters.get("sequence")
         if not isinstance(sequence, int) or sequence < 1:
-            raise RequestRefused("bad_request", "explain needs a sequence number from 1")
+            raise RequestRefused("bad_request", "explain needs a sequence number of at least 1")
         found = explanation(self._server.core, sequence)
         if found is None:
             oldest, newest = self._server.core.requests.first_explained, self._server.core.requests.last
-            known = "is not ordered yet" if sequence > newest else "is no longer kept here"
-            kept = f"kept are {oldest} to {newest}" if newest >= oldest else "nothing is ordered yet"
+            known = "has not been ordered yet" if sequence > newest else "is no longer kept on this server"
+            kept = f"this server has {oldest} to {newest}" if newest >= oldest else "nothing has been ordered yet"
             raise RequestRefused("unknown_sequence", f"sequence {sequence} {known}; {kept}")
         return found
 
     async def checkpoint(self, _parameters: dict[str, Any]) -> dict[str, Any]:
-        """Order a checkpoint and wait until every domain has given its state."""
+        """Order a checkpoint, and wait until every domain has sent its snapshot."""
         standing = self._server.core.standing
         if standing is not MemberState.SERVING:
-            # What it orders nobody takes, and nobody would end the waiting.
+            # The cell accepts no entries from this server, so the wait would never end.
             raise RequestRefused("not_ready", f"this server is {standing.value}", "wait until it serves")
         return await self._server.checkpoint()
 
     def stop(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """End the process in good order."""
-        self._stop(str(parameters.get("reason", "the operator asked for it")))
+        """Shut the process down cleanly."""
+        self._stop(str(parameters.get("reason", "the operator requested it")))
         return {"stopping": True}
 
 

@@ -1,7 +1,7 @@
-"""Orders the management commands and the periodic jobs of a wrapped service, as a client of this server.
+"""Submits the management commands and periodic jobs of a wrapped service, acting as a client of this server.
 
-The lowest live server orders the periodic jobs.  A job is due whenever the wall clock passes a multiple of its
-interval, so no server stores a schedule; when another server takes over, one run may be missed or repeated.
+The live server with the lowest id submits the periodic jobs. A job is due whenever the wall clock passes a multiple of
+its interval, so no server stores a schedule. When another server takes over, one run may be missed or repeated.
 """
 
 import asyncio
@@ -25,10 +25,10 @@ from replica_manager.server.replica import ReplicaServer
 PERIODIC_TICK_S = 0.5
 OPEN_TIMEOUT_S = 30.0
 JOB_TIMEOUT_S = 3600.0
-"""Only a request that the cell never decides lasts this long; later jobs must not wait for it indefinitely."""
+"""Keeps a request that the cell never decides from blocking later jobs forever."""
 _ADAPTER_MODULE = "exec_wrapper.adapters"
 _FAILURES: Mapping[Outcome, str] = {
-    Outcome.UNAVAILABLE: "it was not executed: the cell cannot take requests now",
+    Outcome.UNAVAILABLE: "it was not executed: the cell cannot accept requests now",
     Outcome.TOO_LARGE: "it was not executed: it exceeds [limits] request_bytes_max",
     Outcome.SKIPPED: "it was not executed: an operator skipped it",
     Outcome.VOID: "it was not executed: the replicas did not agree on its effects",
@@ -43,7 +43,7 @@ class ServiceReply(NamedTuple):
 
     status: int
     exit_status: int
-    """Of a command; 0 for an HTTP request."""
+    """The exit status of a command; 0 for an HTTP request."""
     body: bytes
 
 
@@ -57,7 +57,7 @@ class ServiceRequests:
     """The operator requests of one server."""
 
     def __init__(self, config: Config, server: ReplicaServer, wall_us: Callable[[], int]) -> None:
-        """Order through `server`."""
+        """Requests are submitted to `server`."""
         self._config = config
         self._server = server
         self._wall_us = wall_us
@@ -67,10 +67,10 @@ class ServiceRequests:
         self._last_tick_s: int | None = None
 
     async def run_command(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Run the management command `name` with `arguments` and `input`; the handler of the control socket.
+        """Run the management command `name` with `arguments` and `input`. This is a control socket handler.
 
         Raises:
-            RequestRefused: it gave no result; the message says whether it was executed.
+            RequestRefused: there is no result. The message says whether the command was executed.
         """
         try:
             command = msgspec.convert(parameters, _Command)
@@ -79,15 +79,15 @@ class ServiceRequests:
         if not self._is_serving:
             raise RequestRefused("not_ready", f"this server is {self._server.state}", "wait until it serves")
         if not await self._has_generic_adapter():
-            hint = "only an image that was built from a service description has them"
+            hint = "only an image built from a service description has management commands"
             raise RequestRefused("no_effect", "this cell's service has no management commands", hint)
-        # Arguments and input may be secrets.
+        # Do not log the arguments or the input, which may contain secrets.
         self._server.events.record("service_command", name=command.name)
         reply = await order(self._server, OperatorRequest(COMMAND, command.name, command.arguments, command.input))
         return {"name": command.name, "exit_status": reply.exit_status, "output": reply.body.decode(errors="replace")}
 
     async def tick(self) -> None:
-        """Order the periodic jobs that have become due since the last call, one after the other."""
+        """Run the periodic jobs that have become due since the last call, one at a time."""
         core = self._server.core
         is_lowest = core.settings.server == min(core.cell.live_servers, default=None)
         if not (is_lowest and self._is_serving and await self._has_generic_adapter()):
@@ -113,7 +113,7 @@ class ServiceRequests:
             return any(word.startswith(_ADAPTER_MODULE) for word in self._config.service.command)
         images = self._images
         for image in images - self._is_generic.keys():
-            with contextlib.suppress(ImageError, OSError):  # The domain's boot reports it.
+            with contextlib.suppress(ImageError, OSError):  # The domain's boot reports the error.
                 self._is_generic[image] = await asyncio.to_thread(self._reads_as_generic, image)
         return bool(images) and all(self._is_generic.get(image) for image in images)
 
@@ -121,11 +121,13 @@ class ServiceRequests:
         return open_catalog(self._config).resolve(image, is_fault_injection_allowed=True).manifest.has_generic_adapter
 
     async def _maybe_read_schedule(self) -> None:
-        """Ask the replicas, so that the schedule is voted on, and ask again when a roll-out has changed the images."""
+        """Request the schedule from the replicas, so that it is voted on. Repeat that when a rollout changes the
+        images.
+        """
         images = self._images
         if images == self._schedule_images:
             return
-        # After a failure the next tick asks again.
+        # After a failure, the next tick retries.
         with contextlib.suppress(RequestRefused, TimeoutError, msgspec.DecodeError):
             reply = await asyncio.wait_for(order(self._server, OperatorRequest(SCHEDULE)), JOB_TIMEOUT_S)
             self._schedule, self._schedule_images = msgspec.json.decode(reply.body, type=Schedule), images
@@ -134,7 +136,7 @@ class ServiceRequests:
         try:
             reply = await asyncio.wait_for(order(self._server, OperatorRequest(JOB, name)), JOB_TIMEOUT_S)
         except (RequestRefused, TimeoutError) as error:
-            reason = str(error) or "it was not decided in time"
+            reason = str(error) or "the cell did not decide the request in time"
         else:
             if reply.status < 400 and reply.exit_status == 0:
                 return
@@ -143,15 +145,15 @@ class ServiceRequests:
 
 
 def due_jobs(schedule: Mapping[str, int], last_s: int, now_s: int) -> list[str]:
-    """Return the jobs whose interval has a multiple after `last_s` and not after `now_s`; each only once."""
+    """Return each job for which a multiple of its interval lies after `last_s` and at or before `now_s`."""
     return [name for name, interval_s in schedule.items() if now_s // interval_s > last_s // interval_s]
 
 
 async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
-    """Order a request as a new client, and wait for its reply.
+    """Submit a request as a new client, and wait for its reply.
 
     Raises:
-        RequestRefused: there is no reply, or the adapter has answered in place of the service.
+        RequestRefused: there is no reply, or the adapter returned an error instead of the service's reply.
     """
     client = _OneRequest()
     port.open_client(client, 0)
@@ -161,7 +163,7 @@ async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
     if client_id is not None:
         port.submit(client, Submission(client_id, 1, request.encode()))
         outcome, reply = await client.answered
-    what = f"{request.kind} {request.name!r} gave no result"
+    what = f"{request.kind} {request.name!r} returned no result"
     if outcome is not Outcome.ANSWERED:
         raise RequestRefused(
             "failed", f"{what}: {_FAILURES.get(outcome, 'it may have been executed')}", "see spare events"
@@ -174,7 +176,7 @@ async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
 
 
 class _OneRequest:
-    """A `ReplySink` for one opening and one request."""
+    """A `ReplySink` for one client registration and one request."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()

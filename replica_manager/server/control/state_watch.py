@@ -1,4 +1,4 @@
-"""Turns the health of a server into events: its changes of state, and the alarms for what lasts."""
+"""Turns a server's health into events: one for each change of state, and alarms for conditions that persist."""
 
 from collections.abc import Callable
 from typing import Protocol
@@ -6,34 +6,34 @@ from typing import Protocol
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
 
 BELOW_LOOKS = 4
-"""Looks in a row: between a fault and the promotion that follows it, a few milliseconds below are no news."""
+"""Consecutive checks before an alarm. The brief gap between a fault and the following promotion must not raise one."""
 _BELOW_THRESHOLD = (Kind.TOO_FEW_DOMAINS, Kind.NO_QUORUM)
 
 
 class Watched(Protocol):
-    """A server that is looked at.  If it has a `health` too, alarms name the cause."""
+    """The server to watch. If it also has `health`, alarms name their cause."""
 
     @property
     def state(self) -> str:
-        """As `spare status` shows it."""
+        """The state that `spare status` shows."""
         ...
 
 
 class StateWatch:
-    """Looks at one server now and then."""
+    """Checks the health of one server periodically."""
 
     def __init__(self, record: Callable[..., None]) -> None:
-        """`record` takes the events `state_changed`, `below_threshold`, `not_serving` and `degraded`."""
+        """`record` logs the events `state_changed`, `below_threshold`, `not_serving` and `degraded`."""
         self._record = record
         self._state = "starting"
         self._looks: dict[Condition, int] = {}
-        """How many looks in a row have found each condition."""
+        """The number of consecutive checks that have found each condition."""
         self._stopped_looks = 0
         self._told: set[str] = set()
-        """The alarms of the present outage."""
+        """The alarms that were already raised for the current outage."""
 
     def note(self, server: Watched) -> None:
-        """Look once."""
+        """Check once, and log what is due."""
         health: Health = getattr(server, "health", None) or Health(server.state)
         if health.state != self._state:
             kinds = [one.kind.value for one in health.conditions if one.effect is not Effect.WARNING]

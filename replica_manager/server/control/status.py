@@ -1,6 +1,6 @@
-"""What an operator sees of one server: plain values, made on demand from the core.  Pure.
+"""Builds the status of one server from its core, as plain values. Pure.
 
-The keys are the JSON of `spare status -o json` and `spare explain -o json`.
+The keys and the enumerated values are part of the JSON of `spare status -o json` and `spare explain -o json`.
 """
 
 from collections.abc import Callable, Mapping
@@ -62,7 +62,7 @@ def _reasons(core: ManagerCore, reason_of: Callable[[DomainRecord], str]) -> lis
 
 
 def repair_report(core: ManagerCore) -> dict[str, Any] | None:
-    """Return how far the repair on this server is; None: none is under way here."""
+    """Return the progress of the repair on this server; None if there is none."""
     fresh, filling = core.repair.fresh, core.repair.filling
     if fresh is None:
         return None
@@ -76,7 +76,7 @@ def repair_report(core: ManagerCore) -> dict[str, Any] | None:
 
 
 def roll_out_report(core: ManagerCore) -> dict[str, Any] | None:
-    """Return how far the roll-out of images that is under way is; None: none is."""
+    """Return the progress of the current image rollout; None if there is none."""
     current, proof = core.cell.roll_outs.current, core.rolling.proof
     if current is None:
         return None
@@ -114,7 +114,7 @@ def _rolling(core: ManagerCore) -> dict[str, int]:
 
 
 def recovery_report(core: ManagerCore) -> dict[str, Any] | None:
-    """Return how far the proactive recovery that is under way is, server by server; None: none is."""
+    """Return the progress of the current proactive recovery, by server; None if there is none."""
     current = core.cell.recoveries.current
     if current is None:
         return None
@@ -148,7 +148,7 @@ def _renewal_step(core: ManagerCore, current: Recovery, renewal: Renewal) -> str
 
 
 def stuck_request(core: ManagerCore) -> dict[str, Any] | None:
-    """Return the oldest open request if something is wrong with it: who voted for what, and who is silent."""
+    """Return the oldest open request if it is held, contested or stalled, with its votes and the silent domains."""
     record = core.resolving.held_by_restart() or core.requests.get(core.buffer.prefix + 1)
     if record is None or not (record.is_held or record.is_contested or record.stalled_ms is not None):
         return None
@@ -162,7 +162,7 @@ def stuck_request(core: ManagerCore) -> dict[str, Any] | None:
 def domain_reports(
     core: ManagerCore, observed: Mapping[DomainId, DomainObservation], suspended_s: Mapping[DomainId, float]
 ) -> list[dict[str, Any]]:
-    """Return one row per domain of the cell; what only the hosting server knows is filled in for its own."""
+    """Return one row per domain of the cell. Rows of this server's domains also have local measurements."""
     rows = []
     for domain, record in sorted(core.cell.domains.items()):
         row: dict[str, Any] = {
@@ -198,7 +198,7 @@ def _local_row(feed: Feed, seen: DomainObservation | None, suspended_s: float) -
 
 
 def explanation(core: ManagerCore, sequence: int) -> dict[str, Any] | None:
-    """Return who said what about a sequence number; None: not known here (any more)."""
+    """Return the votes and the outcome for a sequence number; None if this server has no record of it."""
     record = core.requests.explain(sequence)
     if record is None:
         return None

@@ -1,4 +1,4 @@
-"""Frames of the wrapper protocol that carry a large value, without a copy of it in memory.  Pure."""
+"""Encodes and decodes wrapper frames that carry a large value, without copying the value in memory. Pure."""
 
 from exec_wrapper.protocol.framing import FrameDecoder, encode_frame
 from exec_wrapper.protocol.layout import KIND_EXECUTED, LENGTH_BYTES, UPDATE_LAYOUT
@@ -7,7 +7,7 @@ from replica_manager.protocol.large_values import LARGE_BYTES, NewBuffer, ValueB
 
 
 def frame_parts(message: ToWrapper) -> list[bytes]:
-    """Return the same as `encode_frame` in consecutive parts; a large value is one of them."""
+    """Return the result of `encode_frame` in consecutive parts. Each large value is a part of its own."""
     if isinstance(message, Execute) and len(message.payload) > LARGE_BYTES:
         parts = [encode_frame(message._replace(payload=b"")), message.payload]
     elif isinstance(message, ApplyUpdates) and any(len(update) > LARGE_BYTES for _, update in message.updates):
@@ -25,7 +25,7 @@ class LargeFrameDecoder(FrameDecoder[FromWrapper]):
     """Collects a large `Executed` frame in a buffer while it arrives."""
 
     def __init__(self, plain: FrameDecoder[FromWrapper], new_buffer: NewBuffer) -> None:
-        """Decode what `plain` decodes, which has not been fed."""
+        """Use the message types and the limit of `plain`, which must not have received any data."""
         super().__init__(plain._decoders, plain.frame_bytes_max)
         self._new_buffer = new_buffer
         self._large: ValueBuffer | None = None

@@ -1,6 +1,6 @@
-"""The shell around the domains of one server: boots them, carries frames, gives and takes their CPU time.
+"""Runs the domains of one server: boots them, passes frames, suspends and resumes them, and sets their CPU share.
 
-Decides nothing: the core says what to do, this module does it and tells what happened.
+The core decides what to do. This module carries it out and reports the result.
 """
 
 import asyncio
@@ -32,17 +32,17 @@ from replica_manager.system.host_load import load_timeout, slowdown
 from replica_manager.system.loop_failures import raise_failure
 
 HYPERVISOR_TIMEOUT_S = 60.0
-"""A hypervisor that is silent for so long has lost the domain, as far as this server can know."""
+"""If a hypervisor call takes longer than this, the domain counts as lost."""
 DESTROY_AGAIN_S = 5.0
 UNAVAILABLE_AGAIN_S = 0.5
-"""Between two attempts to reach a hypervisor whose daemon has gone."""
+"""The pause between attempts to reach a hypervisor whose daemon is down."""
 
 
 class DomainHandler(Protocol):
-    """Who hears of the domains; called in the event loop."""
+    """The callbacks of `LocalDomains`. They run in the event loop."""
 
     def on_domain_linked(self, domain: DomainId, hello: WrapperHello) -> None:
-        """The wrapper said Hello."""
+        """The wrapper has completed the handshake."""
         ...
 
     def on_domain_frames(self, domain: DomainId, frames: Sequence[FromWrapper]) -> None:
@@ -50,27 +50,27 @@ class DomainHandler(Protocol):
         ...
 
     def on_domain_gone(self, domain: DomainId, reason: str) -> None:
-        """The domain stopped, or its link ended."""
+        """The domain stopped, or its link closed."""
         ...
 
     def on_power_done(self, domain: DomainId, action: PowerAction) -> None:
-        """What was asked of the hypervisor is done."""
+        """The hypervisor has completed `action`."""
         ...
 
     def on_domain_event(self, kind: str, domain: DomainId, **data: Any) -> None:
-        """Something an operator may ask about."""
+        """Log an event about a domain."""
         ...
 
 
 class DomainLink(Protocol):
-    """What this module needs of a connected wrapper link."""
+    """The part of a connected wrapper link that this module uses."""
 
     def send(self, message: ToWrapper) -> None:
-        """Send one frame; frames of one turn of the loop go out together."""
+        """Send one frame. The frames of one loop iteration are written together."""
         ...
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         ...
 
 
@@ -85,23 +85,23 @@ ConnectLink = Callable[
 class _Domain:
     spec: DomainSpec
     connecting: "asyncio.Task[tuple[DomainLink, WrapperHello]] | None" = None
-    """Its boot, until its wrapper has answered."""
+    """The task that waits for the wrapper's handshake while the domain boots."""
     link: DomainLink | None = None
     service: str = ""
-    """As its wrapper calls it."""
+    """The service name that the wrapper reported."""
     is_hurried: bool = False
-    """Whether its boot took so long that it got a full CPU share."""
+    """Whether the boot took so long that the domain was given a full CPU share."""
     weight: float = 1.0
     is_gone: bool = False
     is_ending: bool = False
-    """Whether its destruction was asked for."""
+    """Whether the core has asked for the domain to be destroyed."""
     suspended_since_s: float | None = None
     suspended_s: float = 0.0
     power_chain: asyncio.Task[None] | None = None
-    """The newest hypervisor call of this domain; the next one waits for it."""
+    """The latest hypervisor call for this domain. The next call waits for it."""
 
     def end(self) -> None:
-        """It is gone: what waits for its wrapper goes on at once, for other domains boot behind it."""
+        """Mark the domain as gone, and stop waiting for its wrapper so that the next domain can boot."""
         self.is_gone = True
         if self.connecting is not None:
             self.connecting.cancel()
@@ -118,14 +118,14 @@ class LocalDomains:
         background_weight: float,
         boot_limit_s: float = math.inf,
     ) -> None:
-        """Prepare.
+        """Store the arguments; `open` connects to the hypervisor.
 
         Args:
-            hypervisor: what runs the domains.
-            connect: reaches the wrapper in one.
-            handler: hears of them.
-            background_weight: the CPU share of domains that nobody waits for, as those that boot.
-            boot_limit_s: after which `connect` gives up.  A domain that has used half of it has a full share.
+            hypervisor: runs the domains.
+            connect: connects to the wrapper in a domain.
+            handler: receives the callbacks.
+            background_weight: the CPU share of domains that no client waits for, such as booting ones.
+            boot_limit_s: the timeout of `connect`. A domain that has used half of it gets a full CPU share.
         """
         self._background_weight = background_weight
         self._boot_limit_s = boot_limit_s
@@ -136,51 +136,51 @@ class LocalDomains:
         self._tasks: set[asyncio.Task[None]] = set()
         self._starvation = Starvation()
         self.observed: Mapping[DomainId, DomainObservation] = {}
-        """The newest answer of the hypervisor."""
+        """The result of the last `observe`."""
         self._warned: set[str] = set()
         self._is_closing = False
 
-    # -- life --------------------------------------------------------------------------------------------------
+    # -- start and stop ----------------------------------------------------------------------------------------
 
     async def open(self, *, keep_disks: bool = True) -> None:
-        """Connect to the hypervisor and destroy domains that a former process left; their disks too, or not."""
+        """Connect to the hypervisor and destroy the domains that an earlier process left running."""
         await self._hypervisor.open(self._on_event)
         for domain in await self._hypervisor.observe():
             self._handler.on_domain_event("leftover_destroyed", domain)
             await self._destroy(domain, keep_disk=keep_disks)
 
     async def start(self, spec: DomainSpec, *, is_filled: bool = True) -> bool:
-        """Create, boot and connect one domain; return whether its wrapper has answered.
+        """Create, boot and connect one domain, and return whether its wrapper answered.
 
-        `on_domain_linked` follows, or `on_domain_gone`.
+        `on_domain_linked` or `on_domain_gone` follows, unless the domain is destroyed meanwhile.
 
         Args:
-            spec: what to boot.
-            is_filled: whether it serves at once; else it has its full CPU share from `PowerAction.SERVE` on.
+            spec: the domain to boot.
+            is_filled: whether it has its state and serves at once. If not, its CPU share is low until `SERVE`.
 
         Raises:
-            HypervisorError: the hypervisor refuses.
+            HypervisorError: the hypervisor refused.
         """
         domain = spec.domain_id
         former = self._domains.get(domain)
         if former is not None:
             await self._end_former(former)
             if former.is_ending:
-                return False  # it was given up meanwhile
+                return False  # it was retired meanwhile
         self._domains[domain] = record = _Domain(spec)
         started_s = time.monotonic()
-        # From here on: a child process boots while the hypervisor starts it, a machine afterwards.
+        # Start the timer now: a child process boots during the hypervisor's `start`, a VM only afterwards.
         hurry = asyncio.get_running_loop().call_later(self._boot_limit_s / 2, lambda: self._spawn(self._hurry(record)))
         try:
             await self._hypervisor.define(spec)
-            # A fresh domain must not take the CPU from those that serve.  A filled one boots while none does.
+            # A fresh domain must not take CPU from serving ones. A domain with state boots when none is serving.
             is_urgent = is_filled or record.is_hurried
             await self._set_weight(record, 1.0 if is_urgent else self._background_weight)
             await self._hypervisor.start(domain)
             answer = await self._first_answer(record)
         except HypervisorError:
             if record.is_ending:
-                return False  # it was given up in the middle
+                return False  # it was retired during the boot
             raise
         except LinkError as error:
             # One bad domain must not keep the others from serving.
@@ -202,7 +202,7 @@ class LocalDomains:
         return True
 
     async def _hurry(self, record: _Domain) -> None:
-        """Where processors have no time left, a background share alone would never get a domain booted."""
+        """Give a slow boot a full CPU share. On a saturated host, it would never finish with the background share."""
         if record.link is not None or record.is_gone or record.is_ending:
             return
         record.is_hurried = True
@@ -213,14 +213,14 @@ class LocalDomains:
         await self._hypervisor.set_cpu_weight(record.spec.domain_id, weight)
 
     async def _end_former(self, former: _Domain) -> None:
-        """What was booted before may still run, and not answer: a machine is paused when its host's disk is full."""
+        """Destroy an earlier instance of the domain. It may be unresponsive but alive: a VM pauses on a full disk."""
         former.end()
         if former.link is not None:
             former.link.close()
         await self._hypervisor.destroy(former.spec.domain_id, keep_disk=True)
 
     async def _first_answer(self, record: _Domain) -> tuple[DomainLink, WrapperHello] | None:
-        """Connect to a domain that boots; None: it has ended meanwhile, so nobody waits for its wrapper any more.
+        """Connect to a booting domain. Return None if the domain is gone before its wrapper answers.
 
         Raises:
             LinkError: no wrapper answers.
@@ -247,7 +247,7 @@ class LocalDomains:
         return link, hello
 
     async def close(self) -> None:
-        """End every domain and disconnect; disks stay, for a cell may start again from them."""
+        """Destroy all domains and disconnect. The disks are kept, because the cell may restart from them."""
         self._is_closing = True
         for record in self._domains.values():
             if record.link is not None:
@@ -259,21 +259,21 @@ class LocalDomains:
             await self._hypervisor.destroy(domain, keep_disk=True)
         await self._hypervisor.close()
 
-    # -- what the core asks ------------------------------------------------------------------------------------
+    # -- actions of the core -----------------------------------------------------------------------------------
 
     def send(self, domain: DomainId, message: ToWrapper) -> None:
-        """Send a frame; silently nothing if the domain is gone (its end is reported separately)."""
+        """Send a frame. It is dropped if the domain is gone, which is reported separately."""
         record = self._domains.get(domain)
         if record is not None and record.link is not None:
             record.link.send(message)
 
     def power(self, domain: DomainId, action: PowerAction) -> None:
-        """Suspend, resume or destroy; `on_power_done` follows.  Calls for one domain happen in order."""
+        """Start a power action; `on_power_done` follows. The actions for one domain run in order."""
         record = self._domains.get(domain)
         if record is None and action is PowerAction.DESTROY:
-            self._handler.on_power_done(domain, action)  # it never came to be
+            self._handler.on_power_done(domain, action)  # it was never created
         if record is None or record.is_ending:
-            return  # who is retired twice, stopped and then convicted, is destroyed once
+            return  # a domain that is retired twice (stopped, then proven faulty) is destroyed only once
         if action is PowerAction.DESTROY:
             record.is_ending = True
             record.end()
@@ -296,13 +296,13 @@ class LocalDomains:
         self._handler.on_power_done(domain, action)
 
     async def _destroy_later(self, record: _Domain, reason: str) -> None:
-        """A domain that was given up must not run on, however long the hypervisor refuses."""
+        """Retry a failed destruction indefinitely: a retired domain must not keep running."""
         self._handler.on_domain_event("destroy_failed", record.spec.domain_id, reason=reason)
         await asyncio.sleep(DESTROY_AGAIN_S)
         await self._do_power(record, PowerAction.DESTROY, None)
 
     async def _ask_until_answered(self, record: _Domain, action: PowerAction) -> None:
-        """While the hypervisor cannot be reached, as while its daemon is restarted, nothing is known of the domain."""
+        """Retry while the hypervisor is unreachable. A restart of its daemon does not mean that the domain is lost."""
         while True:
             try:
                 return await self._ask(record, action)
@@ -324,18 +324,18 @@ class LocalDomains:
                 if record.link is not None:
                     record.link.close()
                     record.link = None
-                await self._destroy(domain, keep_disk=True)  # `set_aside` deletes it when it is not needed
+                await self._destroy(domain, keep_disk=True)  # `set_aside` deletes it when that is safe
                 self._domains.pop(domain, None)
 
     async def _destroy(self, domain: DomainId, *, keep_disk: bool) -> None:
-        """End a domain; a disk that cannot be deleted is no reason to go on ending it."""
+        """Destroy a domain. If only its disk cannot be deleted, report that and do not retry."""
         try:
             await self._hypervisor.destroy(domain, keep_disk=keep_disk)
         except DiskLeft as error:
             self._handler.on_domain_event("disk_left", domain, reason=str(error))
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` beside everything else, until `close`."""
+        """Run `work` in the background, until it ends or `close` is called."""
         self._spawn(work)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
@@ -346,10 +346,10 @@ class LocalDomains:
         return task
 
     async def strike(self, domain: DomainId, how: Literal["destroy", "suspend"]) -> None:
-        """Have the hypervisor do something that nobody here asked for, to see what comes of it.
+        """Inject a fault: destroy or suspend a domain without the core's knowledge.
 
         Raises:
-            HypervisorError: there is no such domain, or the hypervisor refuses.
+            HypervisorError: there is no such domain, or the hypervisor refused.
         """
         if domain not in self._domains:
             raise UnknownDomain(f"{domain} is not a domain of this server")
@@ -358,7 +358,7 @@ class LocalDomains:
         else:
             await self._hypervisor.suspend(domain)
 
-    # -- what happens to domains -------------------------------------------------------------------------------
+    # -- events of domains; the reasons go into the agreed log -------------------------------------------------
 
     def _on_closed(self, domain: DomainId, reason: str) -> None:
         self._gone(domain, f"its channel ended: {reason}")
@@ -385,10 +385,10 @@ class LocalDomains:
             record.link = None
         self._handler.on_domain_gone(domain, reason)
 
-    # -- looking -----------------------------------------------------------------------------------------------
+    # -- status ------------------------------------------------------------------------------------------------
 
     async def observe(self) -> Mapping[DomainId, DomainObservation]:
-        """Ask the hypervisor and remember the answer; each of its warnings becomes one event."""
+        """Query the hypervisor and store the result. Each distinct warning is logged once."""
         self.observed = await self._hypervisor.observe()
         for domain, seen in self.observed.items():
             for warning in set(seen.warnings) - self._warned:
@@ -407,20 +407,20 @@ class LocalDomains:
             self._spawn(self._raise_weight(self._domains[domain]))
 
     async def _raise_weight(self, record: _Domain) -> None:
-        with contextlib.suppress(HypervisorError):  # it continues with the share that it has
+        with contextlib.suppress(HypervisorError):  # the domain keeps its current share
             await self._set_weight(record, 1.0)
 
     def disks(self) -> dict[DomainId, Path]:
-        """Return the disks of the present domains."""
+        """Return the disks of the current domains."""
         return {domain: record.spec.disk_path for domain, record in self._domains.items()}
 
     def service(self) -> str:
-        """Return what the domains here call their service; empty if they do not agree, for one of them may lie."""
+        """Return the service name that the local domains report; empty if they disagree, since one may be faulty."""
         names = {record.service for record in self._domains.values() if record.link is not None}
         return names.pop() if len(names) == 1 else ""
 
     def suspended_s(self, domain: DomainId) -> float:
-        """Return how long the hypervisor has reported the domain suspended, in seconds, until now."""
+        """Return the total time, in seconds, for which the hypervisor has reported the domain as suspended."""
         record = self._domains.get(domain)
         if record is None:
             return 0.0
@@ -429,6 +429,6 @@ class LocalDomains:
 
 
 def _is_cancelled() -> bool:
-    """Return whether somebody wants the end of this very task, not only of one that it waits for."""
+    """Return whether the current task itself is being cancelled, rather than only a task that it awaits."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0

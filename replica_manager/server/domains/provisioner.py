@@ -66,18 +66,21 @@ class Provisioner:
         for domain in {domain for _, domain in await asyncio.to_thread(self._storage.disks)}:
             await asyncio.to_thread(self._set_aside.clear_name, domain, FORMER_CELL)
         for index, domain in enumerate(list(self._core.feeds)):
-            # One after the other: with several servers on one machine, more at a time only slow each other down.
-            # In a thread: comparing the image's digests takes seconds, in which peers would miss our heartbeats.
+            # Boot one at a time: with several servers on one machine, parallel boots only slow each other down. Use a
+            # thread, because verifying the image's digests takes seconds, and peers would miss our heartbeats.
             spec = await asyncio.to_thread(self._specs.make, domain, index)
             self._core.note_image(domain, spec.image)
             await self._domains.start(spec)
 
     async def boot(self, domain: DomainId, image: str, is_fresh: bool) -> str | None:
-        """Boot a domain from a clean image, or from its own disk; return why that is impossible, or None."""
+        """Boot a domain from a clean image (`is_fresh`) or from its own disk. Return why that failed, or None.
+
+        The core puts the reason into the agreed log.
+        """
         try:
             if is_fresh and self._log.standing is MemberState.LEARNING and not self._log.has_dropped_former:
-                # A learner boots nothing before a peer serves.  Until then its disks may hold the only state; and also
-                # where that peer has lost its own since.
+                # A learner boots nothing until a peer serves and has enough domains to provide a snapshot. Until then,
+                # this server's old log and disks may be the only copy of the state.
                 cell = self._core.cell
                 if len(cell.domains_in(Role.ACTIVE)) + len(cell.domains_in(Role.PASSIVE)) < cell.threshold:
                     return "too few domains are left in the cell to fill it"

@@ -1,15 +1,16 @@
-"""Disks and agreement logs that no domain or server uses any more: finds them, and deletes those that may go.
+"""Finds the disks and agreement logs that are no longer in use, and deletes those that are no longer needed.
 
-This is the only place where a server deletes a disk or a log, and it always asks `recovery/deletion.py` first.
+This is the only place where a server deletes a disk or a log. It always checks the rule in `core/recovery/deletion.py`
+first.
 
-| name | what it is |
+| name | meaning |
 | --- | --- |
-| `sN.gG`, `sN.gG.qcow2` | the disk of a retired domain, where it was; a restart may boot it again |
+| `sN.gG`, `sN.gG.qcow2` | the disk of a retired domain, still in place; a cell restart may boot it again |
 | `….aside-TIME` | a disk whose name a fresh domain needed, or the log of a server that rejoined |
-| `….former-cell-TIME` | a disk or a log of another history than the cell's; only an operator deletes it |
+| `….former-cell-TIME` | a disk or a log from a different history than the cell's; only an operator deletes it |
 | `….damaged-TIME` | a damaged log; only an operator deletes it |
 
-Source: `docs/decisions/0030-keeping-state.md`.
+Source: docs/decisions.md, 0030.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from replica_manager.core.manager import ManagerCore
 
 SWEEPS_PER_MEASUREMENT = 60
-"""Adding up the files of a container's disk takes seconds."""
+"""Sizes are measured only this rarely, because adding up the files of a container's disk takes seconds."""
 _SET_ASIDE = re.compile(rf".+\.({ASIDE}|{FORMER_CELL}|{DAMAGED_LOG})-\d{{8}}T\d+")
 
 
@@ -39,24 +40,24 @@ class Unused(NamedTuple):
 
     path: Path
     domain: DomainId | None = None
-    """Whose disk it is, while it has its own name."""
+    """The domain that owns the disk; None for a log, or a disk that has been renamed."""
     is_of_former_cell: bool = False
 
 
 def find_unused(config: Config, server: int) -> list[Unused]:
-    """Return all disks of a server, in use or not, and its former logs.  Blocks."""
+    """Return all disks of a server, including those in use, and its former logs. Blocks."""
     storage = DomainStorage(config, server)
     found = [Unused(disk, domain) for disk, domain in storage.disks()]
     places = [(directory, f"s{server}.g*") for directory in storage.directories]
     for directory, pattern in (*places, (CellPaths.of(config).state("server", server), "*log.*")):
-        with contextlib.suppress(OSError):  # a failed disk
+        with contextlib.suppress(OSError):  # the disk may have failed
             matches = [(path, _SET_ASIDE.fullmatch(path.name)) for path in directory.glob(pattern)]
             found += [Unused(path, None, match[1] == FORMER_CELL) for path, match in matches if match]
     return sorted(set(found), key=lambda one: one.path)
 
 
 def bytes_of(path: Path) -> int:
-    """Return the space that a file or a directory takes; what cannot be read counts as nothing.  Blocks."""
+    """Return the disk space used by a file or a directory. Unreadable files count as zero. Blocks."""
     total = 0
     for file in (path, *(Path(top, name) for top, _, names in os.walk(path) for name in names)):
         with contextlib.suppress(OSError):
@@ -65,26 +66,26 @@ def bytes_of(path: Path) -> int:
 
 
 class SetAside:
-    """What one running server has set aside."""
+    """The unused disks and logs of one running server."""
 
     def __init__(self, config: Config, core: "ManagerCore", record: Callable[..., None]) -> None:
-        """Serve `core`; `record` takes events."""
+        """`core` decides what may be deleted; `record` logs an event."""
         self._config = config
         self._core = core
         self._server = core.settings.server
         self._record = record
         self._swept: object = None
-        """What the core had destroyed at the last sweep that left nothing behind."""
+        """The core's count of destroyed domains at the last sweep that left nothing behind."""
         self._reported: set[Path] = set()
         self._undeletable: set[Path] = set()
         self._sweep_count = 0
         self._is_full = False
 
     def clear_name(self, domain: DomainId, label: str = ASIDE) -> None:
-        """Move a disk out of the way of a fresh domain with the same name, which would overwrite it.  Blocks.
+        """Rename an existing disk of this name, which a fresh domain would overwrite. Blocks.
 
         Raises:
-            OSError: it cannot be renamed.
+            OSError: the disk cannot be renamed.
         """
         for disk, owner in DomainStorage(self._config, self._server).disks():
             if owner == domain:
@@ -92,15 +93,15 @@ class SetAside:
                 self._swept = None
 
     def objection(self, unused: Unused, *, is_forced: bool = False) -> str:
-        """Return why something has to be kept; empty: it may be deleted."""
+        """Return why a disk or a log must be kept; empty if it may be deleted."""
         if unused.is_of_former_cell and not is_forced:
             return "it holds the state of a former cell"
         if f".{DAMAGED_LOG}-" in unused.path.name and not is_forced:
-            return "it is a damaged log, which may show what is wrong with the disk"
+            return "it is a damaged log, which may help to diagnose the disk"
         return self._core.deletion.objection(unused.domain, is_forced=is_forced)
 
     async def find(self) -> list[Unused]:
-        """Return what is set aside now."""
+        """Return the disks and logs that are currently unused."""
         found = await asyncio.to_thread(find_unused, self._config, self._server)
         core = self._core
         return [
@@ -110,12 +111,13 @@ class SetAside:
         ]
 
     async def delete(self, unused: Unused, *, is_forced: bool = False) -> str:
-        """Delete something if the rule allows it; return why it is still there, or an empty text."""
+        """Delete a disk or a log if the rule allows it. Return why it was not deleted, or an empty string."""
         if objection := self.objection(unused, is_forced=is_forced):
             return objection
         path = unused.path
         if unused.domain is not None:
-            # Without giving up the event loop: a fresh domain may get the name of one that the cell never knew.
+            # Rename it before yielding to the event loop: a fresh domain may take the name of one that the cell never
+            # recorded.
             with contextlib.suppress(OSError):
                 path = path.rename(aside_path(path))
             self._core.on_disk_deleted(unused.domain)
@@ -127,7 +129,7 @@ class SetAside:
         return ""
 
     async def sweep(self) -> None:
-        """Delete what is not needed any more, and raise an alarm if what is needed takes too much space."""
+        """Delete what is no longer needed, and raise an alarm if the rest takes too much space."""
         destroyed = self._core.deletion.destroyed_count
         if self._swept == destroyed or not self._core.membership.is_current:
             return
@@ -144,7 +146,7 @@ class SetAside:
             await self._measure(kept)
 
     async def _measure(self, kept: list[Path]) -> None:
-        """The agreement log counts too while it cannot be cut because of a disk that is set aside."""
+        """Check the size limit. The agreement log counts too while a kept disk prevents its compaction."""
         if self._core.cell.revival.ended:
             kept = [*kept, *CellPaths.of(self._config).state("server", self._server).glob("agreement.db*")]
         total = await asyncio.to_thread(sum, map(bytes_of, kept))
@@ -156,11 +158,13 @@ class SetAside:
     # -- the control socket ------------------------------------------------------------------------------------
 
     async def list_all(self, _parameters: dict[str, Any]) -> dict[str, Any]:
-        """Return what is set aside, with its size and why it is kept."""
+        """Return the unused disks and logs, each with its size and the reason why it is kept."""
         return {"set_aside": [await self._describe(unused) for unused in await self.find()]}
 
     async def prune(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Delete the `paths`, with `force` also those that the rule keeps; return why some are still there."""
+        """Delete `paths`; with `force`, also those that are normally kept. Return the reason for each one that
+        remains.
+        """
         wanted, is_forced = parameters.get("paths"), parameters.get("force") is True
         found = [one for one in await self.find() if isinstance(wanted, list) and str(one.path) in wanted]
         reasons = {str(one.path): await self.delete(one, is_forced=is_forced) for one in found}

@@ -1,4 +1,4 @@
-"""From the configuration to the specification of a domain."""
+"""Derives the specification of a domain from the configuration."""
 
 import os
 import re
@@ -21,26 +21,26 @@ GUEST_MEMORY_MIB_DEFAULT = 256
 
 
 class DomainSpecs:
-    """Makes the specifications of one server's domains."""
+    """Creates the specifications of one server's domains."""
 
     def __init__(self, config: Config, server_id: int) -> None:
-        """Read what the configuration says of the server."""
+        """Read the server's section of the configuration."""
         self._config = config
         self._paths = CellPaths.of(config)
         self._server: ServerSection = next(server for server in config.server if server.id == server_id)
         self.image_override = ""
-        """Boots another image than the configuration says; only with `fault_injection`."""
+        """An image to boot instead of the configured one. Only fault injection sets it."""
 
     def make(self, domain: DomainId, storage_index: int, image: str = "", *, reuse_disk: bool = False) -> DomainSpec:
-        """Return the specification of `domain`, whose disk is in the server's storage directory `storage_index`.
+        """Return the specification of `domain`, with its disk in the server's storage directory `storage_index`.
 
-        It boots `image`, or what the configuration names.  With `reuse_disk` it boots from the disk that is there; a
-        virtual machine then boots the image on which that stands.
-        Reads the whole image to compare its digests: seconds, not for an event loop.
+        The domain boots `image`, or by default the configured one. With `reuse_disk`, it boots from its existing disk
+        and from the image on which that disk is based.
+
+        This reads the whole image to verify its digests, which takes seconds. Do not call it in the event loop.
 
         Raises:
-            ImageError: the image is not in the catalog, is damaged or not approved, or misbehaves on purpose and that
-                is not allowed.
+            ImageError: the image is missing, damaged or not approved, or it injects faults and the cell forbids that.
         """
         server = int(server_of(domain))
         runtime = self._paths.runtime("server", server)
@@ -63,7 +63,7 @@ class DomainSpecs:
         return self._of_image(domain, image, channel, disk, console, reuse_disk=reuse_disk)
 
     def _program(self, wanted: str) -> "Program | None":
-        """Return the program image of a child process; None: its command needs none."""
+        """Return the program image of a child process; None if no image is configured."""
         name = self.image_override or wanted or self._server.image
         return program_image(self._config, name) if name else None
 
@@ -102,7 +102,10 @@ class DomainSpecs:
 
 
 def _wrapper_environment(command: Sequence[str], runtime: Path) -> dict[str, str]:
-    """Let `python3 -m exec_wrapper` find this release's wrapper, and nothing else of the manager's environment."""
+    """Return the environment in which `python3 -m exec_wrapper` finds this release's wrapper.
+
+    The path added to `PYTHONPATH` contains only the wrapper, not the other packages of the server.
+    """
     if not re.match(r"python[0-9.]* -m exec_wrapper\b", " ".join(command)):
         return {}
     link = runtime / "lib" / "exec_wrapper"
@@ -115,7 +118,7 @@ def _wrapper_environment(command: Sequence[str], runtime: Path) -> dict[str, str
 
 
 def _with_program(command: Iterable[str], program: "Program | None") -> Iterator[str]:
-    """Yield a command with the directory of its program image filled in."""
+    """Yield the words of a command, with `{program}` replaced by the directory of the program image."""
     directory = "" if program is None else str(program.directory)
     for word in command:
         yield word.replace("{program}", directory)

@@ -1,7 +1,7 @@
 """The connection between a replica manager and the wrapper in one of its domains.
 
-The manager connects; a domain only answers.  `UnixWrapperLink` serves virtio-serial ports (the hypervisor's end is
-a Unix socket) and child processes, `TcpWrapperLink` domains behind a bridge.
+The manager always connects; a domain only accepts. `UnixWrapperLink` is for child processes and virtio-serial ports,
+whose host end is a Unix socket. `TcpWrapperLink` is for domains behind a bridge.
 """
 
 import asyncio
@@ -24,41 +24,41 @@ _RETRY_S_MAX: Final = 0.2
 
 
 class LinkEndReason(enum.Enum):
-    """Why a link ended.  The values name events."""
+    """Why a link ended. The values appear in events."""
 
     CLOSED = "link_closed"
-    """The domain's end of the channel is gone."""
+    """The domain's end of the channel was closed."""
     MISBEHAVIOUR = "link_misbehaviour"
-    """The domain sent what no correct wrapper sends."""
+    """The domain violated the wrapper protocol."""
     FAILED = "link_wrapper_failed"
-    """The wrapper said `Failed`, which is also handed on as a message."""
+    """The wrapper sent `Failed`, which is also passed on as a message."""
     WRITE_BUFFER_FULL = "link_write_buffer_full"
-    """The domain does not read: more than `write_buffer_bytes_max` wait for it."""
+    """The domain is not reading: more than `write_buffer_bytes_max` bytes are waiting for it."""
 
 
 @dataclass(frozen=True, slots=True)
 class LinkEnd:
-    """The end of a link, as the domain caused it."""
+    """The end of a link that the domain caused."""
 
     reason: LinkEndReason
     text: str
 
     def __str__(self) -> str:
-        """Return one line."""
+        """Return the reason and the text in one line."""
         return f"{self.reason.value}: {self.text}"
 
 
 @dataclass(frozen=True, slots=True)
 class LinkSettings:
-    """Limits of a link."""
+    """The limits of a link."""
 
     limits: WrapperLimits
     write_buffer_bytes_max: int = 64 * 1024 * 1024
-    """Bytes that wait for a domain that does not read, for instance a suspended one.  At least two frames."""
+    """The most bytes to buffer for a domain that is not reading, such as a suspended one. At least two frames."""
     open_timeout_ms: int = 300_000
-    """From `open` to the echo: a virtual machine boots meanwhile.  Extended on an overloaded host."""
+    """The time allowed from `open` to the wrapper's answer, including a VM's boot. Extended on an overloaded host."""
     new_buffer: NewBuffer = MemoryBuffer
-    """Collects a large answer while it arrives."""
+    """Creates the buffer that collects a large frame while it arrives."""
 
 
 OnFrames = Callable[[Sequence[FromWrapper]], None]
@@ -66,53 +66,55 @@ OnEnd = Callable[[LinkEnd], None]
 
 
 class WrapperLink(Protocol):
-    """A channel to one wrapper.  Contract suite: `tests/contracts/test_wrapper_link.py`.
+    """A channel to one wrapper. Contract suite: `tests/contracts/test_wrapper_link.py`.
 
-    All methods belong to the event loop's thread.  Callbacks come in the event loop, `on_end` at most once for each
-    `open` that succeeded, and neither after `close`.
+    Call all methods from the event loop's thread, in which the callbacks also run. `on_end` is called at most once per
+    successful `open`. No callback is made after `close`.
     """
 
     async def open(self, epoch: bytes) -> WrapperHello:
-        """Connect, trying again until somebody answers, and exchange Hello.
+        """Connect, retrying until the wrapper answers, and exchange Hello.
 
-        A link whose end was reported may be opened again.
+        A link may be opened again after its end was reported.
 
         Args:
             epoch: 16 random bytes, new for every call.
 
         Raises:
-            LinkError: not within `open_timeout_ms`, or what answers is no wrapper.
+            LinkError: there was no answer within `open_timeout_ms`, or the answer was not that of a wrapper.
         """
         ...
 
     def send(self, message: ToWrapper) -> None:
-        """Send one message; messages of one turn of the loop leave in one write.  Nothing happens after the end."""
+        """Send one message. The messages of one loop iteration are written together. Ignored once the link has
+        ended.
+        """
         ...
 
     def send_frames(self, frames: bytes) -> None:
-        """Send frames that are encoded already; otherwise like `send`."""
+        """Like `send`, for frames that are already encoded."""
         ...
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes that wait for the domain to read."""
+        """The number of bytes that are waiting for the domain to read them."""
         ...
 
     def close(self) -> None:
-        """End the connection at once; what is not sent is lost."""
+        """Close the connection at once, dropping unsent data."""
         ...
 
 
 class _Connection(asyncio.Protocol):
-    """One attempt to reach a wrapper, from the connection to its end.
+    """One attempt to reach a wrapper, from connecting to closing.
 
-    A connection of its own per attempt, because asyncio reports the loss of an aborted one only later.
+    Each attempt has its own object, because asyncio reports the loss of an aborted connection only later.
     """
 
     def __init__(self, session: WrapperSession, settings: LinkSettings, on_frames: OnFrames, on_end: OnEnd) -> None:
         self.greeted: asyncio.Future[WrapperHello] = asyncio.get_running_loop().create_future()
         self.is_started = False
-        """Set once `open` has returned; before, nothing was asked and nothing is handed on."""
+        """Set once `open` has returned. Before that, no request has been sent and no callback is made."""
         self.end: LinkEnd | None = None
         self._session = session
         self._settings = settings
@@ -142,7 +144,7 @@ class _Connection(asyncio.Protocol):
         elif messages and self.end is None:
             self._on_frames(messages)
         if session.failure is not None:
-            # Not left to the wrapper: a virtio-serial port cannot be closed from within the machine.
+            # Close from this side: a virtio-serial port cannot be closed from inside the VM.
             self._finish(LinkEnd(LinkEndReason.FAILED, session.failure))
         if session.misbehaviour is not None:
             self._finish(LinkEnd(LinkEndReason.MISBEHAVIOUR, str(session.misbehaviour)))
@@ -164,7 +166,7 @@ class _Connection(asyncio.Protocol):
         return waiting + self._unsent_bytes
 
     def close(self) -> None:
-        """End it; nobody is told."""
+        """Close the connection without calling `on_end`."""
         self.is_started = False
         self._finish(LinkEnd(LinkEndReason.CLOSED, "closed by this side"))
 
@@ -200,7 +202,7 @@ class _Connection(asyncio.Protocol):
 
 
 class _StreamLink:
-    """What both implementations share; a subclass connects."""
+    """The code that both implementations share. A subclass provides the connection."""
 
     def __init__(self, settings: LinkSettings, on_frames: OnFrames, on_end: OnEnd) -> None:
         self._settings = settings
@@ -210,7 +212,7 @@ class _StreamLink:
         self._former_epoch = NO_EPOCH
 
     async def _connect_once(self, connection: _Connection) -> None:
-        """Make one attempt; raises `OSError` if nobody listens."""
+        """Try to connect once. Raises `OSError` if nothing is listening."""
         raise NotImplementedError
 
     def _target(self) -> str:
@@ -240,7 +242,7 @@ class _StreamLink:
             retry_s = min(2 * retry_s, _RETRY_S_MAX)
 
     async def _attempt(self, epoch: bytes) -> _Connection:
-        """Return a connection that is greeted, or one that has ended."""
+        """Return a connection that has either completed the handshake or ended."""
         session = WrapperSession(epoch, self._settings.limits, self._former_epoch, self._settings.new_buffer)
         connection = _Connection(session, self._settings, self._on_frames, self._on_end)
         try:
@@ -276,10 +278,10 @@ class _StreamLink:
 
 
 class UnixWrapperLink(_StreamLink):
-    """A link over a Unix socket that the hypervisor, or a wrapper as a child process, listens on."""
+    """A link over a Unix socket on which the hypervisor or a wrapper process listens."""
 
     def __init__(self, path: Path, settings: LinkSettings, on_frames: OnFrames, on_end: OnEnd) -> None:
-        """Open nothing yet; `path` is the channel of the domain."""
+        """`path` is the domain's channel. `open` connects to it."""
         super().__init__(settings, on_frames, on_end)
         self._path = path
 
@@ -294,7 +296,7 @@ class TcpWrapperLink(_StreamLink):
     """A link over TCP to a wrapper that listens in its domain."""
 
     def __init__(self, host: str, port: int, settings: LinkSettings, on_frames: OnFrames, on_end: OnEnd) -> None:
-        """Open nothing yet; `host` is an address on the internal network."""
+        """`host` is an address on the internal network. `open` connects to it."""
         super().__init__(settings, on_frames, on_end)
         self._host = host
         self._port = port

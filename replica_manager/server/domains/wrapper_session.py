@@ -1,10 +1,10 @@
-"""The manager's half of the wrapper protocol, without I/O: bytes of a domain in, messages or misbehaviour out.
+"""The manager's side of the wrapper protocol, without I/O: turns a domain's bytes into messages or a violation.
 
-A virtio-serial port delivers what was in flight for a former connection, possibly from the middle of a frame.
-So everything is discarded until the wrapper echoes the random epoch of this connection; the echo is searched for
-byte by byte, because no frame boundary is known before it.
+A virtio-serial port delivers data that was in flight for an earlier connection, possibly starting in the middle of a
+frame. Everything is therefore discarded until the wrapper echoes the random epoch of this connection. The echo is
+searched for at every byte offset, because no frame boundary is known before it.
 
-Source: design "Wrapper protocol"; `docs/wrapper-protocol.md`.
+Source: docs/reference/wrapper-protocol.md.
 """
 
 import enum
@@ -29,65 +29,65 @@ from replica_manager.server.domains.large_frames import LargeFrameDecoder
 
 NO_EPOCH: Final = bytes(EPOCH_BYTES)
 STALE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""What may come before the echo: far more than the buffers between two ends hold."""
+"""The most data accepted before the echo. It is far more than the buffers between the two ends can hold."""
 
 
 class MisbehaviourKind(enum.Enum):
-    """What a domain did that no correct wrapper does.  The values name events."""
+    """The ways in which a domain can violate the protocol. The values appear in events."""
 
     MALFORMED_FRAME = "malformed_frame"
-    """Bytes that are no frame, or a frame over the limit."""
+    """Bytes that are not a frame, or a frame over the size limit."""
     NO_ECHO = "no_echo"
-    """Many bytes and no echo of the epoch, or one of another protocol."""
+    """Too many bytes without an echo of the epoch, or an echo with another protocol version."""
     UNEXPECTED_FRAME = "unexpected_frame"
-    """A well-formed frame that breaks the protocol whatever was asked."""
+    """A well-formed frame that is invalid regardless of what the manager requested."""
 
 
 @dataclass(frozen=True, slots=True)
 class Misbehaviour:
-    """Why a connection with a domain cannot go on."""
+    """A protocol violation, which ends the connection."""
 
     kind: MisbehaviourKind
     text: str
-    """For an operator: the offending value and the limit."""
+    """For operators: the offending value and the limit."""
 
     def __str__(self) -> str:
-        """Return one line."""
+        """Return the kind and the text in one line."""
         return f"{self.kind.value}: {self.text}"
 
 
 @dataclass(frozen=True, slots=True)
 class WrapperLimits:
-    """What a domain may send, told to it in `Hello`."""
+    """The size limits for a domain, which the manager sends to it in `Hello`."""
 
     frame_bytes_max: int
     state_part_bytes_max: int
 
 
 class WrapperSession:
-    """One connection with one wrapper.  After a misbehaviour nothing is believed any more."""
+    """One connection with one wrapper. All input after a protocol violation is ignored."""
 
     def __init__(
         self, epoch: bytes, limits: WrapperLimits, former_epoch: bytes = NO_EPOCH, new_buffer: NewBuffer = MemoryBuffer
     ) -> None:
-        """Begin before the echo.
+        """Start a session that waits for the echo.
 
         Args:
             epoch: 16 random bytes, new for every connection.
-            limits: what the domain may send.
-            former_epoch: the one of the last connection with this wrapper; it is a secret of the two.
-            new_buffer: collects a large answer while it arrives.
+            limits: the size limits for the domain.
+            former_epoch: the epoch of the last connection with this wrapper, which only the two ends know.
+            new_buffer: creates the buffer that collects a large frame while it arrives.
         """
         assert len(epoch) == EPOCH_BYTES
         self.epoch = epoch
         self.hello: WrapperHello | None = None
-        """The wrapper's answer, once it has come."""
+        """The wrapper's answer to `Hello`, once it has arrived."""
         self.misbehaviour: Misbehaviour | None = None
-        """Set by the `receive` that notices it."""
+        """Set by the call to `receive` that detects a violation."""
         self.failure: str | None = None
-        """What the wrapper said when it gave up; `Failed` is also handed on as the last message."""
+        """The text of the wrapper's `Failed`, which is also returned as the last message."""
         self.discarded_bytes = 0
-        """Bytes that belonged to a former connection."""
+        """The number of discarded bytes from earlier connections."""
         self._former_epoch = former_epoch
         self._limits = limits
         self._decoder = LargeFrameDecoder(decode_from_wrapper(limits.frame_bytes_max), new_buffer)
@@ -95,16 +95,16 @@ class WrapperSession:
         self._before_echo = b""
 
     def opening_frame(self) -> bytes:
-        """Return the frame that begins the connection; nothing else is sent before `hello` is set."""
+        """Return the first frame of the connection. The caller must send nothing else until `hello` is set."""
         limits = self._limits
         former_epoch = self._former_epoch
         hello = Hello(self.epoch, limits.frame_bytes_max, limits.state_part_bytes_max, former_epoch=former_epoch)
         return encode_frame(hello)
 
     def receive(self, data: bytes) -> list[FromWrapper]:
-        """Take bytes; return the messages after `WrapperHello` that they complete.
+        """Process bytes, and return the messages after `WrapperHello` that they complete.
 
-        `misbehaviour` and `failure` say whether more follows; the returned messages came before it.
+        If `misbehaviour` or `failure` is set afterwards, the session has ended. The returned messages preceded that.
         """
         if self.misbehaviour is not None or self.failure is not None:
             return []
@@ -120,12 +120,12 @@ class WrapperSession:
         return self._checked(messages)
 
     def _from_echo(self, data: bytes) -> bytes:
-        """Return the bytes from the frame with the echo on, or nothing if it has not come."""
+        """Return the data from the start of the echo's frame, or nothing if the echo has not arrived."""
         data = self._before_echo + data
         echo = bytes((KIND_WRAPPER_HELLO,)) + self.epoch
         position = data.find(echo, LENGTH_BYTES)
         if position < 0:
-            # Long enough that an echo that has begun, with its length field, is not lost.
+            # Keep enough to recognize an echo, with its length field, that is split between two reads.
             self._before_echo = data[-(LENGTH_BYTES + len(echo) - 1) :]
             self.discarded_bytes += len(data) - len(self._before_echo)
             if self.discarded_bytes > STALE_BYTES_MAX:
@@ -142,9 +142,9 @@ class WrapperSession:
         return data[begin:]
 
     def _checked(self, messages: list[FromWrapper]) -> list[FromWrapper]:
-        """Return the messages up to the first that no wrapper may send, or that is its last."""
+        """Return the messages before the first invalid one, or up to and including `Failed`."""
         for position, message in enumerate(messages):
-            if type(message) is Executed:  # nearly all of them
+            if type(message) is Executed:  # the common case
                 continue
             fault = self._fault_of(message)
             if fault is not None:

@@ -1,4 +1,4 @@
-"""The driver of a server: everything of `MemberDriver`, and what only servers are asked."""
+"""The agreement driver of a server: `MemberDriver` plus the operations that a witness does not have."""
 
 from collections.abc import Callable
 
@@ -13,27 +13,27 @@ class AgreementDriver(MemberDriver[AgreementNode]):
     """Runs one `AgreementNode`."""
 
     def propose(self, payload: bytes) -> int:
-        """Ask for an entry to be ordered; return its number.
+        """Submit an entry for ordering and return its entry number.
 
         Raises:
-            ProposalError: refused, surely not ordered; its subclasses say why.
+            ProposalError: the entry was refused and will not be ordered; the subclass gives the reason.
         """
         number = self.core.propose(payload, self._clock_ms())
         self._touch()
         return number
 
     def propose_change(self, change: Change) -> None:
-        """Ask for a change of the configuration; `ChangeRefused` may come as an event."""
+        """Submit a membership change. A refusal is reported later by the event `ChangeRefused`."""
         self.core.propose_change(change, self._clock_ms())
         self._touch()
 
     def compact(self, sequence: int) -> None:
-        """Let the node forget what a durable checkpoint up to `sequence` covers."""
+        """Let the node delete its log up to `sequence`, which a durable checkpoint must cover."""
         self.core.compact(sequence)
         self._touch()
 
     def write_application(self, writes: tuple[Write, ...], on_written: Callable[[], None]) -> None:
-        """Store something of the application behind the agreement log's own writes; keys outside agreement's range."""
+        """Write application data after all log writes submitted so far. The keys must be outside agreement's range."""
         self._worker.submit_application(writes, on_written)
 
     def provide_snapshot(self, member: MemberId, sequence: int, application: bytes) -> None:

@@ -74,12 +74,12 @@ class AgreementEvents:
         self._maybe_write_version()
 
     def on_deliveries(self, deliveries: Sequence[Delivery]) -> None:
-        """Entries of the agreed order."""
+        """Pass entries to the core in the agreed order."""
         if self._has_missed:
             return
         try:
             for delivery in deliveries:
-                if delivery.sequence > self._core.cell.sequence:  # else the checkpoint covers it
+                if delivery.sequence > self._core.cell.sequence:  # earlier entries are in the checkpoint
                     self._core.deliver(delivery.sequence, delivery.entry)
         except ReleaseTooOld as error:
             self._end_outdated(error)
@@ -87,7 +87,10 @@ class AgreementEvents:
         self._touch()
 
     def _maybe_write_version(self) -> None:
-        """Before a checkpoint of a newer form is written, long before: an older program must not begin to read."""
+        """Record a raised protocol version in the log, before any checkpoint in the new format is written.
+
+        An older release then refuses the log instead of misreading it.
+        """
         version = self._core.cell.version
         if version <= self._submitted_version:
             return
@@ -99,7 +102,7 @@ class AgreementEvents:
         self._driver.write_application((put_version(version),), written)
 
     def _keep_log(self, step: LogStep | None) -> None:
-        """Write the cell state down every so often, and let the log below it go."""
+        """Carry out a step of `LogKeeping`: write a checkpoint, or compact the log up to one."""
         if step is None:
             return
         if step.compact_through:
@@ -112,7 +115,7 @@ class AgreementEvents:
         self._driver.write_application((step.write,), written)
 
     def on_events(self, events: Sequence[Event]) -> None:
-        """What the agreement stage reports."""
+        """Log the events of agreement and act on them."""
         for event in events:
             match event:
                 case LeaderChanged(configuration=number, leader=leader):
@@ -155,7 +158,10 @@ class AgreementEvents:
         self._core.fragmenting.is_paused = self._log.awaits_gap or self._snapshots.awaits_gap
 
     def _on_snapshot(self, sequence: int, application: bytes) -> None:
-        """What lay between is not kept anywhere any more."""
+        """Install a peer's snapshot of the cell state. The entries that it replaces are no longer available.
+
+        Only a learner can use it. Any other server has domains that need those entries, so it must rejoin.
+        """
         self._record("snapshot_installed", sequence=sequence, bytes=len(application))
         if self._core.standing is not MemberState.LEARNING:
             self._has_missed = True
@@ -172,7 +178,9 @@ class AgreementEvents:
         self._touch()
 
     def come_back(self, reason: str, latest: int = 0) -> None:
-        """Rejoin without a memory, as an incarnation above every one that this server is known to have had."""
+        """Rejoin without persistent state, with an incarnation above every one that this server is known to
+        have had.
+        """
         self._rejoin(reason, max(latest, self._driver.core.identity.incarnation))
 
     def propose_changes(self, output: CoreOutput) -> None:
@@ -183,7 +191,8 @@ class AgreementEvents:
             self._driver.propose_change(ServerJoined(own, incarnation, encode_joiners(*output.joins_with)))
         named = {server for server, _ in self._driver.core.configuration.servers}
         if named == set(self._core.cell.live_servers):
-            # Else a departure or a join is on its way to the core, which may then see it otherwise.
+            # Otherwise a join or a departure is ordered but has not reached the core, which may then decide
+            # differently.
             for server in output.departures:
                 self._driver.propose_change(ServerLeft(server, fenced=False))
         if output.is_leaving:

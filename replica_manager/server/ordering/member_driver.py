@@ -1,16 +1,18 @@
-"""The shell around a core of the agreement stage: it gives it time, disk and wire, in a fixed order.
+"""Connects the agreement core of a server or a witness to the clock, the log and the network.
 
-    inputs of one iteration of the event loop          messages, proposals, what is durable, the timer
+Each pass does the following, in this order:
+
+    all inputs of one event loop iteration             messages, proposals, completed writes, the timer
       → take_output
-          1. hand the writes to the storage thread     (what relies on them comes out after `on_persisted`)
-          2. send
-          3. report a snapshot                         (deliveries of the same output are behind it)
-          4. deliver
-          5. report other events
-      → re-arm the timer
+          1. pass the writes to the storage thread     (messages that depend on them follow `on_persisted`)
+          2. send the messages
+          3. report an installed snapshot              (deliveries of the same output follow the snapshot)
+          4. deliver the entries
+          5. report the other events
+      → set the timer
 
-All inputs of an iteration are handled before one `take_output`: with one client this costs nothing, with many it makes
-larger batches of everything that follows: writes, frames, slots.
+Handling all inputs of an iteration before one `take_output` costs a single client nothing. With many clients it batches
+the writes, frames and slots.
 """
 
 import asyncio
@@ -27,26 +29,26 @@ from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.histogram import DurationHistogram
 
 OUTPUTS_PER_PASS_MAX = 16
-"""Outputs taken before other callbacks of the event loop get their turn."""
+"""The most outputs that one pass carries out before it yields to the event loop."""
 
 
 @dataclass(frozen=True, slots=True)
 class DriverHandler:
-    """Whom a driver calls, in the event loop; none of them may block."""
+    """The callbacks of a driver. They run in the event loop and must not block."""
 
     on_deliveries: Callable[[tuple[Delivery, ...]], None]
-    """The next entries of the agreed order, dense; may call the driver."""
+    """Receives the next entries of the agreed log, without gaps. May call the driver."""
     on_events: Callable[[tuple[Event, ...]], None]
-    """What the core reports; may call the driver."""
+    """Receives the events of the core. May call the driver."""
     on_failure: Callable[[Exception], None]
-    """Nothing is durable any more: end the process.  A crash is inside the fault model."""
+    """Called when the log can no longer be written. It must end the process; the fault model tolerates a crash."""
     on_written: Callable[[], None] = lambda: None
-    """Something was written to the log; the first time, who lives here from now on."""
+    """Called after each write to the log. The first write records the identity that owns the log from now on."""
 
 
 @dataclass(slots=True)
 class AgreementCounters:
-    """What ordering costs; sums since the start."""
+    """The cost of ordering, as totals since the driver was created."""
 
     slot_count: int = 0
     """Slots that this server proposed as the leader."""
@@ -58,18 +60,18 @@ class AgreementCounters:
     message_count: int = 0
     """Messages to other members."""
     witness_message_count: int = 0
-    """Those of them that went to witnesses."""
+    """The part of `message_count` that went to witnesses."""
     pass_count: int = 0
-    """Times that the core was asked what to do."""
+    """Passes of the driver."""
 
 
 CoreT = TypeVar("CoreT", bound=MemberCore)
 
 
 class MemberDriver(Generic[CoreT]):
-    """Runs one core in the event loop in which the driver is made.
+    """Runs one core in the event loop in which the driver is created.
 
-    The storage belongs to the caller, who closes it after `close`.
+    The caller owns the storage, and closes it after `close`.
     """
 
     def __init__(
@@ -82,10 +84,10 @@ class MemberDriver(Generic[CoreT]):
         handler: DriverHandler,
         clock_ms: Callable[[], int] = monotonic_ms,
     ) -> None:
-        """`post` queues a message to a member; `flush` sends what is queued after a pass, and may call the driver."""
+        """`post` queues a message for a member. `flush` sends the queue after each pass, and may call the driver."""
         self.counters = AgreementCounters()
         self.core = core
-        """For looking at; whoever changes it calls the driver instead."""
+        """Read-only for callers: inputs must go through the driver, which schedules a pass."""
         self._post, self._flush = post, flush
         self._handler, self._clock_ms = handler, clock_ms
         self._loop = asyncio.get_running_loop()
@@ -96,21 +98,21 @@ class MemberDriver(Generic[CoreT]):
         self._highest_slot = (0, -1)
         self._is_passing = False
         self._has_input = False
-        """Whether the core has been told something since it was last asked what to do."""
+        """Whether the core has received an input since the last `take_output`."""
         self._is_closed = False
         self._touch()
 
     def receive(self, sender: MemberId, message: Message) -> None:
-        """Take a message of a member whose identity the transport vouches for.
+        """Pass a message from an authenticated member to the core.
 
         Raises:
-            MalformedMessage: the message holds bytes that are no batch: end the link.
+            MalformedMessage: the message contains an undecodable batch. The caller must close the link.
         """
         self.core.receive(sender, message, self._clock_ms())
         self._touch()
 
     def close(self) -> None:
-        """Write what is under way and stop; idempotent."""
+        """Finish the submitted writes and stop. Idempotent."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -120,13 +122,13 @@ class MemberDriver(Generic[CoreT]):
         self._worker.close()
 
     def _touch(self) -> None:
-        """See to it that a pass follows the inputs of this iteration."""
+        """Schedule a pass after the inputs of this loop iteration."""
         self._has_input = True
         if self._pass_handle is None and not self._is_passing and not self._is_closed:
             self._pass_handle = self._loop.call_soon(self._pass)
 
     def _pass(self) -> None:
-        """Carry out everything the core wants done, then wait for the next input or timer."""
+        """Carry out the core's output, then set the timer."""
         self._pass_handle = None
         self._is_passing = True
         self.counters.pass_count += 1
@@ -136,7 +138,7 @@ class MemberDriver(Generic[CoreT]):
             if output is not NOTHING:
                 self._carry_out(output)
             if not self._has_input:
-                break  # nothing is left, and to ask again only to hear that would double the work of a pass
+                break  # no new input, so another `take_output` would be empty and only double the cost of a pass
         self._is_passing = False
         self._flush()
         if self._has_input:
@@ -144,7 +146,7 @@ class MemberDriver(Generic[CoreT]):
         self._arm_timer()
 
     def _carry_out(self, output: Output) -> None:
-        """Persist, send, replace the state, deliver, report; in this order."""
+        """Persist, send, install a snapshot, deliver, report events; in this order."""
         if output.token is not None:
             self._worker.submit(output.writes, output.token)
         if output.sends:
@@ -181,15 +183,15 @@ class MemberDriver(Generic[CoreT]):
         self._touch()
 
     def _failed(self, error: Exception) -> None:
-        """The storage thread has ended."""
+        """The storage thread has failed."""
         if not self._is_closed:
             self._handler.on_failure(error)
 
     def _arm_timer(self) -> None:
-        """Wait for the core's next timer.
+        """Set the timer for the core's next deadline.
 
-        Due times mostly move forward with every message; the event loop's timer is left to fire early instead of being
-        made anew each time.
+        Nearly every message moves the deadline later. The existing timer is then left to fire early, which is cheaper
+        than replacing it each time.
         """
         due_ms = self.core.next_timer_ms()
         if due_ms is None or self._is_closed:

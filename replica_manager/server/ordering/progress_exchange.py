@@ -1,7 +1,8 @@
-"""Members tell each other how far their logs are, and remember it; `agreement/progress.py` has the rule.
+"""Members report how far their logs have advanced and remember each other's reports, to detect a restored old log.
 
-A `LogReport` is the first message on every link of version 3, so a member learns that it is an older copy before it
-hears anything else from the member that knows.  Later reports follow once a second while the log grows.
+`agreement.progress` has the rule. A `LogReport` is the first message on every link of protocol version 3, so a member
+learns that its log is an older copy before it receives anything else from a member that knows. Further reports follow
+once a second while the log grows.
 """
 
 import asyncio
@@ -22,25 +23,26 @@ from replica_manager.server.storage.clean_stop import OLDER_COPY
 from replica_manager.system.durable_files import replace_file
 
 SEEN_FILE = "peer-progress.json"
-"""Not in the log: it outlives a log that is set aside, and writing it is no progress to report."""
+"""Kept outside the log: it must outlive a log that is set aside, and writing it must not count as progress."""
 INTERVAL_S = 1.0
 
 
 class ProgressExchange:
-    """One member's part; it stands between the channel and the member's own handler."""
+    """One member's side of the exchange. It filters messages between the channel and the member's own handler."""
 
     channel: PeerChannel[Any]
 
     def __init__(
         self, directory: Path, own: Callable[[], LogReport], on_older_copy: Callable[[str], None], *, is_born: bool
     ) -> None:
-        """Take up what was remembered in `directory`, unless the cell is new.
+        """Load the remembered reports from `directory`, or delete them if the cell is new.
 
         Args:
-            directory: of the member.
-            own: gives what this member says of itself.
-            on_older_copy: called once, with the reason; no message is passed on after it.
-            is_born: whether the cell starts for the first time.
+            directory: the member's state directory.
+            own: returns this member's report.
+            on_older_copy: called once with the reason if the own log is an older copy. No message is passed on
+                afterwards.
+            is_born: whether the cell is being bootstrapped.
         """
         self._path = directory / SEEN_FILE
         self._own = own
@@ -52,27 +54,27 @@ class ProgressExchange:
             self._seen = msgspec.json.decode(self._path.read_bytes(), type=dict[str, Seen])
         self._saved = dict(self._seen)
         self._saving: asyncio.Future[None] | None = None
-        self._told: dict[MemberId, LogReport] = {}
+        self._sent: dict[MemberId, LogReport] = {}
         self._older: set[MemberId] = set()
         self._is_older = False
         self._timer: asyncio.TimerHandle | None = None
         self.peers: dict[MemberId, LogReport | None] = {}
-        """The last report of every member with a link; None: it has sent none."""
+        """The latest report of each connected member; None if it has not sent one."""
 
     def guard(self, handler: ChannelHandler[Any]) -> ChannelHandler[Any]:
-        """Return the handler for the channel, which has to be set as `channel`."""
+        """Return `handler` wrapped for the channel. The caller must then assign that channel to `channel`."""
         self._handler = handler
         return replace(handler, on_messages=self._on_messages, on_up=self._on_up, on_down=self._on_down)
 
     def begin(self) -> None:
-        """Begin to report every second; `close` ends it."""
+        """Start reporting once a second, until `close`."""
         self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._tick)
 
     async def close(self) -> None:
-        """Report and save once more; before the links are closed."""
+        """Send a final report and save the peers' reports. Call this before the links are closed."""
         if self._timer is not None:
             self._timer.cancel()
-        self._tell_all()
+        self._send_changed()
         self.channel.flush()
         if self._saving is not None:
             await self._saving
@@ -83,12 +85,12 @@ class ProgressExchange:
         spoken = self.channel.transport.version_with(member)
         if spoken is not None and spoken.version >= LOG_REPORT_SINCE:
             self.channel.drop_posted(member)
-            self._tell(member, self._own())
+            self._send(member, self._own())
         self._handler.on_up(member)
 
     def _on_down(self, member: MemberId) -> None:
         self.peers.pop(member, None)
-        self._told.pop(member, None)
+        self._sent.pop(member, None)
         self._older.discard(member)
         self._handler.on_down(member)
 
@@ -105,31 +107,31 @@ class ProgressExchange:
         self.peers[member] = report
         seen = self._seen.get(str(member))
         if report.progress.lacks(seen):
-            self._older.add(member)  # it ends as soon as it has read the report from here
+            self._older.add(member)  # ignore its messages; it stops as soon as it reads our report
         elif (newer := report.progress.after(seen)) is not None:
             self._seen[str(member)] = newer
         if not self._is_older and self._own().progress.lacks(report.seen):
             self._is_older = True
             self._on_older_copy(f"{OLDER_COPY}: {member_name(member)} has seen later writes of it")
 
-    def _tell(self, member: MemberId, own: LogReport) -> None:
-        self._told[member] = own
+    def _send(self, member: MemberId, own: LogReport) -> None:
+        self._sent[member] = own
         self.channel.post(member, msgspec.structs.replace(own, seen=self._seen.get(str(member))))
 
-    def _tell_all(self) -> None:
+    def _send_changed(self) -> None:
         own = self._own()
-        for member in [member for member, told in self._told.items() if told != own]:
-            self._tell(member, own)
+        for member in [member for member, sent in self._sent.items() if sent != own]:
+            self._send(member, own)
 
     def _tick(self) -> None:
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(INTERVAL_S, self._tick)
-        self._tell_all()
+        self._send_changed()
         if self._seen != self._saved and (self._saving is None or self._saving.done()):
             self._saving = loop.run_in_executor(None, self._save, dict(self._seen))
 
     def _save(self, seen: dict[str, Seen]) -> None:
         if seen != self._saved:
-            with suppress(OSError):  # tried again in a second; the log is on the same disk, and raises the alarm
+            with suppress(OSError):  # retried in a second; a failing disk also fails the log, which alarms
                 replace_file(self._path, msgspec.json.encode(seen))
                 self._saved = seen

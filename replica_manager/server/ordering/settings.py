@@ -6,16 +6,16 @@ from replica_manager.config.schema import Config, TimeoutsSection
 from replica_manager.protocol import large_values
 
 MESSAGE_BYTES_MAX = large_values.ENTRY_BYTES_MAX
-"""Bytes of an agreement entry, so that every message fits 1 MiB."""
+"""The size limit of an agreement entry, chosen so that every message fits in 1 MiB."""
 
 
 def _witness_timeout_ms(timeouts: TimeoutsSection) -> int:
-    """More than the time between two heartbeats, also where only two of these fit into `election_ms`."""
+    """Return a timeout above the heartbeat interval, even if only two heartbeats fit into `election_ms`."""
     return max(timeouts.election_ms // 2, min(3 * timeouts.heartbeat_ms // 2, timeouts.election_ms - 1))
 
 
 def agreement_settings(config: Config) -> AgreementSettings:
-    """Return the agreement stage's settings, equal on all members."""
+    """Return the agreement settings, which are the same on all members."""
     timeouts = config.timeouts
     return AgreementSettings(
         heartbeat_ms=timeouts.heartbeat_ms,
@@ -30,6 +30,6 @@ def agreement_settings(config: Config) -> AgreementSettings:
 
 
 def first_members(config: Config) -> list[Identity]:
-    """Return the members that the cell is born with."""
+    """Return the members with which the cell is bootstrapped."""
     servers = [Identity(MemberId.server(server.id), 1) for server in config.server]
     return servers + [Identity(MemberId.witness(witness.id), 1) for witness in config.witness]

@@ -1,4 +1,4 @@
-"""Finds a member that has moved, in the configuration file as it is now."""
+"""Finds the new address of a member that has moved, by reading the configuration file again."""
 
 import asyncio
 
@@ -11,16 +11,16 @@ from replica_manager.protocol.addresses import Address
 
 
 class AddressLookup:
-    """Reads the file again only when it has changed, and takes nothing from it but `private_address`."""
+    """Reads the file only when it has changed, and uses nothing from it but `private_address`."""
 
     def __init__(self, config: Config) -> None:
-        """`config` is what this member was started with."""
+        """`config` is the configuration with which this member was started."""
         self._path, self._cell = config.path, config.cell.name
         self._addresses = private_addresses(config)
         self._stamp: tuple[int, int, int] | None = None
 
     async def address_of(self, member: MemberId) -> Address:
-        """Return where `member` listens.  A file that is missing, wrong or of another cell changes nothing."""
+        """Return the address of `member`. A file that is missing, invalid or for another cell is ignored."""
         await asyncio.to_thread(self._maybe_read)
         return self._addresses[member]
 

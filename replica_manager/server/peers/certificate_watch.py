@@ -1,7 +1,7 @@
-"""Says in good time that a member's certificate runs out.
+"""Warns before a member's certificate expires.
 
-Links that are open stay open, so nobody notices; but after its next start, or a short break of the network, the member
-gets no link any more.
+Open links survive the expiry, so it goes unnoticed until the member restarts or the network is briefly interrupted. The
+member then cannot connect any more.
 """
 
 import asyncio
@@ -13,18 +13,18 @@ from replica_manager.config.key_files import MemberFiles
 from replica_manager.server.peers.expiry import expiry_of
 
 WARNING_DAYS: Final = 21
-"""Certificates are renewed when a third of their 90 days is left: who is warned has nobody who does it."""
+"""Certificates are renewed when 30 of their 90 days are left, so a warning means that renewal is not running."""
 LOOK_INTERVAL_S: Final = 24 * 3600.0
 
 Report = Callable[[str, Mapping[str, Any]], None]
-"""Takes a named event with its data."""
+"""Logs an event, given its kind and its data."""
 
 
 def certificate_report(files: MemberFiles, now: datetime.datetime | None = None) -> dict[str, Any] | None:
-    """Return which certificate that a member needs runs out first, and when, for `spare status`.
+    """Return which of a member's certificates expires first, and when, for `spare status`.
 
-    `warning` is a sentence if that is soon or has happened, else empty.  None: the files cannot be read, which whoever
-    opens a link says.
+    `warning` is empty unless the certificate has expired or expires soon. Returns None if the files cannot be read; the
+    transport reports that when it opens a link.
     """
     now = now or datetime.datetime.now(datetime.UTC)
     try:
@@ -32,13 +32,13 @@ def certificate_report(files: MemberFiles, now: datetime.datetime | None = None)
     except (OSError, ValueError):
         return None
     at, days_left = expires.strftime("%Y-%m-%d %H:%M UTC"), (expires - now).days
-    what = "has run out" if expires <= now else "runs out"
-    warning = f"the certificate {name} {what} at {at}: spare keys renew" if days_left < WARNING_DAYS else ""
+    what = "expired" if expires <= now else "expires"
+    warning = f"the certificate {name} {what} at {at}; run spare keys renew" if days_left < WARNING_DAYS else ""
     return {"certificate": name, "expires": at, "days_left": days_left, "warning": warning}
 
 
 async def watch_certificates(files: MemberFiles, report: Report) -> None:
-    """Report `certificate_expires` now and once a day, as long as it is so."""
+    """Check now and once a day, and report `certificate_expires` while there is a warning."""
     while True:
         found = certificate_report(files)
         if found is not None and found["warning"]:

@@ -1,6 +1,6 @@
-"""Messages to and from the other members: codec and transport put together.
+"""Sends and receives messages between members, by combining the codec and the transport.
 
-All messages that are posted to a member in one iteration of the event loop leave as one frame.
+The messages posted to a member in one event loop iteration are sent as one frame, if they fit.
 """
 
 import asyncio
@@ -17,13 +17,13 @@ from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 MessageT = TypeVar("MessageT")
 
 
-# Without slots: a generic class with slots that is frozen cannot be called as `ChannelHandler[X](…)` in Python 3.11.
+# No slots: in Python 3.11, a frozen generic class with slots cannot be called as `ChannelHandler[X](…)`.
 @dataclass(frozen=True)
 class ChannelHandler(Generic[MessageT]):
-    """Whom a channel calls, in the event loop; none of them may block or raise."""
+    """The callbacks of a channel. They run in the event loop and must not block or raise."""
 
     on_messages: Callable[[MemberId, list[MessageT]], None]
-    """Messages of one member, in its order."""
+    """Receives the messages of one member, in the order in which it sent them."""
     on_up: Callable[[MemberId], None]
     """As in `PeerHandler`."""
     on_down: Callable[[MemberId], None]
@@ -33,7 +33,7 @@ class ChannelHandler(Generic[MessageT]):
 
 
 class PeerChannel(Generic[MessageT]):
-    """The one channel of a member to all others."""
+    """A member's channel to all other members."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class PeerChannel(Generic[MessageT]):
         make_transport: Callable[[PeerHandler], PeerTransport],
         frame_bytes_max: int = FRAME_BYTES_MAX,
     ) -> None:
-        """`message_type` is the union of all messages; `make_transport` gets the handler that the transport calls."""
+        """`message_type` is the union of all messages. `make_transport` creates the transport, given its callbacks."""
         self._codec: PeerCodec[MessageT] = PeerCodec(message_type, frame_bytes_max)
         self._handler = handler
         self._posted: dict[MemberId, list[bytes]] = {}
@@ -58,14 +58,14 @@ class PeerChannel(Generic[MessageT]):
         )
 
     def post(self, member: MemberId, message: MessageT) -> None:
-        """Send a message with the others of this iteration of the event loop; lost if the member is not up.
+        """Queue a message until the next flush. It is dropped if the link to the member is down.
 
         Raises:
-            MessageTooLarge: our misuse, it does not fit into a frame.
+            MessageTooLarge: the message does not fit into a frame, which is a bug in the caller.
         """
         last, encoded = self._last
         if message is not last:
-            # A broadcast posts the same object once per member: it is encoded once.
+            # A broadcast posts the same object for each member. Encode it only once.
             encoded = self._codec.encode(message)
             self._last = (message, encoded)
         posted = self._posted.get(member)
@@ -77,11 +77,11 @@ class PeerChannel(Generic[MessageT]):
             self._flush_handle = asyncio.get_running_loop().call_soon(self.flush)
 
     def drop_posted(self, member: MemberId) -> None:
-        """Forget what was posted to a member and is not sent yet, so that the next message is the first on a link."""
+        """Drop the unsent messages for a member, so that the next one is the first on its new link."""
         self._posted.pop(member, None)
 
     def flush(self) -> None:
-        """Send now what was posted; otherwise the next iteration of the event loop does."""
+        """Send the queued messages now, instead of in the next event loop iteration."""
         if self._flush_handle is None:
             return
         self._flush_handle.cancel()

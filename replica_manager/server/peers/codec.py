@@ -1,7 +1,6 @@
-"""Messages to frames and back: a frame is a msgpack array of messages of one union.
+"""Converts messages to frames and back. A frame is a msgpack array of messages from one union.
 
-Every room that talks to peers defines its messages as tagged structs (tags are handed out in
-`docs/architecture.md`; agreement has 1 to 39); the wiring joins them to the union of the peer channel.
+Messages are tagged structs. Agreement uses the tags 1 to 39; `protocol.peer_messages` defines the others and the union.
 
 Source: the msgpack specification, formats `fixarray`, `array 16`, `array 32`.
 """
@@ -18,8 +17,9 @@ MessageT = TypeVar("MessageT")
 
 MESSAGES_PER_FRAME_MAX = 0xFFFF
 JOINED_BYTES_MAX = 512 * 1024
-"""Of several messages in one frame.  A frame is received as a whole: over a slow link the first of many long messages
-would come only with the last of them, and who waits for it would have given up."""
+"""The size limit of a frame with several messages. A frame is only decoded once it is complete, so on a slow link a
+larger one would delay its first message until the receiver times out.
+"""
 ARRAY_HEADER_BYTES_MAX = 3
 _ARRAY_16 = struct.Struct(">BH")
 
@@ -35,10 +35,10 @@ class PeerCodec(Generic[MessageT]):
         self._joined_bytes_max = min(JOINED_BYTES_MAX, self._message_bytes_max)
 
     def encode(self, message: MessageT) -> bytes:
-        """Return one message, to be joined with others by `frames`.
+        """Encode one message. `frames` joins encoded messages.
 
         Raises:
-            MessageTooLarge: it would not fit into a frame.
+            MessageTooLarge: the message does not fit into a frame.
         """
         encoded = self._encoder.encode(message)
         if len(encoded) > self._message_bytes_max:
@@ -47,7 +47,7 @@ class PeerCodec(Generic[MessageT]):
         return encoded
 
     def frames(self, encoded: Sequence[bytes]) -> list[bytes]:
-        """Join encoded messages to as few frames as the limits allow, in order."""
+        """Join encoded messages, in order, into as few frames as the limits allow."""
         if len(encoded) <= MESSAGES_PER_FRAME_MAX and sum(map(len, encoded)) <= self._joined_bytes_max:
             return [_frame(encoded)] if encoded else []
         frames: list[bytes] = []
@@ -62,10 +62,10 @@ class PeerCodec(Generic[MessageT]):
         return frames
 
     def decode(self, frame: bytes) -> list[MessageT]:
-        """Return the messages of a frame.
+        """Return the messages in a frame.
 
         Raises:
-            LinkRefused: not an array of known messages.
+            LinkRefused: the frame is not an array of known messages.
         """
         try:
             return self._decoder.decode(frame)
@@ -74,7 +74,7 @@ class PeerCodec(Generic[MessageT]):
 
 
 def _frame(encoded: Sequence[bytes]) -> bytes:
-    """Return the messages with the header of an array in front."""
+    """Return the messages, preceded by a msgpack array header."""
     count = len(encoded)
     header = bytes((0x90 | count,)) if count < 16 else _ARRAY_16.pack(0xDC, count)
     return header + b"".join(encoded)

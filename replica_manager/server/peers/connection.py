@@ -1,4 +1,4 @@
-"""One TCP connection of the peer transport: the shell around `PeerLink`."""
+"""One TCP connection of the peer transport: connects a `PeerLink` to an asyncio socket."""
 
 import asyncio
 import socket
@@ -12,9 +12,9 @@ from replica_manager.server.peers.link import PeerLink
 
 READ_BUFFER_BYTES = 64 * 1024
 WRITE_BUFFER_BYTES = 1024 * 1024
-"""Bytes that a socket does not take at once and that wait in the event loop, before frames wait in the queue."""
+"""Unsent bytes that the event loop buffers for a socket. Beyond this, frames wait in the send queue."""
 USER_TIMEOUT_MS = 3000
-"""Unacknowledged bytes for this long break the connection: sooner than `crash_timeout` declares the member gone."""
+"""The connection breaks if data stays unacknowledged for this long, which is less than the default crash timeout."""
 KEEPALIVE_S = 1
 KEEPALIVE_PROBES = 3
 
@@ -22,38 +22,38 @@ _P = ParamSpec("_P")
 
 
 class ConnectionOwner(Protocol):
-    """What a connection reports, to the transport."""
+    """The callbacks through which a connection reports to the transport."""
 
     def connection_begun(self, connection: "PeerConnection") -> None:
-        """The other end is there and has not greeted; `connection_closed` follows sooner or later."""
+        """TCP is connected, but the peer has not sent its greeting. `connection_closed` always follows eventually."""
         ...
 
     def connection_opened(self, connection: "PeerConnection") -> None:
-        """The link is open, `connection.member` is known."""
+        """The link is open, and `connection.member` is known."""
         ...
 
     def connection_frames(self, connection: "PeerConnection", frames: list[bytes]) -> None:
-        """Frames came in."""
+        """Frames have arrived."""
         ...
 
     def connection_drained(self, connection: "PeerConnection") -> None:
-        """The socket takes more again."""
+        """The socket accepts data again."""
         ...
 
     def connection_refused(self, connection: "PeerConnection", refusal: LinkRefused) -> None:
-        """The other end misbehaved; `connection_closed` follows."""
+        """The peer violated the protocol. `connection_closed` follows."""
         ...
 
     def connection_closed(self, connection: "PeerConnection", error: Exception | None) -> None:
-        """The connection is gone."""
+        """The connection is closed."""
         ...
 
 
 class PeerConnection(asyncio.BufferedProtocol):
-    """A connection, from the first byte to the last.
+    """One connection to a peer.
 
-    A buffered protocol: asyncio's own loop otherwise makes a new 256 KiB object for every read, which the C library
-    maps and unmaps each time, for 10 to 20 µs.
+    It is a buffered protocol because asyncio's default loop otherwise allocates 256 KiB for every read. The C library
+    maps and unmaps that memory each time, which costs 10 to 20 µs.
     """
 
     def __init__(self, owner: ConnectionOwner, link: PeerLink, handshake_timeout_s: float) -> None:
@@ -64,26 +64,26 @@ class PeerConnection(asyncio.BufferedProtocol):
         self._is_ending = False
         self._buffer = memoryview(bytearray(READ_BUFFER_BYTES))
         self.is_paused = False
-        """Whether the socket's buffer is full; frames must wait."""
+        """Whether the write buffer is full, so that frames must wait."""
         self.address = "?"
-        """`address:port` of the other end."""
+        """`address:port` of the peer."""
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done when the connection is gone."""
+        """Resolves when the connection is closed."""
 
     @property
     def member(self) -> MemberId | None:
-        """Who is at the other end; None until its certificate is checked."""
+        """The peer; None until its certificate is verified."""
         return self._link.member
 
     @property
     def peer_version(self) -> PeerVersion | None:
-        """What the other end said of itself; None before it greeted."""
+        """The link's protocol version and the peer's release; None before its greeting."""
         hello = self._link.hello
         return None if hello is None else PeerVersion(self._link.version, hello.release)
 
     @property
     def was_open(self) -> bool:
-        """Whether the other end ever greeted."""
+        """Whether the peer's greeting was ever received."""
         return self._link.is_open
 
     @property
@@ -92,8 +92,8 @@ class PeerConnection(asyncio.BufferedProtocol):
         return self._link.is_open and not self._is_ending
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin the handshake."""
-        # A cast and not an assertion: other event loops' transports do not inherit from asyncio's.
+        """Start the handshake."""
+        # Not an assertion: uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         self.address = address_text(transport.get_extra_info("peername"))
         self._owner.connection_begun(self)
@@ -106,11 +106,11 @@ class PeerConnection(asyncio.BufferedProtocol):
         self._run(self._link.start)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return where the event loop reads to."""
+        """Return the buffer into which the event loop reads."""
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Give bytes to the link, and its frames to the owner."""
+        """Pass received bytes to the link, and the resulting frames to the owner."""
         if self._is_ending:
             return
         was_open = self._link.is_open
@@ -126,7 +126,7 @@ class PeerConnection(asyncio.BufferedProtocol):
             self.end()
 
     def send(self, frames: list[bytes]) -> int:
-        """Send frames in one write; return the bytes on the wire.  Only while `is_open`."""
+        """Send frames in one write, and return the number of encrypted bytes. Requires `is_open`."""
         assert self._transport is not None
         self._link.send(frames)
         outgoing = self._link.take_outgoing()
@@ -134,17 +134,17 @@ class PeerConnection(asyncio.BufferedProtocol):
         return len(outgoing)
 
     def refuse(self, refusal: LinkRefused) -> None:
-        """End the connection because of what the other end did."""
+        """Close the connection because the peer violated the protocol."""
         if not self._is_ending:
             self._owner.connection_refused(self, refusal)
             self.end()
 
     def end(self) -> None:
-        """End the connection; what the socket has not taken yet is dropped, all but a last alert."""
+        """Close the connection. Data that the socket has not accepted yet is dropped."""
         assert self._transport is not None
         self._is_ending = True
         self._stop_handshake_timer()
-        # An abort drops a TLS alert that the other end's log needs; a close waits for a reader that may never read.
+        # An abort would drop a TLS alert that the peer needs for its log. A close could wait forever for unread data.
         if self._transport.get_write_buffer_size() == 0:
             self._transport.close()
         else:
@@ -161,7 +161,7 @@ class PeerConnection(asyncio.BufferedProtocol):
             self._owner.connection_drained(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Report the end."""
+        """Report the closed connection to the owner."""
         self._is_ending = True
         self._stop_handshake_timer()
         self._owner.connection_closed(self, exc)
@@ -169,7 +169,7 @@ class PeerConnection(asyncio.BufferedProtocol):
             self.closed.set_result(None)
 
     def _run(self, step: Callable[_P, list[bytes] | None], *args: _P.args, **kwargs: _P.kwargs) -> list[bytes]:
-        """Run one step of the link, write what it gives, end the connection if it raises."""
+        """Run one step of the link and write its output. Close the connection if the step raises `LinkRefused`."""
         assert self._transport is not None
         frames: list[bytes] | None = None
         refusal: LinkRefused | None = None
@@ -195,14 +195,14 @@ class PeerConnection(asyncio.BufferedProtocol):
 
 
 def address_text(peername: object) -> str:
-    """Return `address:port` of a socket's name; `?` if the connection was gone before it was looked at."""
+    """Return `address:port` for a socket name; `?` if the connection closed before the name was read."""
     if isinstance(peername, tuple) and len(peername) >= 2:
         return f"[{peername[0]}]:{peername[1]}" if ":" in str(peername[0]) else f"{peername[0]}:{peername[1]}"
     return "?"
 
 
 def _tune(tcp: socket.socket) -> None:
-    """Send at once; notice a silent other end within seconds."""
+    """Disable Nagle's algorithm, and detect an unresponsive peer within seconds."""
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
     tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -1,40 +1,40 @@
-"""Errors of the ordering room, and the reasons for which a peer's connection is ended."""
+"""Errors of the peer links, and the reasons for which a connection is refused."""
 
 import enum
 
 
 class RefusalReason(enum.Enum):
-    """Why a connection on the peer port was ended by us: the name of the event, in words of an operator."""
+    """Why this member closed a peer connection. The value appears in the event `peer_refused`."""
 
     TLS = "tls"
-    """No TLS 1.3 handshake, or a certificate that the cell's authority did not issue or that has run out."""
+    """The TLS 1.3 handshake failed, or the certificate has expired or was not issued by the cell's authority."""
     IDENTITY = "identity"
-    """A good certificate of the wrong member, of another cell, or of nobody in the configuration."""
+    """The certificate is valid, but names the wrong member, another cell, or a member that is not configured."""
     PROTOCOL = "protocol"
-    """The first frame is no greeting."""
+    """The first frame is not a greeting."""
     VERSION = "version"
-    """There is no version that both ends speak."""
+    """The two ends have no protocol version in common."""
     FRAME_TOO_LARGE = "frame-too-large"
     FRAME_EMPTY = "frame-empty"
     MESSAGE = "message"
     """A frame that is not an array of known messages."""
     HANDSHAKE_TIMEOUT = "handshake-timeout"
     TOO_MANY_HANDSHAKES = "too-many-handshakes"
-    """The oldest connection that has not greeted gives way to a new one: a flood cannot keep members out."""
+    """Too many connections have not sent a greeting. The oldest is closed, so that a flood cannot lock members out."""
     OWN_KEYS = "own-keys"
-    """Our fault: the key files of this member cannot be loaded."""
+    """This member's own key files cannot be loaded."""
 
     def __str__(self) -> str:
-        """Return the word, for events."""
+        """Return the value, as it appears in events."""
         return self.value
 
 
 class OrderingError(Exception):
-    """Root of this room's errors."""
+    """The base class of this package's errors."""
 
 
 class LinkRefused(OrderingError):
-    """Raised by the link's core when the other end misbehaves: its fault; the connection must be ended."""
+    """Raised when the peer violates the protocol. The caller must close the connection."""
 
     def __init__(self, reason: RefusalReason, detail: str) -> None:
         super().__init__(f"{reason.value}: {detail}")
@@ -43,12 +43,11 @@ class LinkRefused(OrderingError):
 
 
 class MessageTooLarge(OrderingError):
-    """Raised when a message of our own does not fit into a frame: our misuse.
+    """Raised when an outgoing message does not fit into a frame, which is a bug in the sender.
 
-    Every sender bounds its messages below `frame_bytes_max`; the near case, a peer's frame over the limit, is
-    `LinkRefused`.
+    Every sender keeps its messages below `frame_bytes_max`. An oversized frame from a peer raises `LinkRefused`.
     """
 
 
 class TransportError(OrderingError):
-    """Raised when the peer port cannot be opened or our own key files cannot be loaded: an operating error."""
+    """Raised when the peer port cannot be opened or this member's key files cannot be loaded: an operating error."""

@@ -1,4 +1,4 @@
-"""When a certificate runs out, read without the cryptographic library that members do not load, see `key_files`.
+"""Reads the expiry date of a certificate without the `cryptography` library, which members avoid loading.
 
 Source: RFC 5280, 4.1; X.690 (tags and lengths).
 """
@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Final
 
 _UTC_TIME: Final = 0x17
-"""Two digits for the year, 1950 to 2049; the other form has four."""
+"""The tag of a time with a two-digit year, 1950 to 2049. The other form has four digits."""
 _VALIDITY: Final = 4
-"""Behind version, serial number, algorithm and issuer."""
+"""The index of the validity field. It follows version, serial number, algorithm and issuer."""
 
 
 def expiry_of(path: Path) -> datetime.datetime:
-    """Return when the certificate in a PEM file runs out, in UTC.
+    """Return when the certificate in a PEM file expires, in UTC.
 
     Raises:
         OSError: the file cannot be read.
-        ValueError: it holds no certificate like those that a cell issues.
+        ValueError: the file does not contain a certificate of the kind that a cell issues.
     """
     try:
         der = ssl.PEM_cert_to_DER_cert(path.read_text())
@@ -28,7 +28,7 @@ def expiry_of(path: Path) -> datetime.datetime:
         fields = list(_values(next(_values(certificate[1]))[1]))
         _, (tag, last) = _values(fields[_VALIDITY][1])
     except (IndexError, StopIteration) as error:
-        raise ValueError(f"{path} is no certificate") from error
+        raise ValueError(f"{path} is not a certificate") from error
     digits = last.decode()
     if tag == _UTC_TIME:
         digits = ("20" if digits < "50" else "19") + digits
@@ -36,7 +36,7 @@ def expiry_of(path: Path) -> datetime.datetime:
 
 
 def _values(der: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield tag and content of the values that stand one after the other."""
+    """Yield the tag and the content of consecutive DER values."""
     while der:
         tag, length, begin = der[0], der[1], 2
         if length & 0x80:

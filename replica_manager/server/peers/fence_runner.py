@@ -1,4 +1,4 @@
-"""Carries out fencing beside the event loop, and has the departure ordered once a server has surely stopped."""
+"""Runs fencing in the background, and proposes a server's removal once it is known to have stopped."""
 
 import asyncio
 import os
@@ -13,22 +13,22 @@ from replica_manager.system.command_run import run_command
 from replica_manager.system.loop_failures import raise_failure
 
 Fence = Callable[[int], Awaitable[str]]
-"""Ends a server for ever; returns why that failed, or an empty text."""
+"""Stops a server permanently. Returns why that failed, or an empty string."""
 
 
 class FenceRunner:
-    """One server's fencing at work."""
+    """Carries out the fencing decisions of one server."""
 
     def __init__(
         self, fencing: Fencing, fence: Fence, leave: Callable[[int], None], record: Callable[..., None]
     ) -> None:
-        """Nobody is being fenced.
+        """Start with no fencing in progress.
 
         Args:
-            fencing: decides.
-            fence: ends a server.
-            leave: has the departure of a server that has surely stopped ordered.
-            record: takes the events `fencing_began`, `fenced`, `fencing_failed`.
+            fencing: decides which server to fence, and when.
+            fence: stops a server.
+            leave: proposes the removal of a fenced server.
+            record: logs the events `fencing_began`, `fenced` and `fencing_failed`.
         """
         self.fencing = fencing
         self._fence = fence
@@ -37,7 +37,7 @@ class FenceRunner:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def on_tick(self, now_ms: Callable[[], int], live_servers: tuple[int, ...], *, may_fence: bool) -> None:
-        """Begin what is due."""
+        """Start the fencing attempts that are due."""
         for server in self.fencing.take_due(now_ms(), live_servers, may_fence=may_fence):
             self._record("fencing_began", suspect=server)
             task = asyncio.get_running_loop().create_task(self._run(server, now_ms))
@@ -49,21 +49,22 @@ class FenceRunner:
         failure = await self._fence(server)
         self.fencing.on_result(server, failure, now_ms())
         if failure:
-            # Nothing else happens: while it may run, going on without it could give two answers.
+            # The cell stays blocked. The server may still run, and continuing without it could give clients two
+            # different answers.
             self._record("fencing_failed", suspect=server, reason=failure)
         else:
             self._record("fenced", suspect=server)
             self._leave(server)
 
     async def close(self) -> None:
-        """End what is under way; a command is killed."""
+        """Cancel the running attempts and kill their commands."""
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
 def fence_of(config: Config) -> Fence:
-    """Return how the cell `config` fences a server."""
+    """Return the fencing method that `[cell] fencing` selects."""
     match config.cell.fencing:
         case "none":
             return _assume_stopped
@@ -74,7 +75,7 @@ def fence_of(config: Config) -> Fence:
 
 
 async def _assume_stopped(_server: int) -> str:
-    """The thesis's assumption: who is silent has crashed."""
+    """`fencing = "none"`: assume, as the thesis does, that a silent server has crashed."""
     return ""
 
 

@@ -1,10 +1,10 @@
-"""The first frame of either end of a link: which versions it speaks.  Pure.
+"""The greeting: the first frame from each end of a link, with the protocol versions that it supports. Pure.
 
-Version 1 knows no negotiation: its greeting is `spare-peer 1`, and it refuses every other one.  So an end that can say
-more must learn from something else whether the other one can.  TLS has a place for this: whoever says `Hello` offers
-`HELLO_PROTOCOL` in the handshake, and only if both did is it selected.  A version 1 end offers and selects nothing.
+Version 1 has no negotiation. Its greeting is `spare-peer 1`, and it refuses any other. A newer end therefore has to
+find out beforehand whether its peer understands `Hello`. It offers `HELLO_PROTOCOL` in the TLS handshake, which selects
+it only if both ends offer it. A version 1 end offers nothing.
 
-Source: RFC 7301 (application-layer protocol negotiation); `docs/decisions/0026-manager-upgrade.md`.
+Source: RFC 7301 (application-layer protocol negotiation); docs/decisions.md, 0026.
 """
 
 import msgspec
@@ -14,41 +14,41 @@ from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 
 HELLO_PROTOCOL = "spare-hello"
 HELLO_SINCE = 2
-"""The version whose ends say `Hello`."""
+"""The first protocol version that sends `Hello`."""
 FIRST_GREETING = b"spare-peer 1"
-"""What an end says that does not: it speaks version 1."""
+"""The greeting of protocol version 1."""
 GREETING_BYTES_MAX = 64
 _PREFIX = b"spare-peer "
 RELEASE_LENGTH_MAX = 24
-"""Longer ones are cut."""
+"""Longer release names are truncated."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a member says of itself.  Further fields are ignored: a later version may append some."""
+    """A member's supported versions. Additional fields are ignored, so that a later version may append some."""
 
     oldest: int
-    """The oldest version that it speaks at present: a cell never goes back behind the one that it has agreed on."""
+    """The oldest version that the member accepts now. A server never goes below the version that its cell agreed on."""
     newest: int
-    """The newest."""
+    """The newest version that the member supports."""
     release: str
-    """The program's version, for operators; empty: not said."""
+    """The member's release, for operators; empty if unknown."""
 
     @property
     def range(self) -> VersionRange:
-        """What it can speak."""
+        """The supported versions."""
         return VersionRange(self.oldest, self.newest)
 
 
 DEFAULT_HELLO = Hello(OLDEST_VERSION, NEWEST_VERSION, "")
 FIRST_HELLO = Hello(1, 1, "")
-"""What `FIRST_GREETING` says."""
+"""The meaning of `FIRST_GREETING`."""
 
 
 def greeting_of(own: Hello, *, is_hello_known: bool) -> bytes:
-    """Return the first frame to send; `is_hello_known`: the handshake has selected `HELLO_PROTOCOL`.
+    """Return the first frame to send. `is_hello_known` is whether the handshake selected `HELLO_PROTOCOL`.
 
     Raises:
-        LinkRefused: the other end speaks version 1 alone, and this one does not (any more).
+        LinkRefused: the peer supports only version 1, which this member no longer accepts.
     """
     if not is_hello_known:
         _common(own, FIRST_HELLO)
@@ -58,10 +58,10 @@ def greeting_of(own: Hello, *, is_hello_known: bool) -> bytes:
 
 
 def read_greeting(frame: bytes, own: Hello, *, is_hello_known: bool) -> tuple[Hello, int]:
-    """Return what the other end said, and the version of the link.
+    """Return the peer's greeting and the protocol version of the link.
 
     Raises:
-        LinkRefused: it is no greeting, or there is no version that both ends speak.
+        LinkRefused: the frame is not a greeting, or the two ends have no version in common.
     """
     if not is_hello_known:
         if frame != FIRST_GREETING:
@@ -72,12 +72,12 @@ def read_greeting(frame: bytes, own: Hello, *, is_hello_known: bool) -> tuple[He
     try:
         other = msgspec.msgpack.decode(frame[len(_PREFIX) :], type=Hello)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise LinkRefused(RefusalReason.PROTOCOL, f"greeting {frame!r} is no hello: {error}") from error
+        raise LinkRefused(RefusalReason.PROTOCOL, f"greeting {frame!r} is not a valid hello: {error}") from error
     return other, _common(own, other)
 
 
 def _common(own: Hello, other: Hello) -> int:
     version = own.range.common_with(other.range)
     if version is None:
-        raise LinkRefused(RefusalReason.VERSION, f"it speaks {other.range}, this member {own.range}")
+        raise LinkRefused(RefusalReason.VERSION, f"the peer supports {other.range}, this member supports {own.range}")
     return version

@@ -1,7 +1,7 @@
-"""The border to the other members: frames to and from them.  Contract suite: `tests/contracts/`.
+"""The interface of the transport between members. Contract suite: `tests/contracts/`.
 
-Nothing here is reliable: a frame to a member that is not up, or that stood in a queue when its link broke, is lost.
-Whoever needs more repeats: agreement by its timers, votes when a member comes up or `ResyncNeeded` is reported.
+Delivery is not reliable. A frame is lost if the link is down, or breaks while the frame is queued. Senders retransmit:
+agreement on its timers, and voting when a link comes up or `ResyncNeeded` is reported.
 """
 
 from collections.abc import Callable
@@ -14,19 +14,19 @@ from replica_manager.server.peers.errors import RefusalReason
 
 @dataclass(frozen=True, slots=True)
 class PeerRefused:
-    """A connection was ended because of what the other end sent."""
+    """This member closed a connection; `reason` says why."""
 
     address: str
-    """`address:port` of the other end, as the kernel told it."""
+    """`address:port` of the peer, as reported by the kernel."""
     member: MemberId | None
-    """Who it proved to be; None before that."""
+    """The authenticated member; None if its certificate had not been verified."""
     reason: RefusalReason
     detail: str
 
 
 @dataclass(frozen=True, slots=True)
 class PeerUnreachable:
-    """Dialing a member fails; reported once until it has been up again."""
+    """A member cannot be dialed. Reported again only after the link has been up."""
 
     member: MemberId
     detail: str
@@ -34,7 +34,7 @@ class PeerUnreachable:
 
 @dataclass(frozen=True, slots=True)
 class QueueOverflowed:
-    """A member reads slower than we send: its oldest frames are being dropped."""
+    """A member reads too slowly, so the oldest frames queued for it are being dropped."""
 
     member: MemberId
     queue_bytes_max: int
@@ -42,7 +42,7 @@ class QueueOverflowed:
 
 @dataclass(frozen=True, slots=True)
 class ResyncNeeded:
-    """A member whose frames were dropped reads again: what it missed has to be sent anew."""
+    """A member whose frames were dropped is reading again. The lost messages must be sent again."""
 
     member: MemberId
     dropped_frame_count: int
@@ -52,59 +52,59 @@ PeerEvent = PeerRefused | PeerUnreachable | QueueOverflowed | ResyncNeeded
 
 
 class PeerVersion(NamedTuple):
-    """What is spoken with a member, and what it says of itself."""
+    """The protocol version of a link, and the peer's release."""
 
     version: int
-    """The newest that both ends know, of `protocol_version`'s list."""
+    """The newest version that both ends support; see `protocol.version`."""
     release: str
-    """The member's program; empty: it is too old to say."""
+    """Empty if the peer is too old to report it."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerHandler:
-    """Whom a transport calls, in the event loop; none of them may block or raise."""
+    """The callbacks of a transport. They run in the event loop and must not block or raise."""
 
     on_frames: Callable[[MemberId, list[bytes]], None]
-    """Frames of one member, in the order it sent them; it was up before."""
+    """Receives the frames of one member, in the order in which it sent them. Always preceded by `on_up`."""
     on_up: Callable[[MemberId], None]
-    """Frames to this member are sent from now on."""
+    """The link is up: frames to this member are sent from now on."""
     on_down: Callable[[MemberId], None]
-    """The link is broken; follows each `on_up` at most once, and comes before the next one."""
+    """The link broke. Called at most once after each `on_up`, and before the next one."""
     on_event: Callable[[PeerEvent], None]
 
 
 @dataclass(slots=True)
 class PeerCounters:
-    """What went over the private network; sums over all members."""
+    """Traffic on the private network, as totals over all members."""
 
     sent_frame_count: int = 0
     sent_byte_count: int = 0
-    """Bytes given to the sockets, with TLS."""
+    """Bytes written to the sockets, including TLS overhead."""
     received_frame_count: int = 0
     received_byte_count: int = 0
     dropped_frame_count: int = 0
     """Frames to members that were down or too slow."""
     write_count: int = 0
-    """Writes to sockets: each carries all frames queued for one member before a `flush`."""
+    """Writes to sockets. Each carries the frames that were queued for one member before a `flush`."""
     link_count: int = 0
     """Links that came up."""
 
 
 class PeerTransport(Protocol):
-    """Frames between the members of one cell."""
+    """Carries frames between the members of one cell."""
 
     counters: PeerCounters
 
     async def open(self) -> None:
-        """Begin to listen and to dial.
+        """Start listening and dialing.
 
         Raises:
-            TransportError: the own address cannot be bound.
+            TransportError: this member's address cannot be bound.
         """
         ...
 
     async def close(self) -> None:
-        """End all links, without `on_down`; idempotent."""
+        """Close all links, without calling `on_down`. Idempotent."""
         ...
 
     def send(self, member: MemberId, frame: bytes) -> None:
@@ -112,17 +112,17 @@ class PeerTransport(Protocol):
         ...
 
     def flush(self) -> None:
-        """Give all queued frames to the sockets, one write per member."""
+        """Write all queued frames to the sockets, with one write per member."""
         ...
 
     def disconnect(self, member: MemberId, reason: RefusalReason, detail: str) -> None:
-        """End the link to a member whose frame made no sense, with a `PeerRefused`; it may come up again."""
+        """Close the link to a member that sent an invalid frame, and report `PeerRefused`. It may reconnect."""
         ...
 
     def is_up(self, member: MemberId) -> bool:
-        """Tell whether frames to this member are sent at present."""
+        """Return whether the link to this member is up."""
         ...
 
     def version_with(self, member: MemberId) -> PeerVersion | None:
-        """Return what is spoken with a member that is up; None: it is not up."""
+        """Return the version of the link to a member; None if the link is down."""
         ...

@@ -1,10 +1,10 @@
-"""One connection between two members, without I/O: bytes in, frames out, and the reverse.
+"""One connection between two members, without I/O: converts bytes to frames and back.
 
-Layers, from the wire: TLS 1.3 (OpenSSL over memory buffers), frames (4 bytes length, big-endian, then that many bytes),
-a greeting as the first frame of either side, see `peer_hello`.
+The layers are TLS 1.3 (OpenSSL over memory buffers), then frames (a 4-byte big-endian length and that many bytes). The
+first frame from each end is a greeting; see `hello`.
 
-The link is open when the *other* side's greeting has come.  Without it a dialer would believe in a link that the
-acceptor is about to refuse: in TLS 1.3 the dialer's handshake is complete before its certificate has been looked at.
+The link is open once the *peer's* greeting has arrived. In TLS 1.3, the dialer's handshake completes before its
+certificate is verified. Without the greeting, the dialer would use a link that the acceptor is about to refuse.
 """
 
 import ssl
@@ -28,10 +28,10 @@ READ_BYTES = 64 * 1024
 
 
 class PeerLink:
-    """The protocol of one connection.
+    """The protocol state of one connection.
 
-    Usage: `start`, then `receive` for every piece of bytes; after either, and after `send`, the bytes of
-    `take_outgoing` go to the wire.  An error ends the link; what `take_outgoing` gives then (a TLS alert) may be sent.
+    Call `start`, then `receive` with all incoming bytes. After either, and after `send`, write the result of
+    `take_outgoing` to the socket. An error ends the link; `take_outgoing` may then still return a TLS alert.
     """
 
     def __init__(
@@ -43,14 +43,14 @@ class PeerLink:
         frame_bytes_max: int,
         own: Hello = DEFAULT_HELLO,
     ) -> None:
-        """Prepare one end.
+        """Create one end of a link.
 
         Args:
-            context: with the own keys; offers `HELLO_PROTOCOL` if this end says `Hello`.
-            is_dialer: which end this is.
-            accept: turns the identity in the other end's certificate into a member, or raises `LinkRefused`.
-            frame_bytes_max: limit of a frame.
-            own: what this end says of itself.
+            context: has this member's keys, and offers `HELLO_PROTOCOL` if this end sends `Hello`.
+            is_dialer: whether this end opened the connection.
+            accept: maps the identity in the peer's certificate to a member, or raises `LinkRefused`.
+            frame_bytes_max: the size limit of a frame.
+            own: this end's greeting.
         """
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
@@ -61,25 +61,25 @@ class PeerLink:
         self._plain = bytearray()
         self._is_shaken = False
         self.member: MemberId | None = None
-        """The other end, known after the handshake."""
+        """The peer, known after the handshake."""
         self.is_open = False
-        """Whether frames may be sent: the other end has greeted."""
+        """Whether the peer's greeting has arrived, so that frames may be sent."""
         self.hello: Hello | None = None
-        """What the other end has said of itself, once the link is open."""
+        """The peer's greeting, once the link is open."""
         self.version = 0
-        """The version that is spoken, once the link is open."""
+        """The negotiated protocol version, once the link is open."""
         self.is_ended = False
-        """Whether the other end closed the link in good order; nothing more comes."""
+        """Whether the peer has closed the TLS session cleanly."""
 
     def start(self) -> None:
-        """Begin the handshake."""
+        """Start the handshake."""
         self._shake()
 
     def receive(self, data: bytes | memoryview) -> list[bytes]:
-        """Take bytes from the wire; return the frames that they complete.
+        """Process bytes from the socket, and return the frames that they complete.
 
         Raises:
-            LinkRefused: the other end misbehaves.
+            LinkRefused: the peer violated the protocol.
         """
         self._incoming.write(data)
         if not self._is_shaken:
@@ -98,7 +98,7 @@ class PeerLink:
         self._tls.write(join_frames(frames))
 
     def take_outgoing(self) -> bytes:
-        """Return the bytes for the wire and forget them."""
+        """Remove and return the bytes to write to the socket."""
         return self._outgoing.read() if self._outgoing.pending else b""
 
     def _shake(self) -> None:
@@ -117,7 +117,7 @@ class PeerLink:
         return self._tls.selected_alpn_protocol() == HELLO_PROTOCOL
 
     def _decrypt(self) -> None:
-        """Move all plain text that is complete into `_plain`."""
+        """Decrypt all complete TLS records into `_plain`."""
         tls, incoming, plain = self._tls, self._incoming, self._plain
         try:
             while incoming.pending or tls.pending():
@@ -138,7 +138,7 @@ class PeerLink:
 
 
 def join_frames(frames: Sequence[bytes]) -> bytes:
-    """Return the frames with their lengths, as one piece."""
+    """Return the frames, each preceded by its length, as one byte string."""
     pack = LENGTH.pack
     if len(frames) == 1:
         return pack(len(frames[0])) + frames[0]
@@ -146,13 +146,12 @@ def join_frames(frames: Sequence[bytes]) -> bytes:
 
 
 def split_frames(buffer: bytearray, frame_bytes_max: int, count_max: int | None = None) -> list[bytes]:
-    """Cut complete frames, at most `count_max`, from the front of `buffer`.
+    """Remove and return the complete frames, at most `count_max`, from the front of `buffer`.
 
-    The limit is checked as soon as a length is known, so a buffer never holds more than one frame beyond what came in
-    one piece.
+    The limit is checked as soon as a length is known, so the buffer never holds more than one frame plus one read.
 
     Raises:
-        LinkRefused: a length of zero or over the limit.
+        LinkRefused: a length is zero or above the limit.
     """
     frames: list[bytes] = []
     position, size = 0, len(buffer)
@@ -178,5 +177,5 @@ def _bad_length(length: int, frame_bytes_max: int) -> LinkRefused:
 
 
 def tls_reason(error: ssl.SSLError) -> str:
-    """Return OpenSSL's words: of a failed verification the reason, else the name of the error."""
+    """Return OpenSSL's reason for a failed verification, or else the name of the error."""
     return getattr(error, "verify_message", None) or error.reason or str(error)

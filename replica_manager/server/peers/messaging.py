@@ -64,7 +64,7 @@ class PeerMessaging:
                 self._send_position(server)
 
     def on_messages(self, member: MemberId, messages: Sequence[PeerMessage]) -> None:
-        """Messages of another member, in its order."""
+        """Route the messages of one member, in the order in which it sent them."""
         now_ms = monotonic_ms()
         try:
             for message in messages:
@@ -75,16 +75,16 @@ class PeerMessaging:
                 elif member.is_server:
                     self._core.on_peer_message(member.number, message, now_ms)
                 else:
-                    raise MalformedMessage(f"{type(message).__name__} of a witness, which has no replica manager")
+                    raise MalformedMessage(f"{type(message).__name__} from a witness, but only servers may send it")
         except MalformedMessage as error:
-            # What came after it is dropped with the connection; whoever sends it again finds a new one.
+            # The remaining messages are dropped with the connection. The sender repeats them on a new one.
             self._channel.transport.disconnect(member, RefusalReason.MESSAGE, str(error))
         self._touch()
 
     def on_up(self, member: MemberId) -> None:
-        """A link to another member is there (again)."""
+        """Handle a new or restored link to a member."""
         spoken = self._channel.transport.version_with(member)
-        assert spoken is not None, "a link that is up has greeted"
+        assert spoken is not None, "a link that is up has exchanged greetings"
         self._record("peer_up", member=str(member), version=spoken.version, release=spoken.release)
         self._core.raising.on_up(member, spoken.version)
         self._monitor.on_up(member, spoken.version)
@@ -94,7 +94,7 @@ class PeerMessaging:
             self._touch()
 
     def on_down(self, member: MemberId) -> None:
-        """A link broke."""
+        """Handle a broken link."""
         self._record("peer_down", member=str(member))
         self._core.raising.on_down(member)
         self._monitor.on_down(member)
@@ -103,7 +103,7 @@ class PeerMessaging:
             self._touch()
 
     def on_event(self, event: PeerEvent) -> None:
-        """Something about the private network."""
+        """Log an event of the transport."""
         data = {name: str(getattr(event, name)) for name in event.__slots__}
         self._record(_snake_case(type(event).__name__), **data)
 

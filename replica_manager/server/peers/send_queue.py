@@ -1,11 +1,11 @@
-"""What waits between us and another member: frames for its socket, pauses between attempts to reach it.  Pure."""
+"""The queue of frames for one member, and the backoff between attempts to dial it. Pure."""
 
 import random
 from collections import deque
 
 
 class SendQueue:
-    """Frames that wait for one member's socket, bounded in bytes; the oldest give way."""
+    """Frames waiting for one member's socket. When the byte limit is exceeded, the oldest are dropped."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -18,7 +18,7 @@ class SendQueue:
         return bool(self._frames)
 
     def push(self, frame: bytes) -> bool:
-        """Add a frame; tell whether this dropped the first frame since `take_dropped`."""
+        """Add a frame. Return whether this caused the first drop since `take_dropped`."""
         self._frames.append(frame)
         self._byte_count += len(frame)
         if self._byte_count <= self._bytes_max:
@@ -50,7 +50,7 @@ class SendQueue:
         return count
 
     def clear(self) -> int:
-        """Forget everything; return how many frames that were."""
+        """Empty the queue, and return the number of frames that it held."""
         count = len(self._frames)
         self._frames.clear()
         self._byte_count = 0
@@ -59,7 +59,7 @@ class SendQueue:
 
 
 class Backoff:
-    """Growing, jittered pauses between attempts."""
+    """Exponential backoff with jitter."""
 
     FIRST_S = 0.05
     LAST_S = 1.0
@@ -69,11 +69,11 @@ class Backoff:
         self._next_s = self.FIRST_S
 
     def reset(self) -> None:
-        """Begin again with a short pause."""
+        """Return to the shortest pause."""
         self._next_s = self.FIRST_S
 
     def pause_s(self) -> float:
-        """Return the next pause: half of it fixed, half drawn."""
+        """Return the next pause: a random time between half of the current step and all of it."""
         pause_s = self._next_s
         self._next_s = min(self._next_s * 2, self.LAST_S)
         return pause_s * (0.5 + 0.5 * self._generator.random())

@@ -1,4 +1,4 @@
-"""TLS contexts for links between members: mutual, version 1.3 only, certificates of the cell's authority only.
+"""TLS contexts for peer links: mutual authentication, TLS 1.3 only, and only the cell's certificate authority.
 
 Source: RFC 8446; Python's `ssl`.
 """
@@ -18,7 +18,7 @@ from replica_manager.server.peers.hello import HELLO_PROTOCOL
 
 @dataclass(frozen=True, slots=True)
 class PeerCredentials:
-    """What a member proves itself with, and how it names the others."""
+    """A member's key files, and the identities that it expects of the other members."""
 
     authority: Path
     certificate: Path
@@ -28,15 +28,15 @@ class PeerCredentials:
 
 
 class PeerTls:
-    """Makes TLS contexts from key files, again when a file has changed: `spare keys renew` needs no restart."""
+    """Creates TLS contexts, and reloads them when a key file changes, so that `spare keys renew` needs no restart."""
 
     def __init__(self, credentials: PeerCredentials, *, says_hello: bool = True) -> None:
-        """Load the files once, so that a mistake in them shows at the start.
+        """Load the files at once, so that an error in them shows at startup.
 
-        `says_hello`: offer the other end to begin with a `Hello`, see `peer_hello`.
+        With `says_hello`, the handshake offers the `Hello` greeting; see `hello`.
 
         Raises:
-            TransportError: a file is missing or unreadable, or key and certificate do not match.
+            TransportError: a file is missing or unreadable, or the key does not match the certificate.
         """
         self._credentials = credentials
         self._says_hello = says_hello
@@ -48,7 +48,8 @@ class PeerTls:
         """Return the context for the dialing or the accepting end.
 
         Raises:
-            TransportError: as above; a renewal between its two files looks like this for a moment, try again.
+            TransportError: as in the constructor. This also happens briefly while a renewal has replaced only one of
+                key and certificate, so the caller should retry.
         """
         files = (self._credentials.authority, self._credentials.certificate, self._credentials.key)
         try:
@@ -62,18 +63,18 @@ class PeerTls:
         return self._contexts[is_dialer]
 
     def identities(self, members: list[MemberId]) -> dict[str, MemberId]:
-        """Return which certificate identity stands for which member."""
+        """Return the member for each certificate identity."""
         return {self._credentials.identity_uri(member): member for member in members}
 
     def _load(self, is_dialer: bool) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if is_dialer else ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # The identity is the URI, checked by `peer_identity`; host names prove nothing that matters here.
+        # A member is identified by the URI in its certificate (see `peer_identity`), not by a host name.
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         context.verify_flags |= ssl.VERIFY_X509_STRICT
         if not is_dialer:
-            # Sessions are never resumed: a resumed one would outlive its certificate.
+            # Never resume a session: it could outlive its certificate.
             context.num_tickets = 0
         context.load_cert_chain(self._credentials.certificate, self._credentials.key)
         context.load_verify_locations(self._credentials.authority)
@@ -83,10 +84,10 @@ class PeerTls:
 
 
 def peer_identity(tls: ssl.SSLObject) -> str:
-    """Return the one URI in the certificate of the other end, after the handshake.
+    """Return the URI in the peer's certificate, after the handshake.
 
     Raises:
-        LinkRefused: there is not exactly one.
+        LinkRefused: the certificate does not have exactly one URI.
     """
     certificate = tls.getpeercert() or {}
     names = cast(tuple[tuple[str, str], ...], certificate.get("subjectAltName", ()))
@@ -97,6 +98,6 @@ def peer_identity(tls: ssl.SSLObject) -> str:
 
 
 def peer_credentials(directory: Path, cell: str, member: MemberId) -> PeerCredentials:
-    """Return what `member` proves itself with to its peers."""
+    """Return the credentials of `member`, whose key files are in `directory`."""
     files = member_files(directory, member)
     return PeerCredentials(files.authority, files.certificate, files.key, lambda other: identity_uri(cell, other))

@@ -1,11 +1,11 @@
-"""The transport between members: mutual TLS over TCP, one connection per pair.
+"""The transport between members: mutual TLS over TCP, with one connection per pair.
 
-Of a pair the member that sorts later dials the earlier one (witnesses after servers, then by number), so there is one
-connection and no choice between two.  A dialer that dials again has lost the connection it had: at the acceptor a new
-connection of a member replaces the old one, which may only look alive.
+In each pair, the member that sorts later dials the other (witnesses sort after servers, then by number), so two
+connections never compete. A member that dials again has lost its connection. The acceptor therefore replaces the old
+connection, which may only appear to be alive.
 
-All frames queued before a `flush` leave in one write per member: with 64 requests under way that is one TLS record and
-one system call for dozens of messages, and costs a lone request nothing.
+All frames queued before a `flush` are sent in one write per member. Under load that is one TLS record and one system
+call for dozens of messages, and it does not delay a single request.
 """
 
 import asyncio
@@ -35,18 +35,18 @@ from replica_manager.system.loop_failures import raise_failure
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
-"""Per member; at least a few of the largest frames."""
+"""The limit per member. It must hold several frames of the maximum size."""
 HANDSHAKE_TIMEOUT_S = 5.0
-"""From the connection to the greeting; whoever needs longer is no member."""
+"""The time allowed from connecting to the greeting."""
 HANDSHAKES_MAX = 64
-"""Accepted connections that have not greeted yet; members need a handful."""
+"""The limit on connections that have not sent a greeting yet. Members need only a few."""
 DIAL_TIMEOUT_S = 3.0
 
 Address = tuple[str, int]
 
 
 class _Peer:
-    """What is known of one other member."""
+    """The address, connection and send queue of one other member."""
 
     def __init__(self, member: MemberId, address: Address, queue_bytes_max: int) -> None:
         self.member = member
@@ -56,7 +56,7 @@ class _Peer:
 
 
 class TlsPeerTransport:
-    """`PeerTransport` over TCP and TLS.  All methods but `__init__` belong to the event loop's thread."""
+    """`PeerTransport` over TCP and TLS. Call all methods except `__init__` from the event loop's thread."""
 
     def __init__(
         self,
@@ -72,19 +72,19 @@ class TlsPeerTransport:
         hello: Callable[[], Hello] = lambda: DEFAULT_HELLO,
         look_up: Callable[[MemberId], Awaitable[Address]] | None = None,
     ) -> None:
-        """Prepare; `open` begins.
+        """Create the transport; `open` starts it.
 
         Args:
-            members: every member, the own one too, and the host and port where it listens.
-            own: this one.
-            tls: its keys.
-            handler: whom to call.
-            generator: spreads the dialing.
-            frame_bytes_max: limit of a frame.
-            queue_bytes_max: limit of what waits for one member.
-            handshake_timeout_s: limit from the connection to the greeting.
-            hello: what this member says of itself; asked for each new link.
-            look_up: where a member may listen by now; asked when it cannot be reached.
+            members: the host and port on which each member listens, including this one.
+            own: this member.
+            tls: this member's keys.
+            handler: the callbacks.
+            generator: the source of jitter for dialing.
+            frame_bytes_max: the size limit of a frame.
+            queue_bytes_max: the size limit of each member's send queue.
+            handshake_timeout_s: the time allowed from connecting to the greeting.
+            hello: returns this member's greeting; called for each new link.
+            look_up: returns a member's current address; called when the member is unreachable.
         """
         self.counters = PeerCounters()
         self._own, self._address = own, members[own]
@@ -97,19 +97,15 @@ class TlsPeerTransport:
         }
         self._identities = tls.identities(list(members))
         self._handshakes: dict[PeerConnection, None] = {}
-        # Connections that have not greeted, oldest first.  Only what is connected: uvloop makes the protocol of a dial
-        # before, and never speaks of it again if nobody answers.
+        # Connections without a greeting, oldest first. They are added only once connected: uvloop creates the protocol
+        # before it dials, and never calls it again if the dial fails.
         self._dirty: dict[MemberId, _Peer] = {}
         self._server: asyncio.Server | None = None
         self._dialers: list[asyncio.Task[None]] = []
         self._is_closed = False
 
     async def open(self) -> None:
-        """Begin to listen and to dial.
-
-        Raises:
-            TransportError: the own address cannot be bound.
-        """
+        """See `PeerTransport`."""
         host, port = self._address
         loop = asyncio.get_running_loop()
         try:
@@ -125,7 +121,7 @@ class TlsPeerTransport:
             dialer.add_done_callback(raise_failure)
 
     async def close(self) -> None:
-        """End all links, without `on_down`; idempotent."""
+        """See `PeerTransport`."""
         self._is_closed = True
         if self._server is not None:
             self._server.close()
@@ -140,16 +136,16 @@ class TlsPeerTransport:
         await asyncio.gather(*(connection.closed for connection in connections))
 
     def is_up(self, member: MemberId) -> bool:
-        """Tell whether frames to this member are sent at present."""
+        """See `PeerTransport`."""
         return self._peers[member].connection is not None
 
     def version_with(self, member: MemberId) -> PeerVersion | None:
-        """Return what is spoken with a member that is up; None: it is not up."""
+        """See `PeerTransport`."""
         connection = self._peers[member].connection
         return None if connection is None else connection.peer_version
 
     def send(self, member: MemberId, frame: bytes) -> None:
-        """Queue one frame of 1 to `frame_bytes_max` bytes, until `flush`."""
+        """See `PeerTransport`."""
         assert 0 < len(frame) <= self._frame_bytes_max, len(frame)
         peer = self._peers[member]
         if peer.connection is None:
@@ -160,32 +156,32 @@ class TlsPeerTransport:
         self._dirty[member] = peer
 
     def flush(self) -> None:
-        """Give all queued frames to the sockets, one write per member."""
+        """See `PeerTransport`."""
         if self._dirty:
             dirty, self._dirty = self._dirty, {}
             for peer in dirty.values():
                 self._write(peer)
 
     def disconnect(self, member: MemberId, reason: RefusalReason, detail: str) -> None:
-        """End the link to a member whose frame made no sense, with a `PeerRefused`; it may come up again."""
+        """See `PeerTransport`."""
         connection = self._peers[member].connection
         if connection is not None:
             connection.refuse(LinkRefused(reason, detail))
 
     def connection_begun(self, connection: PeerConnection) -> None:
-        """A link has to greet now, and the oldest that has not yet gives way if there are too many."""
+        """Track a new connection until its greeting. If there are too many, close the oldest."""
         if self._is_closed:
             connection.end()
             return
         if len(self._handshakes) >= HANDSHAKES_MAX:
             oldest = next(iter(self._handshakes))
-            detail = f"{HANDSHAKES_MAX} connections have not greeted yet"
+            detail = f"{HANDSHAKES_MAX} connections have not sent a greeting yet"
             oldest.refuse(LinkRefused(RefusalReason.TOO_MANY_HANDSHAKES, detail))
             self._handshakes.pop(oldest, None)
         self._handshakes[connection] = None
 
     def connection_opened(self, connection: PeerConnection) -> None:
-        """A link greeted: it is the member's connection from now on."""
+        """Make this the member's connection, replacing any earlier one."""
         assert connection.member is not None
         self._handshakes.pop(connection, None)
         peer = self._peers[connection.member]
@@ -196,7 +192,7 @@ class TlsPeerTransport:
         self._handler.on_up(peer.member)
 
     def connection_frames(self, connection: PeerConnection, frames: list[bytes]) -> None:
-        """Frames of a member; those of a replaced connection are late and dropped."""
+        """Pass on a member's frames, unless they come from a connection that was replaced."""
         assert connection.member is not None
         if self._peers[connection.member].connection is not connection:
             return
@@ -205,25 +201,25 @@ class TlsPeerTransport:
         self._handler.on_frames(connection.member, frames)
 
     def connection_drained(self, connection: PeerConnection) -> None:
-        """A slow member reads again."""
+        """Resume writing to a slow member."""
         assert connection.member is not None
         peer = self._peers[connection.member]
         if peer.connection is connection:
             self._write(peer)
 
     def connection_refused(self, connection: PeerConnection, refusal: LinkRefused) -> None:
-        """Name the event."""
+        """Report `PeerRefused`."""
         self._handler.on_event(PeerRefused(connection.address, connection.member, refusal.reason, refusal.detail))
 
     def connection_closed(self, connection: PeerConnection, error: Exception | None) -> None:
-        """Forget a connection."""
+        """Forget a closed connection, and report the link as down if the member was using it."""
         self._handshakes.pop(connection, None)
         peer = self._peers.get(connection.member) if connection.member is not None else None
         if peer is not None and peer.connection is connection:
             self._retire(peer)
 
     def _retire(self, peer: _Peer) -> PeerConnection:
-        """Take the member's connection away from it; what is queued goes with it."""
+        """Detach and return the member's connection, and drop its queued frames."""
         connection = peer.connection
         assert connection is not None
         peer.connection = None
@@ -233,7 +229,7 @@ class TlsPeerTransport:
         return connection
 
     def _write(self, peer: _Peer) -> None:
-        """Move frames from the queue to the socket for as long as it takes them."""
+        """Write queued frames to the socket for as long as it accepts them."""
         connection, queue, counters = peer.connection, peer.queue, self.counters
         while queue and connection is not None and connection.is_open and not connection.is_paused:
             frames = queue.take(WRITE_BUFFER_BYTES)
@@ -246,7 +242,7 @@ class TlsPeerTransport:
             self._handler.on_event(ResyncNeeded(peer.member, dropped_count))
 
     def _accepted(self) -> asyncio.BaseProtocol:
-        """Make the protocol of an accepted connection."""
+        """Create the protocol for an accepted connection."""
         try:
             context = self._tls.context(is_dialer=False)
         except TransportError as error:
@@ -262,22 +258,24 @@ class TlsPeerTransport:
         return PeerConnection(self, link, self._handshake_timeout_s)
 
     def _accept_dialer(self, identity: str) -> MemberId:
-        """Return the member with this identity if it is one that dials us."""
+        """Return the member with this identity, if it is one that should dial this member."""
         member = self._identities.get(identity)
         if member is None:
-            raise LinkRefused(RefusalReason.IDENTITY, f"{identity} is no member of this cell")
+            raise LinkRefused(RefusalReason.IDENTITY, f"{identity} is not a member of this cell")
         if member <= self._own:
-            raise LinkRefused(RefusalReason.IDENTITY, f"{identity} does not dial this member")
+            raise LinkRefused(
+                RefusalReason.IDENTITY, f"{identity} must not dial this member: the connection is opened from this side"
+            )
         return member
 
     def _accept_dialed(self, wanted: MemberId, identity: str) -> MemberId:
-        """Return `wanted` if the identity is its own."""
+        """Return `wanted` if the identity belongs to it."""
         if self._identities.get(identity) != wanted:
             raise LinkRefused(RefusalReason.IDENTITY, f"{identity} answers at the address of {wanted}")
         return wanted
 
     async def _dial(self, peer: _Peer) -> None:
-        """Keep a connection to one member, for ever."""
+        """Keep a connection to one member open, redialing until cancelled."""
         backoff = Backoff(self._generator)
         is_reported = False
         address = peer.address
@@ -296,18 +294,19 @@ class TlsPeerTransport:
                     backoff.reset()
                     peer.address = address
             await asyncio.sleep(backoff.pause_s())
-            # In turns: the member may have moved, or its new address may have been written down ahead of its move.
+            # Alternate between the last working address and the configured one. The member may have moved, or its new
+            # address may have been configured ahead of the move.
             if address != peer.address:
                 address = peer.address
             elif self._look_up is not None and not (connection is not None and connection.was_open):
                 address = await self._look_up(peer.member)
 
     async def _dial_once(self, peer: _Peer, address: Address | None = None) -> PeerConnection:
-        """Connect; the handshake goes on by itself.
+        """Open a TCP connection. The handshake continues in the background.
 
         Raises:
-            OSError: nobody listens, or no answer in time (`TimeoutError`).
-            TransportError: the own key files cannot be loaded.
+            OSError: the connection was refused or timed out (`TimeoutError`).
+            TransportError: this member's key files cannot be loaded.
         """
         context = self._tls.context(is_dialer=True)
         accept = partial(self._accept_dialed, peer.member)
@@ -318,13 +317,13 @@ class TlsPeerTransport:
 
 
 class _OwnFailure(asyncio.Protocol):
-    """An accepted connection that we cannot serve."""
+    """An accepted connection that cannot be served because this member's keys cannot be loaded."""
 
     def __init__(self, on_event: Callable[[PeerEvent], None], detail: str) -> None:
         self._on_event, self._detail = on_event, detail
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """End it."""
+        """Close the connection and report why."""
         transport.close()
         address = address_text(transport.get_extra_info("peername"))
         self._on_event(PeerRefused(address, None, RefusalReason.OWN_KEYS, self._detail))

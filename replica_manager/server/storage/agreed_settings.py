@@ -1,10 +1,8 @@
-"""What all servers of a cell have to configure alike for as long as it lives, since the agreed state depends on it.
+"""Refuses a change to the settings that the agreed cell state depends on. They are fixed for the life of a cell.
 
-In: the configuration, and what a server's state directory says of the cell that is in it.  Out: a refusal, or a note of
-what is configured now.  Owns: two small files in that directory.  Never: what may change while a cell lives.
-
-A checkpoint of the cell state has these values, and goes on with them whatever is configured.  A log without one does
-not say them: one server alone that reads it with other values ends up in another state than the others.
+The values are recorded in two small files in the server's state directory. A checkpoint contains them too, and
+overrides the configuration. A log without a checkpoint does not, so a server that replayed it with other values would
+reach a different state than its peers.
 """
 
 from pathlib import Path
@@ -15,20 +13,20 @@ from replica_manager.system.durable_files import replace_file
 from replica_manager.system.errors import OtherSettings
 
 MODE_FILE: Final = "mode"
-"""Apart from the others, as programs of version 1 know it."""
+"""A separate file, because releases of protocol version 1 know only this one."""
 SETTINGS_FILE: Final = "agreed-settings"
 
 
 def keep_agreed_settings(directory: Path, config: Config, *, is_new: bool) -> None:
-    """Refuse values that the cell in `directory` was not begun with; note them if it says nothing of them.
+    """Check the configuration against the recorded settings, and record them if they are missing.
 
     Args:
-        directory: of one server.
-        config: of the cell.
-        is_new: whether the cell begins now, whatever was there before.
+        directory: the server's state directory.
+        config: the cell's configuration.
+        is_new: whether the cell is being bootstrapped, in which case earlier values are overwritten.
 
     Raises:
-        OtherSettings: the configuration was changed.
+        OtherSettings: a setting differs from the recorded one.
     """
     begin, entries = config.service.clock_start_us, config.limits.client_table_entries_max
     determinism = ' and determinism = "best-effort"' if config.service.determinism == "best-effort" else ""
@@ -36,7 +34,7 @@ def keep_agreed_settings(directory: Path, config: Config, *, is_new: bool) -> No
         MODE_FILE: f'mode = "{config.cell.mode}" and f = {config.cell.f}{determinism}',
         SETTINGS_FILE: f"client_table_entries_max = {entries} and clock_start_us = {begin}",
     }
-    # Releases before this one did not sync the first file: a power cut could leave it empty, which says nothing.
+    # Earlier releases did not sync the first file, so a power failure could leave it empty. Treat that as missing.
     former = {name: _read(directory / name) for name in wanted}
     for name, values in wanted.items():
         if former[name] not in ("", values) and not is_new:

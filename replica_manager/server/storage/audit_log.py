@@ -1,9 +1,9 @@
-"""The audit log of one server, as it is written.
+"""Writes the audit log of one server.
 
-What a power cut can lose: the changes of the last second, which are not synced yet, and nothing else.  Even these are
-recorded when the server starts again and reads the agreed order from its log, unless a checkpoint of the cell state
-came in between; then the log says from where to where it knows nothing, and the other servers' logs have it.
-With `durability = "none"` nothing is synced here either.
+A power failure loses at most the unsynced records of the last second. The server records even those again when it
+replays the agreed log after its restart. If a checkpoint has replaced those entries, the audit log records the range
+that it lacks, and the other servers' audit logs have the changes. With `durability = "none"`, this log is not synced
+either.
 """
 
 import asyncio
@@ -32,11 +32,11 @@ from replica_manager.records.audit.record import (
 from replica_manager.records.events.log import plain
 
 SYNC_INTERVAL_S = 1.0
-"""How often what was written is brought to the disk, at most."""
+"""The interval at which new records are synced."""
 WAITING_MAX = 1000
-"""Records that wait for a disk that refuses; beyond, the oldest are dropped, which is recorded."""
+"""Records that are buffered while the disk fails. Beyond this the oldest are dropped, and the drop is recorded."""
 KNOWN_MAX = 5_000
-"""Newest changes that are compared with what is read again after a restart."""
+"""How many of the newest changes are remembered, to recognize them when they are replayed after a restart."""
 FAILED = "audit_failed"
 
 Report = Callable[[str, Mapping[str, Any]], None]
@@ -50,21 +50,21 @@ class _Waiting(NamedTuple):
 
 
 class _Known:
-    """The changes of this life of the cell that are in the log, the newest of them."""
+    """The newest changes in the audit log since the cell was bootstrapped."""
 
     def __init__(self) -> None:
         self.newest = 0
-        """Highest position up to which changes are recorded, or said to be missing."""
+        """The highest position up to which changes are recorded, or recorded as missing."""
         self._contents: OrderedDict[tuple[int, bytes], None] = OrderedDict()
         self._forgotten_through = -1
 
     def has(self, position: int, content: bytes) -> bool:
-        """Whether it is recorded; what is too old to be known is taken for it."""
+        """Return whether a change is recorded. A change that is too old to be remembered counts as recorded."""
         is_old = 0 < position <= self._forgotten_through
         return is_old or (position, content) in self._contents
 
     def add(self, position: int, content: bytes) -> None:
-        """It is recorded now."""
+        """Remember a change as recorded."""
         self.newest = max(self.newest, position)
         self._contents[position, content] = None
         if len(self._contents) > KNOWN_MAX:
@@ -73,19 +73,19 @@ class _Known:
 
 
 class AuditLog:
-    """Records changes; belongs to the event loop of its server, but for `sync`."""
+    """Records changes of roles and membership. Call all methods except `sync` from the server's event loop."""
 
     def __init__(
         self, server: int, clock_us: Callable[[], int], file: AuditFile, report: Report, *, is_synced: bool = True
     ) -> None:
-        """Continue the log of `server` in `file`.
+        """Continue the audit log of `server` in `file`.
 
         Args:
-            server: whose log it is.
-            clock_us: wall clock, microseconds since 1970.
-            file: where it is.
-            report: takes the event `audit_failed`, once per run of failures.
-            is_synced: whether what is written is ever synced.
+            server: the server that owns the log.
+            clock_us: the wall clock, in microseconds since 1970.
+            file: the log's file.
+            report: logs the event `audit_failed`, once per series of failures.
+            is_synced: whether records are ever synced.
 
         Raises:
             OSError: the file cannot be read.
@@ -100,28 +100,28 @@ class AuditLog:
             self._learn(record)
         head = file.read_head()
         self._lost_head = head if head is not None and not chain.knows(head) else None
-        """What the disk had, and the file has no more, or no more so."""
+        """The last record that was synced, if the file no longer contains it unchanged."""
         self._is_new = not chain.records
         self._has_lost_head = bool(chain.records) and (head is None or not file.had_head)
         self._position = 0
-        """Of the newest agreed change that was told, recorded or not."""
+        """The position of the newest agreed change passed to `note`, whether or not it was recorded."""
         self._waiting: deque[_Waiting] = deque()
         self._dropped: list[int] = []
-        """Positions of changes that were given up."""
-        self._has_to_look = True
-        """Whether the file may end in something that is no whole line."""
+        """The positions of the changes that were dropped from the buffer."""
+        self._must_check_end = True
+        """Whether the file may end in a partial line."""
         self._failing: set[str] = set()
         self._synced = head.number if head is not None and self._lost_head is None else 0
         self._lock = threading.Lock()
         self._is_closed = False
 
     def open(self, standing: str, cell: CellState, *, is_loss: bool) -> None:
-        """Record that a server begins.
+        """Record that the server starts.
 
         Args:
-            standing: what it is to the cell.
-            cell: the state from whose position it reads the order.
-            is_loss: the operator accepted that the end of the order may be lost: positions may have other contents.
+            standing: its member state.
+            cell: the cell state from which it replays the agreed log.
+            is_loss: the operator accepted the loss of the log's end, so positions may be reused for other entries.
         """
         has_lost = self._is_new or self._lost_head is not None or self._file.size > self._end.offset
         if self._lost_head is not None:
@@ -135,16 +135,16 @@ class AuditLog:
         self._write_waiting()
 
     def note(self, kind: str, data: Mapping[str, Any]) -> None:
-        """Record an event of the core if it is a change that is not in the log yet.
+        """Record an event of the core, if it is an auditable change that is not recorded yet.
 
-        A server that starts again, or learns, is told the changes of its past once more.
+        A server that restarts or rejoins replays earlier changes, which must not be recorded twice.
         """
         if kind not in NOTED_KINDS:
             return
         values: dict[str, Any] = plain(data)
         position = 0
         if kind in AGREED_KINDS:
-            # A restart's end is told behind the changes of roles that it brings, at the same position.
+            # The end of a restart has no sequence number: it follows its role changes, at the same position.
             position = self._position = values.pop("sequence", self._position)
         content = content_of(kind, values)
         if self._known.has(position, content) or self._is_accused_again(kind, values):
@@ -154,7 +154,7 @@ class AuditLog:
         self._write_waiting()
 
     def skip_to(self, cell: CellState) -> None:
-        """Record that the changes up to the position of `cell` are not told to this server, and what came of them."""
+        """Record that a snapshot skipped the changes up to the position of `cell`, and record the resulting roles."""
         if cell.sequence > self._known.newest:
             self._read_roles(cell)
             self._write_waiting()
@@ -166,7 +166,7 @@ class AuditLog:
         self._add(ROLES_READ, plain({**values, "live_servers": cell.live_servers}))
 
     async def tend(self) -> None:
-        """Write what the disk refused before, and bring what is new to the disk; call it every `SYNC_INTERVAL_S`."""
+        """Retry failed writes and sync new records. Call this every `SYNC_INTERVAL_S`."""
         self._write_waiting()
         if self._end.number == self._synced:
             return
@@ -178,10 +178,10 @@ class AuditLog:
             self._failing.discard("sync")
 
     def sync(self) -> None:
-        """Bring the log to the disk; waits for it, so for a thread.
+        """Sync the log. This blocks, so call it from a thread.
 
         Raises:
-            OSError: the disk fails.
+            OSError: the disk has failed.
         """
         with self._lock:
             end = self._end
@@ -190,13 +190,13 @@ class AuditLog:
                 self._synced = end.number
 
     def tell_failure(self, error: OSError, step: str) -> None:
-        """Report that the disk fails; once per step until it works again."""
+        """Report a disk error, once per step until that step succeeds again."""
         if step not in self._failing:
             self._failing.add(step)
             self._report(FAILED, {"reason": f"{step}: {error}"})
 
     def close(self) -> None:
-        """Record that the process ends in good order, and close the file; waits for the disk."""
+        """Record a clean shutdown, sync and close the file. Blocks."""
         self._add(LOG_CLOSED, {})
         self._write_waiting()
         try:
@@ -217,12 +217,15 @@ class AuditLog:
             self._is_accused_again(record.kind, record.data)
 
     def _forget_former_cell(self) -> None:
-        """Positions and names begin anew in a cell that is born: what is known of them belongs to another one."""
+        """Forget the known changes: a bootstrapped cell reuses positions and domain names."""
         self._known = _Known()
         self._accused.clear()
 
     def _is_accused_again(self, kind: str, data: Mapping[str, Any]) -> bool:
-        """A domain that lies does so in every vote until it is convicted: the first one is the evidence."""
+        """Return whether this is a repeated contradicting vote of a domain, and remember the first.
+
+        A faulty domain may contradict in every vote until it is proven faulty. The first vote is enough evidence.
+        """
         if kind != "vote_contradicts":
             return False
         domain = str(data.get("domain"))
@@ -237,9 +240,9 @@ class AuditLog:
 
     def _write_waiting(self) -> None:
         try:
-            if self._has_to_look:
-                self._tell_torn()
-                self._has_to_look = False
+            if self._must_check_end:
+                self._record_partial_line()
+                self._must_check_end = False
             if self._dropped:
                 positions = [position for position in self._dropped if position]
                 span = {"since": min(positions, default=1) - 1, "through": max(positions, default=0)}
@@ -249,13 +252,13 @@ class AuditLog:
                 self._write(*self._waiting[0])
                 self._waiting.popleft()
         except OSError as error:
-            self._has_to_look = True
+            self._must_check_end = True
             self.tell_failure(error, "write")
         else:
             self._failing.discard("write")
 
-    def _tell_torn(self) -> None:
-        """Go on behind whatever is at the end of the file and is no whole line; it stays there."""
+    def _record_partial_line(self) -> None:
+        """Terminate and record a partial line at the end of the file. The line itself stays in place."""
         if not self._file.ends_with_line:
             self._file.append(b"\n")
             self._take_completed()
@@ -265,7 +268,7 @@ class AuditLog:
             self._write(self._clock_us(), LINE_TORN, 0, values, skipped=torn)
 
     def _take_completed(self) -> None:
-        """All that a record lacked may have been its line end: then it is in the chain, and not to be written again."""
+        """If the partial line lacked only its newline, it is now a valid record. Do not write that record again."""
         chain = read_chain(self._file.read(), self._server)
         is_new, self._end = chain.end.number > self._end.number, chain.end
         if not is_new:
@@ -277,7 +280,7 @@ class AuditLog:
             self._waiting.popleft()
 
     def _write(self, at_us: int, kind: str, position: int, data: dict[str, Any], skipped: int = 0) -> None:
-        """Append a record, behind `skipped` bytes that are none; if that fails nothing is changed here."""
+        """Append a record after `skipped` bytes of a partial line. If the write fails, this object is unchanged."""
         number = self._end.number + 1
         record = AuditRecord(number, at_us, self._server, kind, position, data)
         line, stated = encode(record, self._end.stated)

@@ -18,20 +18,22 @@ from replica_manager.system.histogram import DurationHistogram
 
 Durability = Literal["sync", "async", "none"]
 ASYNC_SYNC_INTERVAL_S = 0.010
-"""`durability = "async"`: at most this much acknowledged work is lost in a power cut."""
+"""With `durability = "async"`, a power failure loses at most this interval of acknowledged writes."""
 PUTS_PER_STATEMENT_MAX = 128
-"""SQLite allows 32,766 parameters; longer statements than this gain nothing and each length is compiled once."""
+"""SQLite allows 32,766 parameters, but longer statements are no faster, and each length is compiled separately."""
 CHECKPOINT_PAGES = 1024
-"""Pages in the write-ahead log before SQLite copies them into the database file, inside a commit.  Measured: four times
-as many make that commit longer and the others no cheaper."""
+"""Pages in the write-ahead log at which a commit copies them into the database file. A larger value makes that commit
+slower and the others no faster.
+"""
 PAGE_BYTES = 4096
 CACHE_KIB = 4096
-"""Of SQLite's own page cache.  The log is written at its end and deleted at its beginning: more is never read again."""
+"""The size of SQLite's page cache. The log is appended at its end and deleted at its start, so little is reused."""
 STATEMENT_CACHE_SIZE = PUTS_PER_STATEMENT_MAX + 32
 FILLER_KEY = b"\xff" * 16
-"""Never in the table after `preallocate_wal`, unless a crash hits it; removed at the next start.
+"""The temporary row of `preallocate_wal`. It remains only after a crash, until the next start.
 
-This key and all above it are the storage's own."""
+This key and all higher ones are reserved for the storage itself.
+"""
 _METADATA = sa.MetaData()
 RECORD = sa.Table(
     "record",
@@ -41,21 +43,21 @@ RECORD = sa.Table(
     sa.Column("serial", sa.Integer),
     sa.Column("checksum", sa.Integer),
 )
-# NORMAL does not sync at a commit; an own thread does, every `ASYNC_SYNC_INTERVAL_S`.
+# NORMAL does not sync on commit. `PeriodicSyncer` syncs every `ASYNC_SYNC_INTERVAL_S` instead.
 _SYNCHRONOUS = {"sync": "FULL", "async": "NORMAL", "none": "OFF"}
 
 
 class LogDamaged(StorageError):
-    """Raised when a log does not hold what was written to it.  Its files hold no less than before."""
+    """Raised when a log does not contain what was written to it. The failed open removes nothing from its files."""
 
     def __init__(self, path: Path, finding: str) -> None:
-        """`finding` says what is wrong."""
+        """`finding` describes the damage."""
         super().__init__(f"agreement log {path} is damaged: {finding}")
         self.finding = finding
 
 
 class LogCutShort(LogDamaged):
-    """Raised when a log is intact but for its end; `accepts_loss` opens it."""
+    """Raised when a log is intact except for a missing end. It can be opened with `accepts_loss`."""
 
 
 class LogInUse(StorageError):
@@ -64,7 +66,7 @@ class LogInUse(StorageError):
 
 @dataclass(slots=True)
 class StorageCounters:
-    """What the disk did; read by metrics from another thread, so only ever replaced by greater numbers."""
+    """Disk activity. Metrics read these counters from another thread, so they only ever increase."""
 
     batch_count: int = 0
     sync_count: int = 0
@@ -76,15 +78,15 @@ class StorageCounters:
 
 
 class PeriodicSyncer:
-    """Syncs the write-ahead log every 10 ms while there is something new in it (`durability = "async"`).
+    """Syncs the write-ahead log every 10 ms while it has new data (`durability = "async"`).
 
-    A failed sync is not tried again: the kernel has dropped the pages, and the next sync would succeed without them.
+    A failed sync is not retried: the kernel has dropped the dirty pages, so the next sync would succeed without them.
     """
 
     def __init__(self, path: Path, counters: StorageCounters, on_failure: Callable[[OSError], None]) -> None:
         self._on_failure = on_failure
         self._counters = counters
-        # Opening the log file beside SQLite is safe: its POSIX locks are on the database file, never on this one.
+        # A second descriptor is safe: closing it drops POSIX locks, but SQLite locks only the database file.
         self._descriptor = os.open(path, os.O_RDONLY)
         self._is_requested = threading.Event()
         self._is_closing = threading.Event()
@@ -118,7 +120,7 @@ class PeriodicSyncer:
 
 
 def create_private(path: Path) -> None:
-    """Create the file with mode 0600 before SQLite does with the process's umask; make its name durable."""
+    """Create the file with mode 0600, before SQLite creates it with the umask, and sync its directory."""
     try:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
     except FileExistsError:
@@ -127,7 +129,9 @@ def create_private(path: Path) -> None:
 
 
 def restore_wal(wal: Path, found: BinaryIO | None) -> None:
-    """Put back the write-ahead log of a damaged log: SQLite removes it on closing, with the frames it did not read."""
+    """Restore the write-ahead log of a damaged log. SQLite deletes it on close, including frames that it did
+    not read.
+    """
     if found is not None and not wal.exists():
         create_private(wal)
         with wal.open("wb") as copy:
@@ -135,7 +139,7 @@ def restore_wal(wal: Path, found: BinaryIO | None) -> None:
 
 
 def connect_database(path: Path, durability: Durability, resources: ExitStack) -> sa.Connection:
-    """Open the one connection, which `resources` closes; check the file; create the table or add to it."""
+    """Open and check the database, and create or extend the table. `resources` closes the connection."""
     engine = sa.create_engine(
         sa.URL.create("sqlite", database=str(path)),
         isolation_level="AUTOCOMMIT",
@@ -145,18 +149,18 @@ def connect_database(path: Path, durability: Durability, resources: ExitStack) -
     resources.callback(engine.dispose)
     connection = resources.enter_context(engine.connect())
     for pragma in (
-        # First of all: it decides that the index of the write-ahead log lives in memory and keeps others out.
+        # This must come first: it keeps the write-ahead log's index in memory, and locks other processes out.
         "locking_mode = EXCLUSIVE",
         f"page_size = {PAGE_BYTES}",
         "journal_mode = WAL",
         f"synchronous = {_SYNCHRONOUS[durability]}",
         f"wal_autocheckpoint = {CHECKPOINT_PAGES}",
-        # Debian's SQLite overwrites what is deleted with zeros, which would write the whole log twice more.
+        # Debian's SQLite overwrites deleted data with zeros, which would write the whole log two more times.
         "secure_delete = OFF",
         f"cache_size = -{CACHE_KIB}",
     ):
         connection.exec_driver_sql(f"PRAGMA {pragma}")
-    # Not `quick_check`: only this one compares the index, by which records are found, with the table.
+    # Not `quick_check`: only the full check compares the table with the index through which records are found.
     finding = connection.exec_driver_sql("PRAGMA integrity_check(1)").scalars().first()
     if finding != "ok":
         raise LogDamaged(path, " ".join(str(finding).split()))
@@ -168,10 +172,10 @@ def connect_database(path: Path, durability: Durability, resources: ExitStack) -
 
 
 def preallocate_wal(connection: sa.Connection) -> None:
-    """Let the write-ahead log reach its full size now: 4 MiB, some ten milliseconds.
+    """Grow the write-ahead log to its full 4 MiB now, which takes about 10 ms.
 
-    From then on commits overwrite it from its beginning, and a sync need not make the file system write down a new file
-    size: measured 0.21 ms instead of 0.35 ms.
+    Later commits overwrite it from the start, so a sync does not have to record a new file size. That saves about 40%
+    of each sync.
     """
     filler = sa.insert(RECORD).prefix_with("OR REPLACE")
     size = CHECKPOINT_PAGES * PAGE_BYTES
@@ -180,16 +184,16 @@ def preallocate_wal(connection: sa.Connection) -> None:
 
 
 def compile_sql(statement: sa.sql.ClauseElement) -> str:
-    """Return the text of a Core statement with `?` for its parameters, in the order they are given."""
+    """Return the SQL of a statement, with `?` for its parameters in order."""
     return str(statement.compile(dialect=sqlite_dialect.dialect(paramstyle="qmark")))
 
 
 def sqlite_code(error: Exception) -> int | None:
-    """Return SQLite's primary result code, if the error is SQLite's."""
+    """Return SQLite's primary result code; None if the error does not come from SQLite."""
     code: int | None = getattr(getattr(error, "orig", error), "sqlite_errorcode", None)
     return None if code is None else code & 0xFF
 
 
 def driver_message(error: Exception) -> str:
-    """Return the innermost explanation: SQLAlchemy's own message repeats the statement and its parameters."""
+    """Return the driver's message. SQLAlchemy's own message also contains the statement and its parameters."""
     return str(getattr(error, "orig", None) or error)

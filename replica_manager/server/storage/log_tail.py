@@ -1,11 +1,11 @@
-"""The file `agreement.db-tail`: the serial number of the last write, kept outside of SQLite.
+"""The file `agreement.db-tail`, which keeps the serial number of the last write outside SQLite.
 
-SQLite's recovery stops silently at the first bad frame of the write-ahead log, and takes a missing one for empty.  Only
-a number from elsewhere shows that the end of the log is gone.
+SQLite's recovery silently stops at the first bad frame of the write-ahead log, and treats a missing one as empty. Only
+a number stored elsewhere can show that the end of the log is lost.
 
-The number is stored into a mapped page after each commit, without a system call or a sync.  It is exact after the end
-of a process.  After a power cut it may be lower than the log's, so it is a lower bound, and then the flag `is_open`
-shows that a write-ahead log has to be there.
+After each commit, the number is stored in a memory-mapped page, without a system call or a sync. It is exact after a
+process crash. After a power failure it is only a lower bound, but the flag `is_open` then shows that a write-ahead log
+must exist.
 """
 
 import mmap
@@ -18,12 +18,12 @@ from typing import NamedTuple
 from replica_manager.system.durable_files import PRIVATE, sync_directory
 
 _SERIAL = struct.Struct(">qq")
-"""The number and its complement: a damaged file says nothing."""
+"""The serial number and its complement, so that a damaged file is detected and ignored."""
 _WHOLE = struct.Struct(">qq?36s")
 
 
 class Tail(NamedTuple):
-    """What the file says."""
+    """The contents of the file."""
 
     serial: int
     may_lag: bool
@@ -31,7 +31,7 @@ class Tail(NamedTuple):
 
 
 def read_tail(path: Path) -> Tail | None:
-    """Return what the file says; None if it is missing or damaged."""
+    """Return the contents of the file; None if it is missing or damaged."""
     with suppress(FileNotFoundError, struct.error):
         serial, complement, is_open, boot = _WHOLE.unpack(path.read_bytes())
         if serial == ~complement:
@@ -40,7 +40,7 @@ def read_tail(path: Path) -> Tail | None:
 
 
 def missing_end(tail: Tail | None, serial: int, *, has_wal: bool) -> str:
-    """Return why a log whose last write is `serial` lacks its end; empty if nothing says so."""
+    """Return the evidence that a log whose last write is `serial` has lost its end; empty if there is none."""
     if tail is not None and serial < tail.serial:
         cause = "its -wal file is damaged or of another time" if has_wal else "its -wal file is missing"
         return f"it lacks its last {tail.serial - serial} writes ({cause})" if serial else "all of its records are gone"
@@ -50,10 +50,10 @@ def missing_end(tail: Tail | None, serial: int, *, has_wal: bool) -> str:
 
 
 class TailWriter:
-    """Keeps the file up to date; every method but `note` raises `OSError` if the disk refuses."""
+    """Keeps the file up to date. Every method except `note` raises `OSError` if the disk fails."""
 
     def __init__(self, path: Path, serial: int, *, is_open: bool, is_synced: bool) -> None:
-        """Open or create the file.  An existing one is overwritten in place, which a full disk allows."""
+        """Open or create the file. An existing file is overwritten in place, which works on a full disk."""
         self._is_synced = is_synced
         with ExitStack() as stack:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
@@ -66,17 +66,17 @@ class TailWriter:
             self._stack = stack.pop_all()
 
     def note(self, serial: int) -> None:
-        """The write `serial` is committed."""
+        """Record that write `serial` is committed."""
         _SERIAL.pack_into(self._page, 0, serial, ~serial)
 
     def write(self, serial: int, *, is_open: bool) -> None:
-        """Say also whether the log has a write-ahead file from now on."""
+        """Record `serial`, and whether the log has a write-ahead file from now on."""
         os.pwrite(self._descriptor, _WHOLE.pack(serial, ~serial, is_open, _boot_id()), 0)
         if self._is_synced:
             os.fdatasync(self._descriptor)
 
     def close(self) -> None:
-        """Release the file."""
+        """Close the file."""
         self._stack.close()
 
 

@@ -1,7 +1,7 @@
-"""Writes a recording, in the event loop: what the core says, appended to a buffered file.
+"""Appends the stable requests of a server to a recording. It runs in the event loop and writes to a buffered file.
 
-Nothing is synced: a recording is for looking at what happened, no promise rests on it.  What a killed manager had not
-written yet, at most `BUFFER_BYTES`, is missing at its end.
+Nothing is synced, because a recording is only for diagnosis. If the server is killed, at most `BUFFER_BYTES` are
+missing at the end.
 """
 
 import os
@@ -29,24 +29,24 @@ RecordEvent = Callable[[str, dict[str, Any]], None]
 
 
 def recording_path(directory: Path, server: int) -> Path:
-    """Return the recording of `server`; the servers of one machine share a directory."""
+    """Return the path of the recording of `server`. The servers of one machine share a directory."""
     return directory / f"s{server}.recording"
 
 
 class Recorder:
-    """Appends to one recording until it is full, the disk refuses, or `close`."""
+    """Appends to one recording until it is full, the disk fails, or `close` is called."""
 
     def __init__(self, path: Path, head: RecordingHead, bytes_max: int, on_event: RecordEvent) -> None:
-        """Begin the recording `path`; one that is there becomes the former one.
+        """Start a recording at `path`. An existing one is renamed with `FORMER_SUFFIX`.
 
         Args:
-            path: made with mode 0600; its directory, if missing, with 0700.
-            head: what holds for the whole recording.
-            bytes_max: size of the file at which recording ends.
-            on_event: `recording_began`, `recording_full`, `recording_failed`.
+            path: created with mode 0600; a missing directory is created with 0700.
+            head: the header of the recording.
+            bytes_max: the file size at which recording stops.
+            on_event: logs `recording_began`, `recording_full` and `recording_failed`.
 
         Raises:
-            CannotRecord: the file cannot be made.
+            CannotRecord: the file cannot be created.
         """
         self._path = path
         self._bytes_max = bytes_max
@@ -61,8 +61,8 @@ class Recorder:
         on_event("recording_began", {"path": str(path), "bytes_max": bytes_max})
 
     def record(self, record: RequestRecord) -> None:
-        """Append the next request of the stable prefix; its stable value is still there."""
-        if self._file is None or record.failure is Outcome.VOID:  # a replay would execute it
+        """Append the next request of the stable prefix. `record` must still hold its stable reply and update."""
+        if self._file is None or record.failure is Outcome.VOID:  # a replay must not execute it
             return
         assert record.stable_digest is not None
         reply, update = record.values[record.stable_digest]
@@ -70,7 +70,7 @@ class Recorder:
         self._append(encode_request(request), record.sequence)
 
     def record_checkpoint(self, point: int, digests: Mapping[str, bytes]) -> None:
-        """Append what every domain's state was at `point`, and bring the file up to date."""
+        """Append the state digest of every domain at snapshot position `point`, and flush the file."""
         if self._file is not None:
             self._append(encode_checkpoint(RecordedCheckpoint(point, digests)), point)
             self._try_writing(lambda file: file.flush(), point)
@@ -89,7 +89,7 @@ class Recorder:
         self._try_writing(lambda file: file.write(entry), sequence)
 
     def _try_writing(self, action: Callable[[BufferedWriter], object], sequence: int) -> None:
-        """Do something with the file; what the disk refuses ends the recording, not the server."""
+        """Apply `action` to the file. A disk error stops the recording, not the server."""
         if self._file is None:
             return
         try:
@@ -100,7 +100,7 @@ class Recorder:
             self._abandon(self._file)
 
     def _abandon(self, file: BufferedWriter) -> None:
-        """Close a file that refuses to be written, without writing what it still buffers."""
+        """Close a file that cannot be written, and discard its buffer."""
         self._file = None
         try:
             file.raw.close()

@@ -1,6 +1,6 @@
-"""Durable checkpoints of the cell state, in the same storage as the log that goes on from them; and its version.
+"""Checkpoints of the cell state, stored in the same database as the log that continues from them.
 
-Keys lie outside the agreement stage's own range.
+Their keys are outside the range that agreement uses.
 """
 
 import struct
@@ -15,28 +15,31 @@ _POSITION = struct.Struct(">Q")
 
 
 def put_checkpoint(position: int, cell: CellState) -> Write:
-    """The cell state after `position`."""
+    """Return the write that stores the cell state after entry `position`."""
     return Put(_KEY + _POSITION.pack(position), cell.encode())
 
 
 def delete_checkpoints_before(position: int) -> Write:
-    """Forget older ones; only when the log's base has moved to `position`."""
+    """Return the write that deletes older checkpoints. Apply it only after the log is compacted up to `position`."""
     return DeleteRange(_KEY, _KEY + _POSITION.pack(position))
 
 
 def delete_all_checkpoints() -> Write:
-    """Forget all: they belong to a memory that is given up, and must not be taken for that of the next log."""
+    """Return the write that deletes all checkpoints, so that those of an abandoned log are not used with the
+    next one.
+    """
     return DeleteRange(_KEY, _KEY_END)
 
 
 def read_checkpoint(storage: StableStorage) -> CellState | None:
-    """Return the oldest cell state that covers where the stored log begins; None: it begins with the cell.
+    """Return the oldest checkpoint at or after the start of the stored log; None if the log was never compacted.
 
-    It may be further than the log's begin, within what the log delivers again: that part every domain has on its disk.
+    The checkpoint may be ahead of the log's start. The entries in between are delivered again and skipped, which is
+    safe because every domain has them on its disk.
 
     Raises:
-        LookupError: the log begins later than the cell, and no such cell state is there.
-        ProgramTooOld: a newer program wrote it.
+        LookupError: the log was compacted, but there is no such checkpoint.
+        ReleaseTooOld: a newer release wrote the checkpoint.
     """
     base = compacted_through(storage)
     if base == 0:

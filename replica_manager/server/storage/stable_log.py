@@ -1,18 +1,18 @@
-"""The agreement log on disk: `StableStorage` over SQLite, through SQLAlchemy Core.
+"""The agreement log on disk: `StableStorage` on SQLite, through SQLAlchemy Core.
 
-One table, an ordered map of bytes.  Each batch is one SQLite transaction; SQLite's write-ahead log turns it into one
-append and, with `durability = "sync"`, one `fdatasync`.
+One table holds an ordered map of bytes. Each batch is one SQLite transaction. SQLite's write-ahead log turns it into
+one append and, with `durability = "sync"`, one `fdatasync`.
 
-Schema, statements and scans are SQLAlchemy Core.  The hot path keeps the text that Core compiled and runs it on one
-cursor of the driver: its thread shares the interpreter with the event loop, which waits while it runs Python.
+The schema, statements and scans use SQLAlchemy Core. The hot path caches the compiled SQL and runs it directly on one
+driver cursor, because the writing thread blocks the event loop for as long as it runs Python code.
 
-A batch of puts is *one* statement in autocommit mode, `INSERT OR REPLACE … VALUES (…), (…)`, not `BEGIN`, many inserts,
-`COMMIT`: the driver releases the interpreter lock once per step of a statement, and taking it back from a busy event
-loop may cost a whole switch interval (5 ms) each time.
+A batch of puts is *one* statement in autocommit mode, `INSERT OR REPLACE … VALUES (…), (…)`, not `BEGIN`, many inserts
+and `COMMIT`. The driver releases the interpreter lock once per statement step, and regaining it from a busy event loop
+can take a whole switch interval (5 ms) each time.
 
-Each row has a checksum and the serial number of its write; `log_tail` keeps the last number outside of SQLite.  Both
-are verified when the log is opened.  Release 0.1.0 ignores the two columns and leaves them NULL, so either release
-opens what the other one wrote.
+Each row has a checksum and the serial number of its write, and `log_tail` keeps the last serial number outside SQLite.
+Both are verified when the log is opened. Release 0.1.0 ignores the two columns and leaves them NULL, so each release
+can open the other's log.
 """
 
 import secrets
@@ -52,15 +52,16 @@ from replica_manager.server.storage.log_tail import TailWriter, missing_end, rea
 
 _RUNS_KEY = FILLER_KEY + b"runs"
 _SERIAL_KEY = FILLER_KEY + b"serial"
-"""Written with every batch that deletes, which may delete the rows with the highest serial number."""
+"""Written with every batch that deletes, because the batch may delete the rows with the highest serial number."""
 _DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-"""The last one is what a damaged schema gives."""
+"""A damaged schema is reported as `SQLITE_ERROR`."""
 DISCARDED_ROWS = 64
-"""Deleted with each write while something is discarded.  To delete a whole log at once takes a second and more for some
-hundred megabytes, in which nothing is ordered: all servers cut their logs at the same entry."""
+"""Discarded rows that are deleted per write. Deleting a few hundred megabytes at once takes over a second. Nothing
+would be ordered meanwhile, because all servers compact their logs at the same entry.
+"""
 SCAN_ROWS = 256
 SCAN_BYTES = 4 * 1024 * 1024
-"""Rows and bytes fetched at once by `scan`: values may be large, the log larger than memory."""
+"""The most rows and bytes that `scan` fetches at once. Values may be large, and the log may exceed memory."""
 
 _Statement = tuple[str, tuple[bytes | int, ...]]
 
@@ -70,32 +71,34 @@ class SqliteStableStorage:
 
     `scan`, `write` and `close` may be called from any thread, one call at a time.
 
-    The file is created with mode 0600.  SQLite's exclusive locking mode keeps a second process out for as long as this
-    one lives; the lock ends with the process, also with `kill -9`.
+    The file is created with mode 0600. SQLite's exclusive locking mode keeps other processes out. The lock is released
+    when the process exits, even after `kill -9`.
     """
 
     def __init__(self, path: Path, durability: Durability = "sync", *, accepts_loss: bool = False) -> None:
         """Open or create the log at `path`, in an existing directory, and verify all of it.
 
-        With `accepts_loss` it counts as complete whatever it lacks at its end, also towards other members.
+        With `accepts_loss`, a missing end is ignored, and other members no longer detect the log as an older copy.
 
         Raises:
-            StorageError: the file cannot be created or read; `LogDamaged`, `LogInUse`.
+            LogDamaged: the verification failed.
+            LogInUse: another process has the log open.
+            StorageError: the file cannot be created or read.
         """
         self.path = path
         self.counters = StorageCounters()
         self.serial = 0
-        """Of the last write; may be read from any thread."""
+        """The serial number of the last write. May be read from any thread."""
         self.runs: tuple[Run, ...] = ()
         self.sync_failure: StorageError | None = None
-        """A background sync has failed: the log is not complete, however it is closed."""
+        """Set if a background sync has failed. The log is then incomplete, even after a clean close."""
         self.on_sync_failure: Callable[[StorageError], object] = lambda _error: None
-        """Called in the thread that syncs."""
+        """Called in the sync thread."""
         self._durability = durability
         self._tail: TailWriter | None = None
         self._syncer: PeriodicSyncer | None = None
         self._discarded: dict[bytes, bytes] = {}
-        """The last `end` of each `first`: a witness discards a little more with nearly every vote."""
+        """The discarded ranges, as the highest `end` for each `first`. A witness extends one with nearly every vote."""
         self._put_texts: dict[int, str] = {}
         self._delete_text = compile_sql(
             sa.delete(RECORD).where(RECORD.c.key >= sa.bindparam("first"), RECORD.c.key < sa.bindparam("end"))
@@ -144,17 +147,17 @@ class SqliteStableStorage:
             self._syncer = PeriodicSyncer(wal, self.counters, self._on_sync_failure)
 
     def _connect_and_verify(self) -> bool:
-        """Find `serial` and `runs`; return whether a release without checksums has written last."""
+        """Open the database and load `serial` and `runs`. Return whether a release without checksums wrote it last."""
         try:
             self._connection = connect_database(self.path, self._durability, self._resources)
             driver = self._connection.connection.driver_connection
             assert isinstance(driver, sqlite3.Connection)
             self._cursor = driver.cursor()
-            # Closed first: it keeps a statement that has failed, and that one the file's lock.
+            # Close the cursor first: it keeps a failed statement alive, which holds the file lock.
             self._resources.callback(self._cursor.close)
             return self._verify()
         except (sa.exc.SQLAlchemyError, sqlite3.Error, UnicodeDecodeError) as error:
-            # Without a code it is the driver's own: bytes that are no text where the file says text.
+            # An error without a code comes from the Python driver: a text field contains invalid bytes.
             if sqlite_code(error) in (None, *_DAMAGE_CODES):
                 raise LogDamaged(self.path, driver_message(error)) from error
             raise
@@ -171,13 +174,17 @@ class SqliteStableStorage:
             if not is_typed or not (is_foreign or checksum == crc32(value, crc32(key, serial))):
                 raise LogDamaged(self.path, f"the record {key!r:.80} does not match its checksum")
             self.serial = max(self.serial, serial or 0)
-            newest = max(newest, (rowid, is_foreign))  # a new row gets a higher id than all that exist
+            newest = max(newest, (rowid, is_foreign))  # a new row gets a higher id than every existing row
             if key == _RUNS_KEY:
                 self.runs = msgspec.msgpack.decode(value, type=tuple[Run, ...])
         return newest[1]
 
     def _begin_run(self, *, is_break: bool) -> None:
-        """After a break the numbers go on above all that this log or any copy of it has had: the time is such a one."""
+        """Record a new run of the storage; see `agreement.progress`.
+
+        After a break in the history (an accepted loss, or writes without serial numbers), the serial number jumps to
+        the current time in microseconds. That is above any that this log or a copy of it has had.
+        """
         serial = self.serial + 1
         if is_break:
             self.runs, serial = (), max(serial, time.time_ns() // 1000)
@@ -186,7 +193,8 @@ class SqliteStableStorage:
         self.serial = serial
         if self._durability == "sync":
             preallocate_wal(self._connection)
-        # Without its write-ahead log the file must not look like one of an older release, which is not checked.
+        # Copy the run into the database file. If the write-ahead log is lost, the file must not look like one from an
+        # older release, whose end is not checked.
         self._connection.exec_driver_sql("PRAGMA wal_checkpoint(RESTART)").close()
 
     def _on_sync_failure(self, error: OSError) -> None:
@@ -219,10 +227,12 @@ class SqliteStableStorage:
             first = page[-1][0] + b"\0"
 
     def write(self, batch: Sequence[Write]) -> None:
-        """Apply `batch` atomically and in order, but for `Discard`; with `durability = "sync"` it is durable on return.
+        """Apply `batch` atomically and in order, except that `Discard` takes effect gradually.
+
+        With `durability = "sync"`, the batch is durable on return.
 
         Raises:
-            StorageError: the medium refuses (full, broken); nothing may be acknowledged any more.
+            StorageError: the disk is full or has failed. The caller must not acknowledge anything more.
         """
         if not batch:
             return
@@ -250,12 +260,12 @@ class SqliteStableStorage:
         self._count(batch, (time.perf_counter() - started) * 1000.0)
 
     def close(self) -> None:
-        """Release the file; idempotent."""
+        """Close the file. Idempotent."""
         if self._syncer is not None:
             self._syncer.close()
             self._syncer = None
         if self._tail is not None:
-            # Before SQLite removes the write-ahead log.  If the disk refuses this, it refuses that too.
+            # Do this before SQLite removes the write-ahead log. A disk that fails this write fails the removal too.
             with suppress(OSError):
                 self._tail.write(self.serial, is_open=False)
             self._tail.close()
@@ -263,10 +273,7 @@ class SqliteStableStorage:
         self._resources.close()
 
     def _execute(self, statements: Sequence[_Statement]) -> int:
-        """Run all statements in one transaction: alone in autocommit mode, or between BEGIN and COMMIT.
-
-        Return how many rows the last one touched.
-        """
+        """Run the statements in one transaction, and return the number of rows that the last one changed."""
         execute = self._cursor.execute
         if len(statements) == 1:
             return execute(*statements[0]).rowcount
@@ -284,7 +291,7 @@ class SqliteStableStorage:
             raise
 
     def _statements(self, batch: Sequence[Write], serial: int) -> Iterator[_Statement]:
-        """Turn a batch into statements, joining neighbouring puts."""
+        """Convert a batch to statements, merging adjacent puts."""
         for kind, writes in groupby(batch, key=type):
             if kind is DeleteRange:
                 yield from ((self._delete_text, tuple(write)) for write in writes)

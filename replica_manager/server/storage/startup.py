@@ -29,7 +29,7 @@ def make_directories(config: Config, server_id: int) -> None:
     for directory in (runtime, state, paths.state_dir / "log"):
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     for storage in map(Path, own.storage):
-        # Of two disks one may have failed: whoever is to boot from it says so.
+        # One of the disks may have failed. The error is reported when a domain is to boot from it.
         with contextlib.suppress(OSError):
             storage.mkdir(parents=True, exist_ok=True, mode=0o700)
 
@@ -128,7 +128,7 @@ class ServerLog:
             self._record("memory_lost", reason=self.loss)
 
     def _open_log(self) -> None:
-        """Open the log; one that is damaged is put aside, and an empty one takes its place."""
+        """Open the log. If it is damaged, set it aside and create an empty one."""
         directory, durability = self._directory, self._config.cell.durability
         try:
             log = open_log(directory, durability, accepts_loss=self._is_loss_accepted)
@@ -149,13 +149,18 @@ class ServerLog:
         log.on_sync_failure = lambda error: loop.call_soon_threadsafe(self._on_failure, error)
 
     def begin(self) -> None:
-        """Not before everything that may refuse this start was asked: a refusal leaves the marks as they are."""
+        """Update the markers before the first write.
+
+        Call this after every check that may refuse the start, so that a refusal leaves the markers unchanged.
+        """
         self.marks.begin()
         if self.has_loss or self.standing is MemberState.SERVING:
             self.marks.trust()
 
     def trust(self) -> None:
-        """A learner has written its log anew, and its domains hold the state of the others."""
+        """Mark the state as complete once the server serves. A learner has by then written a new log and loaded its
+        domains.
+        """
         self.marks.trust()
         self.marks.end_import()
 

@@ -1,8 +1,8 @@
-"""Whose the storage directories outside of `state_dir` are: disks that the cell does not know are deleted there.
+"""Records which cell owns each storage directory outside `state_dir`, since a server deletes unknown disks there.
 
-Each has a mark with the cell's name and a word that was drawn for its `state_dir`.  So disks are safe from a copied
-configuration with another name, and from a `state_dir` that is mistyped or not mounted: a cell that began anew over it
-would take them for leftovers.
+The marker contains the cell's name and a random token that is kept in its `state_dir`. This protects the disks from a
+copied configuration with another name, and from a `state_dir` that is mistyped or not mounted. A cell that was
+bootstrapped in such a case would treat the disks as leftovers.
 """
 
 import contextlib
@@ -14,21 +14,21 @@ from replica_manager.protocol.control_errors import ForeignDirectory
 from replica_manager.system.durable_files import replace_file, sync_directory
 
 MARK = ".spare-cell-s"
-"""With the number of a server, for hosts may share a directory: each deletes its own domains' disks."""
+"""The server's number is appended. Hosts may share a directory, and each deletes only its own domains' disks."""
 WORD = ".spare-storage"
-"""In `state_dir`: the word that was drawn for it."""
+"""The file in `state_dir` that holds the random token."""
 
 
 def mark_of(directory: Path, server: int) -> Path:
-    """Return the file that says whose the disks of a server with this number are."""
+    """Return the marker file that names the owner of this server number's disks."""
     return directory / f"{MARK}{server}"
 
 
 def foreign_owner(config: Config, directory: Path, server: int) -> str:
-    """Return the name of the cell whose server `server` has disks there, if it is not this one; without a mark nobody.
+    """Return the name of another cell that owns the disks of `server` in `directory`; empty if there is none.
 
     Raises:
-        OSError: the mark cannot be read.
+        OSError: the marker cannot be read.
     """
     mark = mark_of(directory, server)
     found = mark.read_text() if _is_outside(config, directory) and mark.exists() else ""
@@ -36,20 +36,20 @@ def foreign_owner(config: Config, directory: Path, server: int) -> str:
 
 
 def claim(config: Config, directory: Path, server: int) -> None:
-    """Mark a storage directory as that of this cell's `server`.
+    """Mark a storage directory as used by this cell's `server`.
 
     Raises:
-        ForeignDirectory: it is another one's; nothing was touched.
-        OSError: the disk refuses.
+        ForeignDirectory: another cell owns it; nothing was changed.
+        OSError: the disk has failed.
     """
     owner = foreign_owner(config, directory, server)
     if owner:
         mine = f"give the cell {config.cell.name} a directory of its own"
         mark = mark_of(directory, server)
-        hint = f"{mine}; if that cell and its disks are not needed, or state_dir has moved, delete {mark}"
-        raise ForeignDirectory(f"the storage directory {directory} has the disks of a cell {owner}", hint)
+        hint = f"{mine}; if the other cell's disks are no longer needed, or state_dir has moved, delete {mark}"
+        raise ForeignDirectory(f"the storage directory {directory} contains the disks of the cell {owner}", hint)
     if _is_outside(config, directory) and not mark_of(directory, server).exists():
-        _draw_word(Path(config.cell.state_dir))
+        _create_token(Path(config.cell.state_dir))
         replace_file(mark_of(directory, server), _own_mark(config).encode())
 
 
@@ -62,8 +62,8 @@ def _own_mark(config: Config) -> str:
     return f"{config.cell.name} {word.read_text() if word.exists() else ''}"
 
 
-def _draw_word(state_dir: Path) -> None:
-    """Servers of one machine may do so at the same time: the first one has drawn it for all."""
+def _create_token(state_dir: Path) -> None:
+    """Create the random token. If several servers on one machine race, the first token wins."""
     drawn = state_dir / f"{WORD}.{os.getpid()}"
     replace_file(drawn, os.urandom(16).hex().encode())
     with contextlib.suppress(FileExistsError):

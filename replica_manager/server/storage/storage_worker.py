@@ -1,8 +1,7 @@
-"""The thread that writes the agreement log: group commit behind the event loop.
+"""The thread that writes the agreement log, with group commit.
 
-While one write is in flight, batches that come meanwhile wait and are merged into the next one: at low load an entry
-pays one sync and nothing else, at high load many entries share it.  The thread takes what waits by itself when a write
-is done, so that the next sync does not wait for the event loop.
+Batches that arrive during a write are merged into the next one. At low load an entry costs one sync; at high load many
+entries share it. The thread takes the waiting batches itself, so the next sync does not wait for the event loop.
 """
 
 import asyncio
@@ -17,7 +16,7 @@ _Batch = tuple[tuple[Write, ...], int | None, Callable[[], None] | None]
 
 
 class StorageWorker:
-    """Writes batches in order, in one thread.  `submit` and `close` belong to the event loop's thread."""
+    """Writes batches in order, in one thread. Call `submit` and `close` from the event loop's thread."""
 
     def __init__(
         self,
@@ -25,10 +24,10 @@ class StorageWorker:
         on_written: Callable[[int, float], None],
         on_failure: Callable[[Exception], None],
     ) -> None:
-        """Start the thread; must be called in a running event loop, in which the callbacks run.
+        """Start the thread. This must be called in a running event loop, in which the callbacks then run.
 
-        `on_written(token, duration_ms)`: everything up to `token` is written.
-        `on_failure(error)`: nothing is written any more.
+        `on_written(token, duration_ms)` reports that everything up to `token` is written. `on_failure(error)` reports
+        that the thread has stopped writing.
         """
         self._storage = storage
         self._on_written, self._on_failure = on_written, on_failure
@@ -42,16 +41,16 @@ class StorageWorker:
         self._waiting.put((writes, token, None))
 
     def submit_application(self, writes: tuple[Write, ...], on_written: Callable[[], None]) -> None:
-        """Write a batch that is not agreement's, after all earlier ones; `on_written` is called in the event loop."""
+        """Write a batch of application data after all earlier batches. `on_written` is called in the event loop."""
         self._waiting.put((writes, None, on_written))
 
     def close(self) -> None:
-        """Write what was submitted and end the thread; the storage stays open.  Blocks for at most a few syncs."""
+        """Write the submitted batches and stop the thread. Blocks for a few syncs at most. The storage stays open."""
         self._waiting.put(None)
         self._thread.join()
 
     def _run(self) -> None:
-        # A supervisor: whatever ends this thread must end the process, which would otherwise wait for it for ever.
+        # Any error in this thread must end the process, which would otherwise wait for its writes forever.
         try:
             while self._write_next():
                 pass
@@ -59,7 +58,7 @@ class StorageWorker:
             self._loop.call_soon_threadsafe(self._on_failure, error)
 
     def _write_next(self) -> bool:
-        """Write everything that waits as one batch; tell whether to go on."""
+        """Write all waiting batches as one, and return whether to continue."""
         batches, is_last = self._take_waiting()
         if batches:
             merged = [write for writes, _, _ in batches for write in writes]
@@ -69,7 +68,7 @@ class StorageWorker:
         return not is_last
 
     def _take_waiting(self) -> tuple[list[_Batch], bool]:
-        """Wait for a batch; return it with all that wait behind it, and whether the end was asked for."""
+        """Wait for a batch. Return all waiting batches, and whether `close` was called."""
         batches: list[_Batch] = []
         while not batches or not self._waiting.empty():
             batch = self._waiting.get()

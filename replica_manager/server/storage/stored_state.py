@@ -1,6 +1,6 @@
-"""With what a server starts: what its storage holds decides as what it can take part.
+"""Reads a server's persistent state at startup, and decides whether the server may resume from it.
 
-Source: design "Agreement stage", Identity (`S4` of its list of traps); 9.4.
+Source: docs/protocol.md, S4: lost persistent state.
 """
 
 from collections.abc import Iterator
@@ -19,26 +19,27 @@ from replica_manager.server.storage.snapshots import read_checkpoint
 
 
 class StartState(NamedTuple):
-    """What a server starts with."""
+    """The member state and the persistent state with which a server starts."""
 
     standing: MemberState
     identity: Identity | None = None
-    """Whose log is there, to be read by agreement alone; None: nobody's that may be used."""
+    """The identity that owns the log; None if there is no usable log."""
     cell: CellState | None = None
-    """The cell state with which the log begins; None: that of a new cell."""
+    """The checkpoint from which the log is replayed; None for the state of a new cell."""
     objection: str = ""
-    """Why a server that was to return with its memory cannot."""
+    """Why a server that should have resumed from its log cannot; empty if it can."""
 
 
 def recall(storage: StableStorage, standing: MemberState, *, is_complete: bool) -> StartState:
-    """Return with what a server starts that was to start as `standing`.
+    """Return the state with which a server starts.
 
-    Without its complete memory it takes part as somebody new, or not at all (`S4`).
+    A server may resume under its identity only with its complete log, because an acceptor that has forgotten a promise
+    or a vote could help choose two values for one slot. Otherwise it starts as a learner.
 
     Args:
-        storage: what is there.
-        standing: what was wanted; only `RETURNING` needs a memory.
-        is_complete: whether nothing of what was relied on can be missing.
+        storage: the server's log.
+        standing: the requested member state. Only `RETURNING` reads the log.
+        is_complete: whether the log is certain to contain every acknowledged write.
     """
     if standing is not MemberState.RETURNING:
         return StartState(standing)
@@ -56,9 +57,9 @@ def recall(storage: StableStorage, standing: MemberState, *, is_complete: bool) 
 
 
 def read_log(storage: StableStorage, buffer: ValueBuffer) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the records of the agreement log in no particular order; large values are views of `buffer`.
+    """Yield the records of the agreement log in no particular order. Large values are views of `buffer`.
 
-    A restarted server replays its whole log at once, and uploads make that hundreds of megabytes.
+    A restarted server replays its whole log at once, and uploads can make that hundreds of megabytes.
     """
     spans: list[tuple[bytes, int, int]] = []
     for key, value in scan_log(storage):

@@ -22,9 +22,9 @@ class Checkpoints:
         self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
 
     async def take(self) -> dict[str, Any]:
-        """Have every domain give its state at one agreed position; return `{"point", "digests"}`.
+        """Compare the state of all domains at one agreed position, and return `{"point", "digests"}`.
 
-        Waits its turn behind a repair, a recovery, an export or another checkpoint, also one that interrupts it.
+        If a repair, a recovery, an export or another checkpoint is running or gets in first, wait for it and retry.
         """
         while True:
             await until_no_transfer(self._core.cell)

@@ -1,9 +1,7 @@
-"""State parts on this server's own disk, from the domain's giving to the end of the point.
+"""Keeps the parts of snapshots on the server's disk until their snapshot position is released.
 
-The state of a domain is given once, at one position; who needs it, and from which copy, is known only when the states
-have been voted on.  Keeping the parts on disk bounds the manager's memory, whatever the size of the state.
-
-Source: design "Repair", "Proactive recovery" ("Memory of the managers stays bounded").
+A domain sends its snapshot once, at one position. Which copy is needed, and by which server, is known only after the
+vote on the snapshots. Keeping the parts on disk bounds the manager's memory, whatever the size of the state.
 """
 
 import errno
@@ -16,45 +14,46 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.system.durable_files import PRIVATE
 
 RESERVE_SHARE, RESERVE_BYTES_MAX = 0.05, 1 << 30
-"""Of the file system so much stays free.  The agreement log is on the same disk, and a faulty domain may give parts
-without end; what is not kept of its state is missed by nobody, and of a correct one's there are other copies."""
+"""The share of the file system that stays free, and its upper limit. The agreement log is on the same disk, and a
+faulty domain may send parts without end. Its parts are not needed, and a correct domain's parts have other copies.
+"""
 
 
 class PartSpool(Protocol):
-    """Keeps parts by point, domain and index."""
+    """Stores parts by snapshot position (`point`), domain and index."""
 
     def keep(self, point: int, domain: DomainId, part_index: int, data: bytes) -> None:
-        """Keep the part at `part_index`, each one once.
+        """Store one part. Each part is stored at most once.
 
         Raises:
-            OSError: the disk does not take it; this part is missing from then on, and no other one.
+            OSError: the disk is full or has failed. Only this part is lost.
         """
         ...
 
     def read(self, point: int, domain: DomainId, part_index: int) -> bytes | None:
-        """Return a part; None: it is not there or cannot be read."""
+        """Return a part; None if it is missing or unreadable."""
         ...
 
     def drop(self, point: int) -> None:
-        """Forget all parts of a point."""
+        """Delete all parts of a snapshot position."""
         ...
 
     def close(self) -> None:
-        """Forget everything."""
+        """Delete all parts."""
         ...
 
 
 class _Spooled(NamedTuple):
     descriptor: int
     places: dict[int, tuple[int, int]]
-    """Begin and end of each part, by index, in the order in which they came."""
+    """The start and end offset of each part, by index, in order of arrival."""
 
 
 class DirectorySpool:
-    """Parts in one file per point and domain, unlinked at once: no crash leaves one behind."""
+    """Stores parts in one unlinked file per snapshot position and domain, so that a crash leaves no file behind."""
 
     def __init__(self, directory: Path) -> None:
-        """Keep parts on the disk of `directory`."""
+        """Store the parts on the file system of `directory`."""
         self._directory = directory
         self._files: dict[tuple[int, DomainId], _Spooled] = {}
 
@@ -74,7 +73,9 @@ class DirectorySpool:
         space = os.statvfs(self._directory)
         reserve = min(RESERVE_BYTES_MAX, RESERVE_SHARE * space.f_blocks * space.f_frsize)
         if space.f_bavail * space.f_frsize - byte_count < reserve:
-            raise OSError(errno.ENOSPC, "what is left of the disk is for the agreement log", str(self._directory))
+            raise OSError(
+                errno.ENOSPC, "the remaining disk space is reserved for the agreement log", str(self._directory)
+            )
 
     def _open(self) -> int:
         try:
@@ -82,7 +83,7 @@ class DirectorySpool:
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR):
                 raise
-        # Some file systems have no files without a name (overlayfs of older kernels, NFS): open(2).
+        # Some file systems do not support `O_TMPFILE` (NFS, overlayfs on older kernels); see open(2).
         descriptor, name = tempfile.mkstemp(prefix="part-", dir=self._directory)
         os.unlink(name)
         return descriptor
@@ -96,7 +97,7 @@ class DirectorySpool:
         try:
             data = os.pread(spooled.descriptor, end - begin, begin)
         except OSError:
-            return None  # the reader has other copies, and says so
+            return None  # the receiver reports this and fetches another copy
         return data if len(data) == end - begin else None
 
     def drop(self, point: int) -> None:

@@ -1,4 +1,4 @@
-"""The shell of repairs: boots fresh domains, keeps and reads state parts.  Decides nothing."""
+"""The I/O of repairs: boots domains, and stores and reads snapshot parts, as the core directs."""
 
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
@@ -11,12 +11,13 @@ from replica_manager.protocol.peer_messages import Part
 from replica_manager.server.transfer.part_spool import PartSpool
 
 BootDomain = Callable[[DomainId, str, bool], Coroutine[Any, Any, str | None]]
-"""`(domain, image, is_fresh)`: boots a domain from a clean image, or from its own disk, which stands on that image;
-returns why that was impossible.  An empty image is the one that the configuration names."""
+"""`(domain, image, is_fresh)`: boots a domain from a clean image, or from its own disk, which is based on that image.
+Returns why that failed, or None. An empty `image` means the configured one.
+"""
 
 
 class RepairShell:
-    """Carries out what a core wants of disks and hypervisors for its repairs."""
+    """Carries out the disk and hypervisor work that the core requests for repairs."""
 
     def __init__(
         self,
@@ -28,16 +29,16 @@ class RepairShell:
         touch: Callable[[], None],
         record: Callable[[str, dict[str, Any]], None],
     ) -> None:
-        """Serve `core`.
+        """Store the collaborators.
 
         Args:
-            core: what decides.
-            spool: keeps the parts.
-            boot: boots a fresh domain.
+            core: makes all decisions.
+            spool: stores the parts.
+            boot: boots a domain.
             post_part: sends a part to a server.
-            spawn: runs a coroutine beside everything else.
-            touch: has the core's output taken soon.
-            record: records an event.
+            spawn: runs a coroutine in the background.
+            touch: schedules a flush of the core's output.
+            record: logs an event.
         """
         self._core = core
         self._spool = spool
@@ -48,11 +49,11 @@ class RepairShell:
         self._record = record
 
     def carry_out(self, output: CoreOutput) -> None:
-        """Do what this output wants."""
+        """Store, send and delete the parts, and start the boots, that `output` lists."""
         for domain, part in output.parts:
             self._keep(domain, part)
         for wanted in output.parts_wanted:
-            self._give(wanted)
+            self._send_part(wanted)
         for point in output.points_ended:
             self._spool.drop(point)
         for fresh in output.boots:
@@ -68,8 +69,8 @@ class RepairShell:
         except OSError as error:
             self._record("state_part_lost", {"domain": domain, "point": part.point, "reason": str(error)})
 
-    def _give(self, wanted: PartWanted) -> None:
-        # An empty part stands for one that cannot be read: it is not the voted one, so another copy is asked.
+    def _send_part(self, wanted: PartWanted) -> None:
+        # An unreadable part is sent as an empty one. It fails the digest check, so the receiver fetches another copy.
         data = self._spool.read(wanted.point, wanted.domain, wanted.part_index) or b""
         part = Part(wanted.point, wanted.domain, wanted.part_index, data)
         if wanted.receiver is not None:
@@ -79,7 +80,7 @@ class RepairShell:
             self._touch()
 
     async def _boot_all(self, domains: Sequence[FreshBoot], *, is_fresh: bool) -> None:
-        """Boot one after the other: more at a time only slow each other down."""
+        """Boot the domains one at a time, because parallel boots only slow each other down."""
         for domain, image in domains:
             objection = await self._boot(domain, image, is_fresh)
             if objection is not None:

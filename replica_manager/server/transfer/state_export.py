@@ -1,4 +1,7 @@
-"""The shell of exports: writes what the core tells the file, part by part, beside the event loop.  Decides nothing."""
+"""The I/O of exports: writes the agreed snapshot to a file, part by part, in a thread.
+
+The core treats the file like a fresh domain, and sends it the same frames.
+"""
 
 import asyncio
 import contextlib
@@ -22,7 +25,7 @@ from replica_manager.records.state_files.state_file import StateHead
 
 TURN_S = 0.1
 PROGRESS_S = 0.2
-"""Between two progress reports: a large state has hundreds of thousands of parts."""
+"""The interval between progress reports. A large state has hundreds of thousands of parts."""
 TOKEN_BYTES = 7
 
 
@@ -33,17 +36,17 @@ async def until_no_transfer(cell: CellState) -> None:
 
 
 class StateSource(NamedTuple):
-    """What the head of a file says of where it is from."""
+    """The origin of an export, for the header of its file."""
 
     cell: str
     part_bytes_max: int
     service: Callable[[], str]
-    """As the domains here call themselves; empty: they do not agree."""
+    """Returns the service name that the local domains report; empty if they disagree."""
     wall_us: Callable[[], int]
 
 
 class StateExport:
-    """Exports of one server, one at a time."""
+    """Runs the exports of one server, one at a time."""
 
     def __init__(
         self,
@@ -53,14 +56,14 @@ class StateExport:
         record: Callable[[str, dict[str, Any]], None],
         progress_s: float = PROGRESS_S,
     ) -> None:
-        """Serve `core`.
+        """Store the collaborators.
 
         Args:
-            core: what decides.
-            source: for the head of each file.
-            touch: has the core's output taken soon.
-            record: records an event.
-            progress_s: between two reports of its progress.
+            core: makes all decisions.
+            source: provides the header of each file.
+            touch: schedules a flush of the core's output.
+            record: logs an event.
+            progress_s: the interval between progress reports.
         """
         self._progress_s = progress_s
         self._core = core
@@ -71,18 +74,18 @@ class StateExport:
         self._writer: StateFileWriter | None = None
         self._token = 0
         self._is_whole = False
-        """Whether the file has its name."""
+        """Whether the file is complete and has its final name."""
 
     def take(self, steps: Sequence[ToWrapper | ExportFailed]) -> None:
-        """What the core tells the file."""
+        """Queue the core's frames for the file."""
         for step in steps:
             if isinstance(step, SetState | ExportFailed):
                 while not self._steps.empty():
-                    self._steps.get_nowait()  # of an earlier attempt
+                    self._steps.get_nowait()  # drop the steps of an earlier attempt
             self._steps.put_nowait(step)
 
     def report(self) -> dict[str, Any] | None:
-        """Return how far the export under way is; None: none is."""
+        """Return the progress of the current export; None if there is none."""
         writer, filling = self._writer, self._core.export.filling
         if writer is None:
             return None
@@ -96,23 +99,25 @@ class StateExport:
         }
 
     async def export(self, parameters: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
-        """Write the agreed state to the file `path`; yield its progress, and at last what was written as `done`.
+        """Write the agreed state to the file `path`. Yield progress reports, and finally the result as `done`.
 
-        When the caller hangs up, the export ends and leaves nothing.
+        If the caller disconnects, the export is aborted and leaves no file.
 
         Raises:
-            RequestRefused: it cannot be; nothing was written.
+            RequestRefused: the export is impossible or has failed; no file was written.
         """
         path = self._path(parameters)
         if self._core.standing is not MemberState.SERVING:
             raise RequestRefused("not_ready", f"this server is {self._core.standing.value}", "wait until it serves")
         if self._writer is not None:
-            raise RequestRefused("under_way", f"this server exports to {self._writer.path}", "see spare status")
+            raise RequestRefused(
+                "under_way", f"this server is already exporting to {self._writer.path}", "see spare status"
+            )
         try:
             self._writer = StateFileWriter(path, may_overwrite=bool(parameters.get("overwrite")))
         except (OSError, StateFileError) as error:
             raise self._failure(path, error) from error
-        # One thread: what it is closing or removing, it does not write any more.
+        # A single thread, so that closing or removing the file never overlaps with a write.
         executor = ThreadPoolExecutor(1, "state-export")
         self._steps, self._is_whole = asyncio.Queue(), False
         self._order()
@@ -122,7 +127,7 @@ class StateExport:
                     yield report
         except (asyncio.CancelledError, GeneratorExit):
             if not self._is_whole:
-                self._record("export_failed", {"file": str(path), "reason": "it was given up"})
+                self._record("export_failed", {"file": str(path), "reason": "the export was aborted"})
             raise
         except (OSError, StateFileError) as error:
             raise self._failure(path, error) from error
@@ -147,7 +152,7 @@ class StateExport:
         return Path(name)
 
     async def _write(self, writer: StateFileWriter, executor: ThreadPoolExecutor) -> AsyncGenerator[dict[str, Any]]:
-        """Do what the core says until the file is whole; yield reports."""
+        """Carry out the core's steps until the file is complete, and yield progress reports."""
         loop, told_s, point = asyncio.get_running_loop(), time.monotonic(), 0
         while True:
             step = await self._steps.get()
@@ -157,7 +162,7 @@ class StateExport:
                     self._order()
                 case ExportFailed(reason=reason):
                     self._record("export_failed", {"file": str(writer.path), "reason": reason})
-                    hint = "see spare status and spare events; order it again"
+                    hint = "see spare status and spare events, then run the export again"
                     raise RequestRefused("export_failed", f"no state was exported: {reason}", hint)
                 case SetState():
                     point, state_format = step
@@ -181,7 +186,7 @@ class StateExport:
         return StateHead(cell, service(), state_format, part_bytes_max, point, wall_us(), time_us)
 
     def _done(self, writer: StateFileWriter, point: int) -> dict[str, Any]:
-        """The file is whole, and on the disk."""
+        """Report to the core and the event log that the file is complete and synced, and return the result."""
         self._is_whole = True
         self._core.on_export_frame(StateSet(point))
         self._touch()
@@ -198,5 +203,9 @@ class StateExport:
     def _failure(self, path: Path, error: OSError | StateFileError) -> RequestRefused:
         reason = str(error) if isinstance(error, StateFileError) else f"{path}: {error.strerror or error}"
         self._record("export_failed", {"file": str(path), "reason": reason})
-        hint = error.hint if isinstance(error, StateFileError) else "nothing was left there"
+        hint = (
+            error.hint
+            if isinstance(error, StateFileError)
+            else "no partial file was left; fix the cause and run the export again"
+        )
         return RequestRefused("export_failed", f"no state was exported: {reason}", hint)

@@ -1,8 +1,8 @@
-"""Fills the first domains of a new cell with a state from a file, before they count as linked.
+"""Loads a state file into the first domains of a new cell, before they are reported as linked.
 
-Each gets the parts as a fresh domain of a repair does, makes them durable, and gives its state back: what its service
-holds then, and not what it was told, is compared with the file.  So no client can have been told anything yet when a
-domain turns out to hold something else.
+Each domain receives the parts as in a repair, syncs them, and then sends a snapshot back. That snapshot, which shows
+what the service really holds, is compared with the file. A mismatch is therefore detected before any client has
+received a reply.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from replica_manager.server.domains.local_domains import ConnectLink, DomainLink
 
 
 class StateImport:
-    """A `ConnectLink` around another one."""
+    """Wraps a `ConnectLink`, and loads the state into each first domain that it connects."""
 
     def __init__(
         self,
@@ -44,27 +44,27 @@ class StateImport:
         patience_s: float,
         record: Callable[[str, dict[str, Any]], None],
     ) -> None:
-        """Fill `first` domains from `state`.
+        """Prepare to load `state` into the domains `first`.
 
         Args:
-            state: a file that was read and is whole; it stays open.
-            name: of the file, for errors and events.
-            first: domains to be filled; any other one is connected as it is.
-            connect: connects a domain.
-            patience_s: how long a domain may take for its next answer.
-            record: records an event.
+            state: a verified state file, which stays open.
+            name: the file's name, for errors and events.
+            first: the domains to load. Any other domain is only connected.
+            connect: connects to a domain.
+            patience_s: the timeout for each answer of a domain.
+            record: logs an event.
         """
         self._state = state
         self._name = name
         self._first = first
         self._connect = connect
-        self._patience_s = patience_s
+        self._timeout_s = patience_s
         self._record = record
         self._domain: DomainId | None = None
         self._filling: Filling | None = None
 
     def report(self) -> dict[str, Any] | None:
-        """Return how far the domain is that is filled now; None: none is."""
+        """Return the progress of the domain that is being loaded; None if there is none."""
         if self._domain is None:
             return None
         parts = 0 if self._filling is None else self._filling.progress[0]
@@ -73,23 +73,23 @@ class StateImport:
     async def connect(
         self, spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]
     ) -> tuple[DomainLink, WrapperHello]:
-        """Connect a domain, and return when it holds the state.
+        """Connect to a domain, and return once it holds the state.
 
         Raises:
-            LinkError: as the other `ConnectLink` does.
-            StateUnfit: the service is another one.
-            StateNotTaken: the domain does not take it in, or gives another one back.
-            StateFileDamaged: the file was changed meanwhile.
+            LinkError: the wrapped `ConnectLink` failed.
+            StateUnfit: the file is from another service.
+            StateNotTaken: the domain did not accept the state, or returned a different one.
+            StateFileDamaged: the file changed during the import.
         """
         if spec.domain_id not in self._first:
             return await self._connect(spec, on_frames, on_closed)
-        talk = _Talk(spec.domain_id, self._patience_s, on_frames, on_closed)
-        link, hello = await self._connect(spec, talk.on_frames, talk.on_closed)
+        session = _ImportSession(spec.domain_id, self._timeout_s, on_frames, on_closed)
+        link, hello = await self._connect(spec, session.on_frames, session.on_closed)
         self._domain = spec.domain_id
         try:
-            await self._import(talk, link, hello)
-            talk.end()
-            data = {"domain": talk.domain, "file": self._name, "parts": self._state.part_count}
+            await self._import(session, link, hello)
+            session.end()
+            data = {"domain": session.domain, "file": self._name, "parts": self._state.part_count}
             self._record("state_imported", {**data, "digest": self._state.content_digest.hex()})
         except BaseException:
             link.close()
@@ -98,19 +98,22 @@ class StateImport:
             self._domain = self._filling = None
         return link, hello
 
-    async def _import(self, talk: "_Talk", link: DomainLink, hello: WrapperHello) -> None:
+    async def _import(self, session: "_ImportSession", link: DomainLink, hello: WrapperHello) -> None:
         head = self._state.head
         require_service(self._state, self._name, hello.service)
         if hello.cursor != IMPORT_POINT or hello.state_format < head.state_format:
-            raise talk.failure(f"it says cursor {hello.cursor} and state format {hello.state_format}")
-        await self._fill(talk, link)
+            raise session.failure(
+                f"it reports cursor {hello.cursor} and state format {hello.state_format}, but it must be empty "
+                "and support the file's format"
+            )
+        await self._fill(session, link)
         link.send(Sync())
-        if await talk.next() != Synced(IMPORT_POINT):
-            raise talk.failure("it does not make the state durable")
-        await self._compare(talk, link)
+        if await session.next() != Synced(IMPORT_POINT):
+            raise session.failure("it did not confirm that the state is durable")
+        await self._compare(session, link)
 
-    async def _fill(self, talk: "_Talk", link: DomainLink) -> None:
-        state, domain = self._state, talk.domain
+    async def _fill(self, session: "_ImportSession", link: DomainLink) -> None:
+        state, domain = self._state, session.domain
         digests = state.part_digests
         self._filling = filling = Filling(domain, IMPORT_POINT, state.head.state_format, digests, lambda _: (domain,))
         filling.is_whole = True
@@ -121,85 +124,85 @@ class StateImport:
                     raise StateFileDamaged(self._name, what, index + 1)
             for frame in filling.frames():
                 link.send(frame)
-            answer = await talk.next()
+            answer = await session.next()
             is_pong = isinstance(answer, Pong) and filling.on_pong(answer.token)
             if not is_pong and not (isinstance(answer, StateSet) and filling.on_set(answer.point)):
-                raise talk.failure(f"it answers {type(answer).__name__} out of turn")
+                raise session.failure(f"it sent an unexpected {type(answer).__name__}")
 
-    async def _compare(self, talk: "_Talk", link: DomainLink) -> None:
+    async def _compare(self, session: "_ImportSession", link: DomainLink) -> None:
         reader = StateReader(IMPORT_POINT)
         link.send(TakeState(IMPORT_POINT - 1, IMPORT_POINT, self._state.head.state_format))
         link.send(NextPart(STATE_CREDIT))
         while not reader.is_complete:
-            part = await talk.next()
+            part = await session.next()
             if not isinstance(part, StatePart):
-                raise talk.failure(f"it answers {type(part).__name__} out of turn")
+                raise session.failure(f"it sent an unexpected {type(part).__name__}")
             try:
                 reader.take(part)
             except StateOrderError as error:
-                raise talk.failure(str(error)) from error
+                raise session.failure(str(error)) from error
             if reader.part_digests != self._state.part_digests[: len(reader.part_digests)]:
-                raise talk.failure(f"part {part.index + 1} that it gives back is another one than it was given")
+                raise session.failure(f"part {part.index + 1} of the state that it returned differs from the file")
             if not part.is_last:
                 link.send(NextPart(1))
 
 
-class _Talk:
-    """What one domain says before it is linked, one frame at a time; afterwards it is handed on."""
+class _ImportSession:
+    """Queues the frames of one domain during the import, and passes them on directly afterwards."""
 
     def __init__(
         self,
         domain: DomainId,
-        patience_s: float,
+        timeout_s: float,
         on_frames: Callable[[Sequence[FromWrapper]], None],
         on_closed: Callable[[str], None],
     ) -> None:
         self.domain = domain
         self.is_over = False
-        self._patience_s = patience_s
-        self._hand_on = on_frames
-        self._hand_end_on = on_closed
-        self._heard: asyncio.Queue[FromWrapper | str] = asyncio.Queue()
+        self._timeout_s = timeout_s
+        self._pass_frames = on_frames
+        self._pass_close = on_closed
+        self._received: asyncio.Queue[FromWrapper | str] = asyncio.Queue()
 
     def on_frames(self, frames: Sequence[FromWrapper]) -> None:
         if self.is_over:
-            self._hand_on(frames)
+            self._pass_frames(frames)
             return
         for frame in frames:
-            self._heard.put_nowait(frame)
+            self._received.put_nowait(frame)
 
     def on_closed(self, reason: str) -> None:
         if self.is_over:
-            self._hand_end_on(reason)
+            self._pass_close(reason)
         else:
-            self._heard.put_nowait(reason)
+            self._received.put_nowait(reason)
 
     async def next(self) -> FromWrapper:
         """Return the next frame.
 
         Raises:
-            StateNotTaken: none comes in time, or never.
+            StateNotTaken: the domain timed out, failed or closed its channel.
         """
         try:
-            async with asyncio.timeout(self._patience_s):
-                heard = await self._heard.get()
+            async with asyncio.timeout(self._timeout_s):
+                received = await self._received.get()
         except TimeoutError as error:
-            raise self.failure(f"it answers nothing for {self._patience_s:g} s") from error
-        if isinstance(heard, str):
-            raise self.failure(f"its channel ended: {heard}")
-        if isinstance(heard, Failed):
-            raise self.failure(f"its wrapper gave up: {heard.text}")
-        return heard
+            raise self.failure(f"it did not answer within {self._timeout_s:g} s") from error
+        if isinstance(received, str):
+            raise self.failure(f"its channel ended: {received}")
+        if isinstance(received, Failed):
+            raise self.failure(f"its wrapper failed: {received.text}")
+        return received
 
     def end(self) -> None:
-        """From now on everything is handed on.
+        """Pass on all further frames directly.
 
         Raises:
-            StateNotTaken: something came that nobody asked for, its end perhaps.
+            StateNotTaken: the domain sent an unrequested frame or closed its channel.
         """
-        if not self._heard.empty():
-            raise self.failure(f"it says what it was not asked: {self._heard.get_nowait()}"[:200])
+        if not self._received.empty():
+            raise self.failure(f"it sent something that was not requested: {self._received.get_nowait()}"[:200])
         self.is_over = True
 
     def failure(self, why: str) -> StateNotTaken:
-        return StateNotTaken(f"domain {self.domain} does not take the state: {why}")
+        return StateNotTaken(f"domain {self.domain} did not load the state: {why}")

@@ -196,9 +196,9 @@ def test_a_dry_run_reads_the_file_and_shows_what_would_be(cell: FakeCell, file: 
     ("words", "said"),
     [
         (("cell", "up", "--digest", "ab"), "--digest needs --import"),
-        (("server", "run", "--id", "0", "--born", "--import", "f"), "--import and --digest go together"),
-        (("server", "run", "--id", "0", "--born", "--digest", "ab"), "--import and --digest go together"),
-        (("server", "run", "--id", "0", "--import", "f", "--digest", "ab"), "for a server that is --born"),
+        (("server", "run", "--id", "0", "--born", "--import", "f"), "--import and --digest must be used together"),
+        (("server", "run", "--id", "0", "--born", "--digest", "ab"), "--import and --digest must be used together"),
+        (("server", "run", "--id", "0", "--import", "f", "--digest", "ab"), "--import requires --bootstrap"),
     ],
 )
 def test_words_that_make_no_sense_alone_are_refused(cell: FakeCell, words: tuple[str, ...], said: str) -> None:

@@ -79,7 +79,7 @@ def test_a_second_process_of_a_witness_is_told_that_it_runs_already(tmp_path: Pa
 
     async def both() -> None:
         first = WitnessServer(config, 0, ignore, is_born=True)
-        with pytest.raises(AlreadyRuns, match="runs already"):
+        with pytest.raises(AlreadyRuns, match="is already running"):
             WitnessServer(config, 0, ignore, is_born=False)
         await first.close()
         first.close_storage()

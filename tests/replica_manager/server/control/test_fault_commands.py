@@ -91,7 +91,7 @@ def test_a_domain_that_is_not_there_cannot_be_struck(tmp_path: Path) -> None:
 
 def test_a_cell_that_does_not_allow_faults_refuses_them(tmp_path: Path) -> None:
     bench = Bench(tmp_path, "")
-    with pytest.raises(RequestRefused, match="only into one-machine cells") as refused:
+    with pytest.raises(RequestRefused, match="only in a one-machine cell") as refused:
         bench.inject(action="step-clock", offset_us=HOUR_US)
     assert "fault_injection = true" in refused.value.hint
     assert bench.clock.offset_us == 0

@@ -104,7 +104,7 @@ def test_every_refusal_is_a_named_event_of_the_server(administered: Administered
         connection.sendall(b"hello\r\n\r\n")
         connection.makefile("rb").read()
     administered.loop.run(asyncio.sleep(0))
-    reasons = ["only GET and HEAD", "there are /metrics and /healthz", "not an HTTP/1.1 request"]
+    reasons = ["only GET and HEAD", "the only paths are /metrics and /healthz", "not an HTTP/1.1 request"]
     assert administered.events == [("admin_refused", {"reason": reason}) for reason in reasons]
 
 

@@ -60,7 +60,7 @@ def test_a_storage_directory_belongs_to_one_cell(tmp_path: Path, change: str) ->
     mark_as_owned(tmp_path / "other")
     assert disks / "s0.g1" in plan_fresh(load(file))
     file.write_text(other)
-    with pytest.raises(ForeignDirectory, match="has the disks of a cell shop"):
+    with pytest.raises(ForeignDirectory, match="contains the disks of the cell shop"):
         DomainStorage(load(file), 0).claim()
     assert disks / "s0.g1" not in plan_fresh(load(file)), "nor does the next start discard them"
 

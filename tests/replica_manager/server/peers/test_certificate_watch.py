@@ -30,8 +30,8 @@ def issued(directory: Path, days_ago: float) -> MemberFiles:
     [
         (0, ""),
         (keys.MEMBER_DAYS * 2 / 3, ""),
-        (keys.MEMBER_DAYS - WARNING_DAYS + 0.5, "server-0.crt runs out at"),
-        (keys.MEMBER_DAYS + 1, "server-0.crt has run out at"),
+        (keys.MEMBER_DAYS - WARNING_DAYS + 0.5, "server-0.crt expires at"),
+        (keys.MEMBER_DAYS + 1, "server-0.crt expired at"),
     ],
 )
 def test_the_warning_comes_when_nobody_has_renewed_what_was_due(tmp_path: Path, days_ago: float, words: str) -> None:

@@ -56,7 +56,7 @@ def test_whoever_has_gone_beyond_version_1_says_nothing_to_an_end_that_knows_no_
     assert refusal.value.reason is RefusalReason.VERSION
     with pytest.raises(LinkRefused) as refusal:
         read_greeting(b"spare-peer 1", Hello(2, 2, ""), is_hello_known=False)
-    assert refusal.value.detail == "it speaks version 1, this member version 2"
+    assert refusal.value.detail == "the peer supports version 1, this member supports version 2"
 
 
 def test_fields_that_a_later_version_appends_are_ignored() -> None:

@@ -169,7 +169,11 @@ def test_an_expired_certificate_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("member", "words"),
-    [(W0, "witness-0 is no member"), (MemberId.server(7), "server-7 is no member"), (S0, "does not dial this member")],
+    [
+        (W0, "witness-0 is not a member"),
+        (MemberId.server(7), "server-7 is not a member"),
+        (S0, "must not dial this member: the connection is opened from this side"),
+    ],
 )
 def test_a_good_certificate_of_the_wrong_member_is_refused(tmp_path: Path, member: MemberId, words: str) -> None:
     directory = make_keys(tmp_path / "keys", members=(S0, S1, W0, member))
@@ -269,7 +273,9 @@ def test_a_member_that_is_too_old_for_its_cell_is_refused_with_both_versions(
         lambda pair: any(reason is RefusalReason.VERSION for recorder in pair for _, reason in refusals(recorder)),
     )
     assert not any(recorder.log for recorder in recorders)
-    assert "it speaks version 1, this member version 2" in str([recorder.events for recorder in recorders])
+    assert "the peer supports version 1, this member supports version 2" in str(
+        [recorder.events for recorder in recorders]
+    )
 
 
 def test_a_dialer_refuses_another_member_at_the_wanted_address(tmp_path: Path) -> None:

@@ -155,7 +155,7 @@ def test_a_caller_that_hangs_up_ends_the_export(cell: CellWithDisk, tmp_path: Pa
         assert export.report() is None
 
     asyncio.run(scenario())
-    assert cell.recorded == 2 * [("export_failed", {"file": str(tmp_path / "f"), "reason": "it was given up"})]
+    assert cell.recorded == 2 * [("export_failed", {"file": str(tmp_path / "f"), "reason": "the export was aborted"})]
 
 
 def test_an_export_that_a_repair_interrupts_goes_on_after_it(cell: CellWithDisk, tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ def test_one_state_is_exported_at_a_time(cell: CellWithDisk, tmp_path: Path) -> 
         export = cell.open()
         async with aclosing(reports(export, tmp_path / "f")) as first:
             await anext(first)
-            with pytest.raises(RequestRefused, match=f"this server exports to {tmp_path / 'f'}"):
+            with pytest.raises(RequestRefused, match=f"this server is already exporting to {tmp_path / 'f'}"):
                 await anext(reports(export, tmp_path / "g"))
             async for _ in first:
                 pass

@@ -220,21 +220,21 @@ class TalksOn(FakeDomain):
 @pytest.mark.parametrize(
     ("kind", "words"),
     [
-        (LosesARow, "part 3 that it gives back is another one than it was given"),
-        (EndsItsStateEarly, "part 1 that it gives back is another one than it was given"),
-        (GivesUp, "its wrapper gave up: no space left on device"),
-        (IsSilent, "it answers nothing for 0.05 s"),
-        (SyncsNothing, "it does not make the state durable"),
-        (MixesUp, "it answers Pong out of turn"),
+        (LosesARow, "part 3 of the state that it returned differs from the file"),
+        (EndsItsStateEarly, "part 1 of the state that it returned differs from the file"),
+        (GivesUp, "its wrapper failed: no space left on device"),
+        (IsSilent, "it did not answer within 0.05 s"),
+        (SyncsNothing, "it did not confirm that the state is durable"),
+        (MixesUp, "it sent an unexpected Pong"),
         (GivesPartsOutOfOrder, "expected part 0 of the one at 1"),
-        (TalksOn, "it says what it was not asked: Synced(cursor=1)"),
+        (TalksOn, "it sent something that was not requested: Synced(cursor=1)"),
     ],
 )
 def test_a_domain_that_does_not_take_it_is_named_with_its_reason(kind: type[FakeDomain], words: str) -> None:
     """Nobody has been told anything by it yet."""
     failure = Bench(kind(FIRST), patience_s=0.05 if kind is IsSilent else 5.0).failure()
     assert isinstance(failure, StateNotTaken)
-    assert str(failure).startswith(f"domain {FIRST} does not take the state: ")
+    assert str(failure).startswith(f"domain {FIRST} did not load the state: ")
     assert words in str(failure)
 
 
@@ -268,7 +268,7 @@ def test_a_state_of_another_service_is_refused_before_it_is_sent() -> None:
 def test_a_domain_that_is_not_new_or_does_not_read_the_format_is_refused(change: dict[str, int]) -> None:
     bench = Bench()
     bench.hello = bench.hello._replace(**change)  # type: ignore[arg-type]
-    assert "it says cursor" in str(bench.failure())
+    assert "it reports cursor" in str(bench.failure())
 
 
 def test_a_file_that_changes_while_it_is_imported_is_refused() -> None:
