@@ -106,7 +106,7 @@ def test_refusals_and_failures_are_answers(served: Served) -> None:
         with pytest.raises(RequestRefused, match="unknown method 'echoo'") as unknown:
             client.call("echoo")
         assert "echo" in unknown.value.hint
-        with pytest.raises(RequestRefused, match="more than 16777216"):
+        with pytest.raises(RequestRefused, match="more than the limit of 16777216"):
             client.call("big")
         assert client.call("echo", still="there") == {"still": "there"}
     assert [kind for kind, _ in served.events] == ["control_handler_failed", "control_refused"]
