@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import socket
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -23,6 +22,7 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.settings import request_bytes_max
+from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.file_limit import admit_connections
 
 SWEEP_INTERVAL_S = 5.0
@@ -64,14 +64,14 @@ class ServerListeners:
     def http(self, port: IntakePort, connections_max: int) -> HttpListener:
         """Return the listener for HTTP clients."""
         limit = self._config.limits.request_bytes_max
-        return HttpListener(port, limit, connections_max, self._rejected, _now_ms, self._door)
+        return HttpListener(port, limit, connections_max, self._rejected, monotonic_ms, self._door)
 
     def framed(self, port: IntakePort, connections_max: int) -> FramedListener:
         """Return the listener for `spare proxy` and framed clients."""
         limit = request_bytes_max(self._config)
         heads = self._door.head_limits
         checked = HttpPayloads(port, limit, heads) if self._config.service.listen == "http" else port
-        listener = FramedListener(checked, limit, connections_max, self._rejected, _now_ms, self._door)
+        listener = FramedListener(checked, limit, connections_max, self._rejected, monotonic_ms, self._door)
         if self._door.forwards_headers:
             untrusted = UntrustedPayloads(port, limit, self._door.new_buffer, heads)
             listener.port_for = lambda peer: checked if self._is_trusted(peer) else untrusted
@@ -153,7 +153,3 @@ class ClientPorts:
 def _listen(address: Address) -> socket.socket:
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     return socket.create_server(address, family=family, backlog=BACKLOG)
-
-
-def _now_ms() -> float:
-    return time.monotonic() * 1000

@@ -364,7 +364,7 @@ class ReplicaServer:
         return token
 
     def order_roll_out(self, images: Mapping[int, str]) -> int:
-        """Order a rollout. Return the key under which `core.rolling.asked` will hold the result."""
+        """Order a roll-out. Return the key under which `core.rolling.asked` will hold the result."""
         token = int.from_bytes(os.urandom(7))
         self.core.rolling.asked[token] = None
         self.core.order_roll_out(images, token)
@@ -372,7 +372,7 @@ class ReplicaServer:
         return token
 
     def halt_roll_out(self, reason: str) -> None:
-        """Order the current rollout to stop and roll back."""
+        """Order the current roll-out to stop and roll back."""
         self.core.halt_roll_out(reason)
         self._touch()
 

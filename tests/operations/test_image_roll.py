@@ -186,13 +186,13 @@ def test_an_operator_halts_a_roll_out_that_waits_for_votes(cell: LiveCell) -> No
     cell.wait("a domain that proves", lambda: "0 of 30 votes" in roll_out_text(look(cell.config)))
     assert "is proving the image" in cell.spare("status")[1]
     code, _, err = cell.spare("recover")
-    assert (code, "a rollout is in progress" in err) == (1, True)
+    assert (code, "a roll-out is in progress" in err) == (1, True)
     code, out, _ = cell.spare("image", "roll", "--halt")
     assert (code, "rolled back" in out) == (1, True)
     cell.wait_whole()
     assert images(cell) == {cell.first}
     code, _, err = cell.spare("image", "roll", "--halt")
-    assert (code, "no rollout is in progress" in err) == (1, True)
+    assert (code, "no roll-out is in progress" in err) == (1, True)
 
 
 def test_a_roll_out_goes_on_after_a_restart_of_the_cell(cell: LiveCell) -> None:

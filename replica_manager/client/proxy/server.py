@@ -19,6 +19,7 @@ from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
 from replica_manager.records.events.rate import EventRate
+from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.file_limit import admit_connections
 from replica_manager.system.signals import end_signals
 
@@ -78,7 +79,7 @@ class FailoverProxy:
             settings.request_bytes_max,
             connections_max,
             self._on_rejected,
-            lambda: time.monotonic() * 1000,
+            monotonic_ms,
             door,
         )
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import time
 from collections import deque
 from collections.abc import Sequence
 from typing import Any
@@ -12,6 +11,7 @@ import msgspec
 from replica_manager.config.schema import AlarmSection
 from replica_manager.records.events.alarms import AlarmRate, alarm_of
 from replica_manager.records.events.log import Event, EventLog
+from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.command_run import run_command
 
 WAITING_MAX = 50
@@ -51,7 +51,7 @@ class AlarmHook:
                 self._maybe_call(kind, event)
 
     def _maybe_call(self, kind: str, event: Event) -> None:
-        now_ms = _now_ms()
+        now_ms = monotonic_ms()
         left_out = self._rate.admit(kind, now_ms)
         if left_out is not None:
             self._deferred.pop(kind, None)
@@ -68,7 +68,7 @@ class AlarmHook:
         event = self._deferred.pop(kind, None)
         if event is not None:
             # The suppressed count includes this alarm itself.
-            self._add(kind, event, self._rate.tell(kind, _now_ms()) - 1)
+            self._add(kind, event, self._rate.tell(kind, monotonic_ms()) - 1)
 
     def _add(self, kind: str, event: Event, left_out: int) -> None:
         if len(self._waiting) >= WAITING_MAX:
@@ -105,10 +105,6 @@ class AlarmHook:
             one.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await one
-
-
-def _now_ms() -> int:
-    return int(time.monotonic() * 1000)
 
 
 def alarm_words(command: Sequence[str], kind: str, event: Event) -> list[str]:

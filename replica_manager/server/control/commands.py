@@ -12,6 +12,7 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.reasons import display_reason
 from replica_manager.protocol.roles import DomainRecord, Role
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.replica import ReplicaServer
@@ -54,7 +55,9 @@ class OperatorCommands:
         self._require_serving()
         objection = await self._server.resolve(sequence, str(action))
         if objection:
-            raise RequestRefused("no_effect", f"sequence {sequence} is unchanged: {objection}", "see spare explain")
+            raise RequestRefused(
+                "no_effect", f"sequence {sequence} is unchanged: {display_reason(objection)}", "see spare explain"
+            )
         return {"sequence": sequence, "action": action}
 
     async def activate(self, parameters: dict[str, Any]) -> dict[str, Any]:
@@ -96,12 +99,12 @@ class OperatorCommands:
         why = (
             "the cell did not agree on the command in time"
             if number is None
-            else "another recovery or a rollout is in progress"
+            else "another recovery or a roll-out is in progress"
         )
         raise RequestRefused("no_effect", f"no recovery was started: {why}", "see spare status")
 
     async def roll(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Start a rollout of `images`, which maps servers to image names, and return its number."""
+        """Start a roll-out of `images`, which maps servers to image names, and return its number."""
         try:
             images = msgspec.convert(parameters.get("images"), dict[int, ImageName], strict=False)
         except msgspec.ValidationError as error:
@@ -115,20 +118,19 @@ class OperatorCommands:
         answer = asked.pop(token)
         if isinstance(answer, int):
             return {"number": answer}
-        raise RequestRefused(
-            "no_effect", f"no rollout was started: {answer or 'the cell did not agree on the command in time'}"
-        )
+        why = display_reason(answer) if answer else "the cell did not agree on the command in time"
+        raise RequestRefused("no_effect", f"no roll-out was started: {why}")
 
     async def halt_roll(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Halt the current rollout, which then rolls back, and return its number."""
+        """Halt the current roll-out, which then rolls back, and return its number."""
         self._require_serving()
         roll_outs = self._server.core.cell.roll_outs
         current = roll_outs.current
         if current is None or current.halted:
             why = (
-                "no rollout is in progress"
+                "no roll-out is in progress"
                 if current is None
-                else f"the rollout is already rolling back: {current.halted}"
+                else f"the roll-out is already rolling back: {display_reason(current.halted)}"
             )
             raise RequestRefused("no_effect", f"nothing to halt: {why}", "see spare image history")
         self._server.halt_roll_out(str(parameters.get("reason") or "the operator halted it")[:200])

@@ -121,7 +121,7 @@ class ServiceRequests:
         return open_catalog(self._config).resolve(image, is_fault_injection_allowed=True).manifest.has_generic_adapter
 
     async def _maybe_read_schedule(self) -> None:
-        """Request the schedule from the replicas, so that it is voted on. Repeat that when a rollout changes the
+        """Request the schedule from the replicas, so that it is voted on. Repeat that when a roll-out changes the
         images.
         """
         images = self._images

@@ -76,7 +76,7 @@ def repair_report(core: ManagerCore) -> dict[str, Any] | None:
 
 
 def roll_out_report(core: ManagerCore) -> dict[str, Any] | None:
-    """Return the progress of the current image rollout; None if there is none."""
+    """Return the progress of the current image roll-out; None if there is none."""
     current, proof = core.cell.roll_outs.current, core.rolling.proof
     if current is None:
         return None

@@ -165,7 +165,7 @@ class AgreementEvents:
         self._record("snapshot_installed", sequence=sequence, bytes=len(application))
         if self._core.standing is not MemberState.LEARNING:
             self._has_missed = True
-            self.come_back("the log has gone on too far: the domains here cannot be fed what is missing")
+            self.come_back("the other servers no longer have the requests that this server's domains lack")
             return
         try:
             self._core.install_snapshot(sequence, CellState.decode(application))

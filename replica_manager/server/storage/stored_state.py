@@ -49,7 +49,7 @@ def recall(storage: StableStorage, standing: MemberState, *, is_complete: bool) 
         return StartState(MemberState.LEARNING, objection=NOT_SYNCED)
     identity = log_owner(storage)
     if identity is None:
-        return StartState(MemberState.LEARNING, objection="the log is nobody's")
+        return StartState(MemberState.LEARNING, objection="the log does not name the member that wrote it")
     try:
         return StartState(standing, identity, read_checkpoint(storage))
     except LookupError as error:

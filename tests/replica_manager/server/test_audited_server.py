@@ -52,7 +52,7 @@ def test_a_server_whose_domains_would_miss_what_a_snapshot_covers_applies_nothin
         one.server.on_agreement_events([SnapshotInstalled(40, cell_at(40).encode())])
         one.server.on_deliveries([suspicion(41)])
         assert one.server.core.cell.sequence == 1
-        assert one.stopped == ["the log has gone on too far: the domains here cannot be fed what is missing"]
+        assert one.stopped == ["the other servers no longer have the requests that this server's domains lack"]
         one.server.halt()
         one.driver.close()
 
