@@ -108,7 +108,8 @@ def history(settings: Settings, output: str) -> int:
     if not config.approval.public_key:
         if roll_outs is None:
             name = config.cell.name
-            raise ControlUnavailable(f"no server of cell {name} answers, and it has no approvals", "spare cell up")
+            message = f"no server of cell {name} answers, and image approval is not configured"
+            raise ControlUnavailable(message, "spare cell up")
         return _show_history(output, {"service": config.cell.name, "approvals": [], "problems": []}, roll_outs)
     _, ledger = _ledger(config)
     rows = [_row(config, ledger, statement) for statement in reversed(ledger.statements)]

@@ -27,7 +27,7 @@ def value_hint(key: str, wanted: Any, value: Any) -> str:
     """Return a hint for a `value` of `key` that does not have the type `wanted`, or an empty string."""
     base = _base(wanted)
     if isinstance(value, dict):
-        return "write a key that contains a dot in quotes" if _is_union(wanted) else ""
+        return "if the key contains a dot, put the key in quotes" if _is_union(wanted) else ""
     if isinstance(value, str) and (hidden := hidden_character(value)):
         return f"the value contains the character {hidden}"
     if typing.get_origin(base) is typing.Literal:

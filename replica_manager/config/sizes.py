@@ -41,7 +41,7 @@ def check_request_size(config: Config, report: Report) -> None:
     limits, path = config.limits, ("limits", "request_bytes_max")
     size, unfragmented = limits.request_bytes_max, UNFRAGMENTED_BYTES_MAX
     if size > REQUEST_BYTES_LIMIT:
-        report.error(path, f"{size} bytes are more than a cell can order", f"set it to at most {REQUEST_BYTES_LIMIT}")
+        report.error(path, f"{size} bytes exceeds the maximum request size", f"set it to at most {REQUEST_BYTES_LIMIT}")
     elif size > limits.spool_bytes_max:
         message = f"{size} bytes do not fit into spool_bytes_max = {limits.spool_bytes_max}"
         report.error(

@@ -82,8 +82,8 @@ def sandbox_command(
     options = overlay_options(disk)
     if options.count(",") != 2 or any(character in options.replace(",", "") for character in UNUSABLE_CHARACTERS):
         raise DomainRefused(
-            f"The path of {disk} or of its image contains one of {UNUSABLE_CHARACTERS}, which an overlay mount "
-            "does not allow; use another directory."
+            f"The path of {disk} or of its image contains a comma, colon, backslash or double quote, which an "
+            "overlay mount does not allow; use another directory."
         )
     bound = (word for host, guest in (binds or {}).items() for word in (str(host.resolve(strict=True)), guest))
     variables = (f"{name}={value}" for name, value in {**GUEST_ENVIRONMENT, **environment}.items())

@@ -56,8 +56,8 @@ class Containers:
         for path in (spec.disk_base, spec.disk_path):
             if any(character in str(path) for character in UNUSABLE_CHARACTERS):
                 raise DomainRefused(
-                    f"The path {path} of domain {spec.domain_id} contains one of {UNUSABLE_CHARACTERS}, which an "
-                    "overlay mount does not allow; use another directory."
+                    f"The path {path} of domain {spec.domain_id} contains a comma, colon, backslash or double quote, "
+                    "which an overlay mount does not allow; use another directory."
                 )
         if spec.memory_mib < MEMORY_MIB_MIN or spec.vcpu_count < 1:
             raise DomainRefused(

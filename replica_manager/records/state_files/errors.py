@@ -10,7 +10,7 @@ class StateFileError(ManagerError):
 class NotAStateFile(StateFileError):
     """Raised when a file is not a state file, or has an unknown format version. An operator error."""
 
-    hint = "use a file that `spare state export` of this release has written"
+    hint = "use a file written by `spare state export` in this release"
 
 
 class StateFileDamaged(StateFileError):

@@ -53,7 +53,7 @@ _SERVER_MEASURES = (
     _Measure("spare_log_write_ms_p50_total", "Deprecated: median log write time in ms.", ("counters", _MEDIAN)),
     _Measure("spare_stability_threshold", "Matching votes that make a reply stable.", ("threshold",)),
     _Measure("spare_delivered_sequence", "Newest sequence number delivered by the agreement.", ("delivered",)),
-    _Measure("spare_stable_sequence", "End of the contiguous stable prefix.", ("stable",)),
+    _Measure("spare_stable_sequence", "Sequence number up to which all requests are stable.", ("stable",)),
     _Measure("spare_clients", "Entries in the client table.", ("clients",)),
     _Measure("spare_update_buffer_updates", "Stable updates buffered for the passive replica.", ("buffer", "updates")),
     _Measure("spare_update_buffer_bytes", "Bytes of updates buffered for the passive replica.", ("buffer", "bytes")),

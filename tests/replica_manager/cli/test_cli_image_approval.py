@@ -91,7 +91,7 @@ def test_history_without_approvals_is_what_servers_say(desk: Desk) -> None:
     """Of roll-outs; with no server there is nothing to show, which is not the same as none."""
     result = desk.run("image", "history")
     assert result.exit_code == 4
-    assert "no server of cell shop answers, and it has no approvals" in result.stderr
+    assert "no server of cell shop answers, and image approval is not configured" in result.stderr
 
 
 def test_check_refuses_a_cell_whose_image_is_not_approved(keyed: Desk) -> None:
