@@ -229,4 +229,4 @@ def _file_mistakes(item: RecipeFile, directory: Path) -> Iterable[str]:
     if item.source is not None and not (directory / item.source).is_file():
         yield f"the source {item.source!r} of the file {item.path!r} does not exist"
     if ".." in item.path.split("/"):
-        yield f"the file path {item.path!r} leaves the root file system"
+        yield f"the file path {item.path!r} is outside the root file system"

@@ -66,4 +66,4 @@ def character_hint(line: str) -> str:
     if quote := _QUOTES.search(bare):
         return f'the line contains a curly quote, the {name_character(quote[0])}; type a straight one: "'
     hidden = hidden_character(re.split("[\"']", bare)[0])
-    return f"the line contains the character {hidden}; delete it, or type the ordinary one" if hidden else ""
+    return f"the line contains the character {hidden}; delete it, or type its ASCII equivalent" if hidden else ""

@@ -236,7 +236,7 @@ class Witness:
             state = self._states[members.number] = _ConfigurationState(members.number)
         if state is None:
             self._outbox.report(
-                LimitReached("configurations", f"{len(self._states)} configurations are not released yet")
+                LimitReached("configurations", f"the witness already stores {len(self._states)} configurations")
             )
         return state
 

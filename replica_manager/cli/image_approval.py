@@ -184,7 +184,7 @@ def _approved_before(ledger: "Ledger", image: str) -> tuple[str, str]:
     }
     if len(found) != 1:
         what = f"{image} matches {len(found)} images" if found else f"{image} was never approved for {ledger.service}"
-        raise click.BadParameter(f"{what}: spare image history shows NAME-DIGEST", param_hint="IMAGE")
+        raise click.BadParameter(f"{what}; see `spare image history` for the full names", param_hint="IMAGE")
     return found.pop()
 
 

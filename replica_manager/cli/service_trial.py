@@ -108,7 +108,7 @@ def _print_log(console: str, request_offset: int, is_full: bool) -> None:
         title = f"Log of this request, last {_LOG_LINES_MAX} of {len(lines)} lines (--full-log shows all):"
         lines = lines[-_LOG_LINES_MAX:]
     else:
-        title = "Log of this request:" if lines else "This request logged nothing (--full-log shows the start)."
+        title = "Log of this request:" if lines else "This request logged nothing (--full-log shows the startup log)."
     _print_stderr(f"\n{title}\n" + "".join(f"  {line}\n" for line in lines))
 
 

@@ -93,7 +93,7 @@ def trouble_lines(view: CellView) -> list[str]:
     for server, answer in sorted(view.answers.items()):
         if answer.get("waits_for"):
             missed = ", ".join(f"server {number}" for number in answer["waits_for"])
-            lines.append(f"server {server} has started again and waits for {missed}")
+            lines.append(f"server {server} has restarted and is waiting for {missed}")
         lines += [_silence_line(server, row) for row in answer.get("silent_servers", ())]
         if outage := answer.get("outage"):
             lines += [f"server {server}: {outage['reason']}", f"hint: {outage['hint']}"]
@@ -126,7 +126,7 @@ def export_text(export: Any) -> str:
     """Describe the progress of an export."""
     if not export["parts_agreed"]:
         return "waits for agreed state"
-    return f"{export['parts']} parts, {bytes_text(export['bytes'])}, of {export['parts_agreed']} that are agreed on"
+    return f"{export['parts']} of {export['parts_agreed']} agreed parts written, {bytes_text(export['bytes'])}"
 
 
 def _silence_line(server: int, row: Any) -> str:
@@ -141,7 +141,7 @@ def _silence_line(server: int, row: Any) -> str:
 
 def _stuck_lines(stuck: Any) -> list[str]:
     sequence = stuck["sequence"]
-    how = "stopped too many domains and is held" if stuck.get("held") else "is not stable"
+    how = "crashed or hung too many domains and is quarantined" if stuck.get("held") else "is not stable"
     votes = [f"{', '.join(domains)}: {digest[:12]}" for digest, domains in stuck.get("votes", {}).items()]
     silent = [f"{', '.join(stuck['silent'])}: no vote"] if stuck.get("silent") else []
     return [f"request {sequence} {how}; {'; '.join((*votes, *silent))} (spare explain {sequence})"]

@@ -237,7 +237,7 @@ class LibvirtConnection:
 
     def describe(self, name: str) -> str:
         """Return libvirt's XML of an active domain."""
-        with _as_hypervisor_error(f"Domain {name} cannot be described"):
+        with _as_hypervisor_error(f"The XML definition of domain {name} cannot be read"):
             return str(self._lookup(name).XMLDesc(0))
 
     def usage(self, name: str) -> MachineUsage:

@@ -18,7 +18,7 @@ PAUSE_MS_MAX = 120_000
 The kernel accepts data in bursts of up to 2 MB, so a client that steadily reads 20 kB/s shows none for about 90 s.
 """
 STUCK = (
-    f"more than {BACKLOG_BYTES_MAX} bytes of replies not read, and the client has read nothing for "
+    f"more than {BACKLOG_BYTES_MAX} bytes of replies are unread, and the client has read nothing for "
     f"{PAUSE_MS_MAX // 1000} s"
 )
 """The reason that is reported when such a connection is aborted."""
@@ -115,7 +115,7 @@ class _Bound:
         while self.byte_count > self._bytes_max:
             furthest = max(self._unread, key=self._unread.__getitem__)
             self.forget(furthest)
-            furthest.reject(f"more than {self._bytes_max} bytes of replies not read by all clients together")
+            furthest.reject(f"the unread replies of all clients exceed {self._bytes_max} bytes")
 
     def _look(self, reader: Reader) -> None:
         self.forget(reader)

@@ -86,7 +86,7 @@ def bring_up(
     require_own(config)
     paths = CellPaths.of(config)
     if imported is not None and has_served(paths):
-        raise ProcessError(f"the cell {config.cell.name} has served before", "only a new cell can import a state")
+        raise ProcessError(f"the cell {config.cell.name} already has a state", "only a new cell can import a state")
     require_usable_directory(config)
     clear_leftovers(config, network, report)
     try:

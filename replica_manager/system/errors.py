@@ -98,7 +98,7 @@ class CheckpointUnderWay(ManagerError):
 
     def __init__(self, open_point: int) -> None:
         """`open_point` is the position of the snapshot in progress."""
-        super().__init__(f"a checkpoint or repair at {open_point} is in progress")
+        super().__init__(f"a checkpoint or repair at position {open_point} is in progress")
 
 
 class CannotRecord(ManagerError):

@@ -150,7 +150,7 @@ def test_a_mistake_is_named(tmp_path: Path, old: str, new: str, named: str) -> N
         ('path = "/etc/x"', "content or source"),
         ('path = "/etc/x"\ncontent = ""\nsource = "s"', "content or source"),
         ('path = "/etc/x"\nsource = "s"', "'s'"),
-        ('path = "/etc/../../x"\ncontent = ""', "leaves"),
+        ('path = "/etc/../../x"\ncontent = ""', "is outside the root file system"),
         ('path = "etc/x"\ncontent = ""', "path"),
         ('path = "/etc/x"\ncontent = ""\nmode = "999"', "mode"),
     ],

@@ -94,7 +94,7 @@ def test_a_poisonous_request_is_held_and_skipped_by_order(make_cell: Callable[..
     assert "request_held" in cell.ok("events", "-k", "request_held")
     cell.wait(
         "a sentence in the status",
-        lambda: f"request {sequence} stopped too many domains and is held" in cell.spare("status")[1],
+        lambda: f"request {sequence} crashed or hung too many domains and is quarantined" in cell.spare("status")[1],
     )
     code, _, err = cell.spare("resolve", str(sequence), "--skip")
     assert (code, "--yes" in err) == (2, True)

@@ -272,7 +272,7 @@ def test_a_repair_takes_its_place(server: int) -> None:
     cell.pass_time(200)
     (repair,) = {data["point"] for data in cell.told("repair_ordered")}
     assert repair != point
-    assert cell.exports_failed == [f"a checkpoint, repair or recovery at {repair} takes precedence"]
+    assert cell.exports_failed == [f"a checkpoint, repair or recovery at position {repair} takes precedence"]
     cell.proceed(PASSIVE_1)
     cell.pass_time(1_000)
     assert cell.cores[0].cell.domains[FRESH_0].role is Role.PASSIVE
@@ -295,7 +295,7 @@ def test_no_export_begins_while_another_point_is_open() -> None:
     held_up(cell, server=1)
     point = cell.cores[0].cell.open_point
     export(cell, token=78)
-    assert cell.exports_failed == [f"a checkpoint, repair or recovery at {point} takes precedence"]
+    assert cell.exports_failed == [f"a checkpoint, repair or recovery at position {point} takes precedence"]
     assert cell.cores[0].cell.open_point == point
     cell.proceed(PASSIVE_1)
     export(cell, token=79)

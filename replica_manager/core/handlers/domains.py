@@ -137,5 +137,5 @@ class DomainHandler:
         # may hold the only copies of the state, so they are spared.
         if domain is not None and (core.settling is None or core.feeds[domain].confirmed >= core.cell.restarted_at):
             held = core.retention.held
-            core.emit("limit_reached", limit="buffer", detail=f"{domain} holds up {held.entries} {held.kind}")
+            core.emit("limit_reached", limit="buffer", detail=f"{held.entries} {held.kind} are waiting for {domain}")
             self.on_gone(domain, BUFFER_EXCEEDED.format(kind=held.kind, count=held.entries), now_ms)

@@ -72,7 +72,7 @@ class LearnerWatch:
         fresh = self._need.fresh
         if fresh is not None and fresh.is_ordered and now_ms - fresh.ordered_ms >= self._timeout_ms:
             fresh.ordered_ms = now_ms
-            self._start_over("its request for a snapshot (RepairPoint) was not ordered in time", output)
+            self._start_over("its request for a snapshot was not ordered in time", output)
         is_behind = bool(self._need.filled()) and self._buffer.prefix < self._cell.sequence
         if not is_behind or self._buffer.prefix != self._prefix_seen:
             self._prefix_seen, self._prefix_seen_ms = self._buffer.prefix, now_ms

@@ -115,7 +115,7 @@ class Export:
     def on_refused(self, token: int, open_point: int, output: CoreOutput) -> None:
         """Fail the export because its `RecoveryPoint` was ignored or preempted."""
         if self._token == token:
-            reason = f"a checkpoint, repair or recovery at {open_point} takes precedence"
+            reason = f"a checkpoint, repair or recovery at position {open_point} takes precedence"
             output.export.append(ExportFailed(reason, is_displaced=True))
             self._end(output)
 

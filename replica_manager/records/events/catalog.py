@@ -45,7 +45,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("fencing_began fenced fencing_failed", "Fencing started, succeeded, or failed.", "suspect"),
         Entry("cell_reboots", "The servers restart to boot stopped domains."),
         Entry("restart_began cell_restarted", "A restart of the whole cell began, or finished."),
-        Entry("recovery_needed", "Too many logs are lost.", "reason hint"),
+        Entry("recovery_needed", "Too many members have lost their logs for the cell to continue.", "reason hint"),
         Entry("version_raised", "The cell switched to a newer protocol.", "version"),
         Entry("peer_up peer_down", "A link to a member opened, or closed.", "member"),
         Entry("peer_refused peer_unreachable", "A link was refused, or could not be opened."),
@@ -61,7 +61,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("refreshed", "The passive replica applied a batch of updates."),
         Entry(
             "vote_contradicts vote_diverged vote_exceeded",
-            "A vote contradicts the stable one, votes differ, or too many differ.",
+            "A vote contradicts the stable result, the votes on a request differ, or too many of them differ.",
         ),
         Entry("stall_began stall_ended", "A request lacks equal votes, or became stable.", "sequence"),
         Entry("vote_stalled round_opened", "A server asked for more voters, or the cell agreed to it."),
@@ -87,7 +87,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("state_part_lost state_part_damaged", "A snapshot part could not be stored, or was corrupted on disk."),
         Entry("recovery_began recovery_refused", "A proactive recovery started, or was refused."),
         Entry("next_booting next_filled", "A recovery's fresh domain boots, or has loaded the snapshot."),
-        Entry("recovery_complete recovery_incomplete", "A recovery finished on all servers, or only some."),
+        Entry("recovery_complete recovery_incomplete", "A recovery finished on all servers, or only on some."),
         Entry("checkpoint_complete", "A checkpoint finished.", "digests"),
         Entry("export_retried state_exported export_failed", "An export is retried, finished, or failed."),
         Entry("state_imported", "A domain of a new cell has loaded the state file.", "digest"),
@@ -101,7 +101,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("image_proved", "A new image has produced `proving_votes` stable votes."),
         Entry("image_settled", "A server's fresh domains boot this image from now on."),
         Entry("roll_out_halted rolled_back", "A rollback started, or finished."),
-        Entry("roll_out_complete roll_out_incomplete", "A roll-out finished on all servers, or only some."),
+        Entry("roll_out_complete roll_out_incomplete", "A roll-out finished on all servers, or only on some."),
         Entry("state_format_raised", "Snapshots use a newer format from now on."),
     ),
     "Clients and operators": (
@@ -109,7 +109,9 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("intake_paused intake_resumed", "`spare service upgrade` paused or resumed requests."),
         Entry("client_rejected", "A client sent an invalid request or exceeded a limit.", "reason"),
         Entry("proxy_untrusted", "A remote framed client is not in `trusted_proxies`."),
-        Entry("site_certificate_loaded site_certificate_refused", "A new HTTPS certificate is in use, or unusable."),
+        Entry(
+            "site_certificate_loaded site_certificate_refused", "A new HTTPS certificate was loaded, or cannot be used."
+        ),
         Entry("service_command periodic_job_failed", "A management command was ordered, or a job failed."),
         Entry(
             "control_garbage control_refused control_full control_handler_failed",
@@ -121,10 +123,10 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
     ),
     "Host and storage": (
         Entry("acceleration_chosen", "KVM or emulation was chosen.", "is_fallback"),
-        Entry("host_warning", "QEMU is unconfined, CPU weights fail, or a full disk paused a machine."),
+        Entry("host_warning", "QEMU is unconfined, CPU weights cannot be set, or a full disk paused a VM."),
         Entry("host_overloaded host_load_normal", "The load per processor reached 3, or fell below 2."),
         Entry("connection_failed loop_warning hypervisor_failed", "An operation failed and is retried.", "reason"),
-        Entry("leftover_destroyed", "A domain of an earlier process was destroyed."),
+        Entry("leftover_destroyed", "A domain left by an earlier server process was destroyed."),
         Entry("destroy_failed disk_left", "A domain or its disk could not be removed."),
         Entry("set_aside set_aside_deleted", "A disk or log was set aside, or deleted.", "path"),
         Entry("set_aside_full", "Set-aside files exceed their limit."),

@@ -177,7 +177,7 @@ class OperatorCommands:
             if record is None or record.role is role:
                 return {"domain": domain, "role": role.value}
             await asyncio.sleep(LOOK_S)
-        hint = "a stalled request or a membership change took precedence; see spare events"
+        hint = "a stalled request or a membership change may have taken precedence; see spare events"
         raise RequestRefused("no_effect", f"domain {domain} is still {domains[domain].role.value}", hint)
 
 

@@ -206,7 +206,7 @@ async def _write(writer: asyncio.StreamWriter, response: Response) -> None:
     line = encode(response)
     if len(line) > RESPONSE_BYTES_MAX:
         message = f"the response has {len(line)} bytes, more than the limit of {RESPONSE_BYTES_MAX}"
-        line = encode(Response(response.id, error=Failure("too_large", message, "ask for less at once")))
+        line = encode(Response(response.id, error=Failure("too_large", message, "request fewer items at a time")))
     writer.write(line)
     async with asyncio.timeout(WRITE_TIMEOUT_S):
         await writer.drain()

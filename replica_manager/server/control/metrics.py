@@ -72,7 +72,7 @@ _SERVER_MEASURES = (
     _Measure("spare_recoveries", "Proactive recoveries that the cell has started.", ("recoveries", "begun"), True),
     _Measure(
         "spare_recoveries_incomplete_in_a_row",
-        "Latest consecutive recoveries that did not renew every server.",
+        "Consecutive recoveries, up to the latest, that did not renew every server.",
         ("recoveries", "incomplete_in_a_row"),
     ),
     _Measure("spare_roll_outs", "Image roll-outs that the cell has started.", ("rolling", "begun"), True),

@@ -65,14 +65,14 @@ def read_greeting(frame: bytes, own: Hello, *, is_hello_known: bool) -> tuple[He
     """
     if not is_hello_known:
         if frame != FIRST_GREETING:
-            raise LinkRefused(RefusalReason.PROTOCOL, f"greeting {frame!r} instead of {FIRST_GREETING!r}")
+            raise LinkRefused(RefusalReason.PROTOCOL, f"expected the greeting {FIRST_GREETING!r}, got {frame!r}")
         return FIRST_HELLO, _common(own, FIRST_HELLO)
     if not frame.startswith(_PREFIX):
-        raise LinkRefused(RefusalReason.PROTOCOL, f"greeting {frame!r} instead of a hello")
+        raise LinkRefused(RefusalReason.PROTOCOL, f"expected a SPARE greeting, got {frame!r}")
     try:
         other = msgspec.msgpack.decode(frame[len(_PREFIX) :], type=Hello)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise LinkRefused(RefusalReason.PROTOCOL, f"greeting {frame!r} is not a valid hello: {error}") from error
+        raise LinkRefused(RefusalReason.PROTOCOL, f"greeting {frame!r} cannot be decoded: {error}") from error
     return other, _common(own, other)
 
 

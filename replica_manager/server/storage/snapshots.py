@@ -46,4 +46,4 @@ def read_checkpoint(storage: StableStorage) -> CellState | None:
         return None
     for _, value in storage.scan(_KEY + _POSITION.pack(base), _KEY_END):
         return CellState.decode(value)
-    raise LookupError(f"the log begins after {base}, and no cell state from there on is stored")
+    raise LookupError(f"the log is compacted through position {base}, but no cell state is stored at or after it")

@@ -170,7 +170,7 @@ def test_status_says_what_is_wrong_and_how_far_the_repair_is(cell: FakeCell) -> 
         "s1.g4 was proven faulty: differs",
         "server 0 repairs: s0.g3 takes its state, 3 of 17 parts",
         "server 0 says that server 1 cannot be fenced (2 attempts): no power",
-        "server 1 has started again and waits for server 0",
+        "server 1 has restarted and is waiting for server 0",
         f"server 1: {ends}",
         "request 42 is not stable; s0.g1: abababababab; s1.g1: cdcdcdcdcdcd; s1.g2: no vote (spare explain 42)",
     ):

@@ -83,7 +83,7 @@ def test_an_export_that_fails_says_why(cell: FakeCell) -> None:
 def test_the_status_tells_of_an_export(cell: FakeCell) -> None:
     report = {"file": "/x/f", "point": 777, "parts": 17, "parts_agreed": 40, "bytes": 4096}
     cell.servers[1].more_status = {"export": report}
-    assert "server 1 exports: 17 parts, 4.0 KiB, of 40 that are agreed on" in cell.run("status").stdout
+    assert "server 1 exports: 17 of 40 agreed parts written, 4.0 KiB" in cell.run("status").stdout
     cell.servers[1].more_status = {"export": {**report, "parts": 0, "parts_agreed": 0}}
     assert "server 1 exports: waits for agreed state" in cell.run("status").stdout
 
@@ -177,7 +177,7 @@ def test_only_a_new_cell_imports_a_state(cell: FakeCell, file: Path) -> None:
     result = cell.run("cell", "up", "--import", str(file))
     assert result.exit_code == 2
     assert "already has a state; to replace it, run `spare cell down` and add --fresh" in result.stderr
-    with pytest.raises(ProcessError, match="has served"):
+    with pytest.raises(ProcessError, match="already has a state"):
         bring_up(load(cell.file), LoopbackNetwork(), print, imported=ImportedState(file))
 
 

@@ -497,7 +497,7 @@ def test_replies_that_nobody_reads_are_bounded_over_all_connections() -> None:
             client.writer.transport.pause_reading()
             client.send(GET)
         await until(lambda: bool(served.rejected))
-        assert served.rejected == [f"more than {limit} bytes of replies not read by all clients together"]
+        assert served.rejected == [f"the unread replies of all clients exceed {limit} bytes"]
         await until(lambda: len(served.listener.connections) == 2)
         assert 0 < served.listener.unread.byte_count <= limit
         for client in clients:

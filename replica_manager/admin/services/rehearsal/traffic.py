@@ -35,7 +35,7 @@ class Traffic:
         mismatches = [] if self._recording is None else _replay_recording(rehearsal, self._recording)
         mismatches += replay_har(browser, self._har) if self._har else []
         if mismatches:
-            evidence = f"{len(mismatches)} of the statuses differ from the recorded ones, first {mismatches[0]}"
+            evidence = f"{len(mismatches)} HTTP statuses differ from the recorded ones; the first is {mismatches[0]}"
             rehearsal.warn(Cause.COVERAGE, evidence)
         warm_up = [request.path for request in rehearsal.description.warm_up]
         crawl(browser, [*self._paths, "/", *warm_up, *browser.visited], self._crawl_count)

@@ -411,7 +411,7 @@ def test_what_takes_its_place_is_named() -> None:
     assert bench.export.is_under_way
     bench.export.on_refused(TOKEN, 9, bench.output)
     assert bench.written() == [
-        ExportFailed("a checkpoint, repair or recovery at 9 takes precedence", is_displaced=True)
+        ExportFailed("a checkpoint, repair or recovery at position 9 takes precedence", is_displaced=True)
     ]
 
 
