@@ -50,7 +50,7 @@ class StateReader:
         expected = len(self.part_digests)
         if self.is_complete or part.point != self.point or part.index != expected or expected >= PARTS_MAX:
             raise StateOrderError(
-                f"part {part.index} of the snapshot at {part.point}, expected part {expected} of the one at "
+                f"got part {part.index} of the snapshot at {part.point}, expected part {expected} of the one at "
                 f"{self.point}"
             )
         self.part_digests.append(part_digest(part.point, part.index, part.is_last, part.data))
