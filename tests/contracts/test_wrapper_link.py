@@ -259,7 +259,7 @@ def test_a_domain_that_does_not_read_fills_the_write_buffer_to_its_limit(run_wit
             if bench.ends:
                 break
         assert [end.reason for end in bench.ends] == [LinkEndReason.WRITE_BUFFER_FULL]
-        assert "bytes wait, allowed are 1048576" in bench.ends[0].text
+        assert "bytes are waiting to be sent; the limit is 1048576" in bench.ends[0].text
         assert link.buffered_bytes == 0
 
     run_with(test)
@@ -361,7 +361,7 @@ def test_what_is_no_wrapper_is_refused_by_open() -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(await echo_of(reader) + encode_frame(Executed(1, b"", b"")))
 
-    with pytest.raises(LinkError, match="sent Executed before anything was asked"):
+    with pytest.raises(LinkError, match="sent Executed before it had received any request"):
         asyncio.run(talk_to(answer))
 
 

@@ -151,7 +151,7 @@ def test_a_patched_service_replaces_the_running_one_and_no_request_fails(cell: L
     assert {("roll-out 1", "began"), ("roll-out 1", "complete"), ("cell", "state format 2")} <= changes
     cell.ok("history", "--verify")
     code, _, err = cell.spare("image", "roll")
-    assert (code, "runs that image already" in err) == (1, True)
+    assert (code, "already run that image" in err) == (1, True)
 
 
 def test_a_wrong_patch_is_halted_and_the_former_one_is_back_and_no_request_fails(cell: LiveCell) -> None:

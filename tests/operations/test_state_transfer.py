@@ -121,7 +121,7 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
     assert f"part 2 of {done['parts']} does not match its digest" in refusal(bad)
     bad.write_bytes(content[:1500])
     assert "part 2 is truncated" in refusal(bad)
-    assert f"has the digest {done['digest']}, wanted is ab" in refusal(file, "--digest", "ab")
+    assert f"has the digest {done['digest']}, but ab is required" in refusal(file, "--digest", "ab")
     large = make_cell(cell=NEVER)
     code, _, err = large.spare("cell", "up", "--import", str(file))
     assert code == 1
@@ -132,7 +132,9 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
     by_hand = ("server", "run", "--id", "0", "--born", "--import", str(file), "--digest", "ab")
     for _ in range(2):
         code, _, err = new.spare(*by_hand)
-        assert (code, "wanted is ab" in err) == (1, True), "nothing was begun that the next start would go on with"
+        assert (code, "but ab is required" in err) == (1, True), (
+            "nothing was begun that the next start would go on with"
+        )
     shutil.rmtree(new.paths.state_dir)  # who starts a server by hand tidies up by hand
 
 

@@ -83,7 +83,7 @@ class Provisioner:
                 # this server's old log and disks may be the only copy of the state.
                 cell = self._core.cell
                 if len(cell.domains_in(Role.ACTIVE)) + len(cell.domains_in(Role.PASSIVE)) < cell.threshold:
-                    return "too few domains are left in the cell to fill it"
+                    return "too few domains are left in the cell to provide its state"
                 await self._log.drop_former()
             if is_fresh:
                 await asyncio.to_thread(self._set_aside.clear_name, domain)
@@ -94,7 +94,7 @@ class Provisioner:
             make = partial(self._specs.make, domain, index, image, reuse_disk=not is_fresh)
             spec = await asyncio.to_thread(make)
             if domain not in self._core.feeds:
-                return "it is not wanted any more"
+                return "it is no longer needed"
             self._core.note_image(domain, spec.image)
             await self._start_on(index, spec, is_filled=not is_fresh)
         except (HypervisorError, ImageError, OSError) as error:

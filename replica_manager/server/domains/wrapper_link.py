@@ -173,7 +173,7 @@ class _Connection(asyncio.Protocol):
     def _take_greeting(self, session: WrapperSession, messages: Sequence[FromWrapper]) -> None:
         if messages and session.failure is None:
             said = type(messages[0]).__name__
-            self._finish(LinkEnd(LinkEndReason.MISBEHAVIOUR, f"sent {said} before anything was asked"))
+            self._finish(LinkEnd(LinkEndReason.MISBEHAVIOUR, f"sent {said} before it had received any request"))
         elif session.hello is not None and not self.greeted.done():
             self.greeted.set_result(session.hello)
 
@@ -185,7 +185,7 @@ class _Connection(asyncio.Protocol):
         self._writer.write_all(frames)
         waiting = self._writer.unsent_bytes
         if waiting > self._settings.write_buffer_bytes_max:
-            text = f"{waiting} bytes wait, allowed are {self._settings.write_buffer_bytes_max}"
+            text = f"{waiting} bytes are waiting to be sent; the limit is {self._settings.write_buffer_bytes_max}"
             self._finish(LinkEnd(LinkEndReason.WRITE_BUFFER_FULL, text))
 
     def _finish(self, end: LinkEnd) -> None:

@@ -170,7 +170,7 @@ class WrapperSession:
                 return MisbehaviourKind.UNEXPECTED_FRAME, "a cursor of 0"
             self.hello = message
         elif isinstance(message, StatePart) and len(message.data) > self._limits.state_part_bytes_max:
-            text = f"a state part of {len(message.data)} bytes, allowed are {self._limits.state_part_bytes_max}"
+            text = f"a state part of {len(message.data)} bytes exceeds the limit of {self._limits.state_part_bytes_max}"
             return MisbehaviourKind.UNEXPECTED_FRAME, text
         return None
 

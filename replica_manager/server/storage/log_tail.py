@@ -42,10 +42,10 @@ def read_tail(path: Path) -> Tail | None:
 def missing_end(tail: Tail | None, serial: int, *, has_wal: bool) -> str:
     """Return the evidence that a log whose last write is `serial` has lost its end; empty if there is none."""
     if tail is not None and serial < tail.serial:
-        cause = "its -wal file is damaged or of another time" if has_wal else "its -wal file is missing"
+        cause = "its -wal file is damaged or from another copy of the log" if has_wal else "its -wal file is missing"
         return f"it lacks its last {tail.serial - serial} writes ({cause})" if serial else "all of its records are gone"
     if serial and not has_wal and (tail is None or tail.may_lag):
-        return "it has no -wal file, and nothing says that it was closed in good order"
+        return "it has no -wal file, and there is no record of a clean shutdown"
     return ""
 
 

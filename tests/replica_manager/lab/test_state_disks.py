@@ -263,7 +263,7 @@ def test_a_full_disk_says_so_until_room_is_made(cell: Cell) -> None:
 def test_a_directory_without_a_disk_is_refused(tmp_path: Path, fault: object) -> None:
     """The disk of this machine would be full, or cut off."""
     assert callable(fault)
-    with pytest.raises(AssertionError, match="no disk of its own"):
+    with pytest.raises(AssertionError, match="is not a mount point"):
         fault(tmp_path)
 
 

@@ -289,7 +289,7 @@ class Rehearsal:
         if observation.has_called_outside:
             self.warn(Cause.OUTSIDE_CALL, "", number, request)
         if reply.status >= 500 and reply.headers(ERROR_HEADER.decode().lower()):
-            marker = f"request {number} is undone: "
+            marker = f"undoing request {number}: "  # logged by exec_wrapper/adapters/adapter.py
             logged = [
                 line.partition(marker)[2] for line in self._warm.instance.console().splitlines() if marker in line
             ]

@@ -42,7 +42,7 @@ from tests.replica_manager.hypervisor.tiny_container import FIRST_USER, MARK, co
 pytestmark = pytest.mark.vm
 
 WAIT_TIMEOUT_S = 60.0
-MANAGER = Path(__file__).with_name("containing_process.py")
+MANAGER = Path(__file__).parents[1] / "containing_process.py"
 SETTLED = "settled"
 """What an `on_start` script says when it has said everything."""
 

@@ -159,7 +159,10 @@ def test_a_state_part_over_its_limit_is_misbehaviour() -> None:
     receiver.receive(frames(ECHO))
     at_the_limit = StatePart(3, 0, False, bytes(300))
     assert receiver.receive(frames(at_the_limit, StatePart(3, 1, True, bytes(301)))) == [at_the_limit]
-    assert misbehaviour(receiver) == (MisbehaviourKind.UNEXPECTED_FRAME, "a state part of 301 bytes, allowed are 300")
+    assert misbehaviour(receiver) == (
+        MisbehaviourKind.UNEXPECTED_FRAME,
+        "a state part of 301 bytes exceeds the limit of 300",
+    )
 
 
 @given(st.binary(max_size=400), st.lists(st.integers(0, 400), max_size=6))
