@@ -199,7 +199,7 @@ def test_a_roll_out_goes_on_after_a_restart_of_the_cell(cell: LiveCell) -> None:
     """Power is gone while the new image proves itself: domains come back on the images of their disks."""
     patched = put_version(cell, "patched")
     cell.spare("image", "roll", "--timeout", "1")
-    cell.wait("a domain that proves", lambda: "proves" in str(cell.ask(0).get("roll_out")))
+    cell.wait("a domain that proves", lambda: "is proving the image" in str(cell.ask(0).get("roll_out")))
     before = images(cell)
     assert before == {cell.first, patched}
     cell.ok("cell", "down")

@@ -6,12 +6,15 @@ import shlex
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
+from pathlib import Path
 
 from replica_manager.config.schema import Config
 from replica_manager.core.membership.fencing import Fencing
 from replica_manager.system.command_run import run_command
 from replica_manager.system.loop_failures import raise_failure
 
+LOCAL_LIMIT_S_MIN = 30.0
+"""Local fencing starts an interpreter, which may take longer than a small `fence_ms` on a busy host."""
 Fence = Callable[[int], Awaitable[str]]
 """Stops a server permanently. Returns why that failed, or an empty string."""
 
@@ -81,8 +84,9 @@ async def _assume_stopped(_server: int) -> str:
 
 def _local_command(config: Config) -> list[str]:
     """Return the command of `fencing = "local"`. It is a separate process, so that a server never loads the lab."""
-    # -P: the working directory must not provide modules.
-    program = [sys.executable, "-P", "-m", "replica_manager.lab.fence"]
+    # -P keeps the working directory from providing modules, unless this server was loaded from there itself.
+    is_run_in_place = Path(__file__).is_relative_to(Path("replica_manager").absolute())
+    program = [sys.executable, *([] if is_run_in_place else ["-P"]), "-m", "replica_manager.lab.fence"]
     return [*program, config.cell.state_dir, config.cell.runtime_dir, str(os.getpid())]
 
 
@@ -90,4 +94,6 @@ async def _fence_by_command(config: Config, command: list[str], server: int) -> 
     host = next(one.host for one in config.server if one.id == server)
     environment = {"SPARE_CELL_NAME": config.cell.name, "SPARE_FENCE_SERVER": str(server), "SPARE_FENCE_HOST": host}
     limit_s = config.timeouts.fence_ms / 1000
+    if config.cell.fencing == "local":
+        limit_s = max(limit_s, LOCAL_LIMIT_S_MIN)
     return await run_command([*command, str(server), host], environment, b"", limit_s)
