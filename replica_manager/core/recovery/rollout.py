@@ -241,4 +241,4 @@ class RollingOut:
             case RollStep(server=server, place=place):
                 return f"server {server}: its {place.value} domain is next"
             case _:
-                return "ends"
+                return "finishing"

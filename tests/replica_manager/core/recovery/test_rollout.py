@@ -271,4 +271,4 @@ def test_people_are_told_what_a_roll_out_does_now() -> None:
     bench.cell.table.change(bench.cell.domains[P0], Role.RETIRED, "killed", 1)
     assert bench.rolling.describe() == "waiting: server 0 has no clean passive domain"
     current.leave_out(0, "late")
-    assert bench.rolling.describe() == "ends"
+    assert bench.rolling.describe() == "finishing"
