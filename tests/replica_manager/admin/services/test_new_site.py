@@ -18,8 +18,12 @@ from images.services.templates import TEMPLATES, template_names
 from replica_manager.admin.services.errors import ServiceError
 from replica_manager.admin.services.new_site import create_site
 from replica_manager.admin.services.site import Site, open_site
+from replica_manager.cli.root import spare
 from replica_manager.cli.service import service
 from replica_manager.config.loader import load
+
+ROOT_SETTINGS = {"help_option_names": spare.context_settings["help_option_names"]}
+"""click caches the help option of a command at its first use, for all later tests in the process."""
 
 
 def new_site(directory: Path, template: str = "php") -> Site:
@@ -35,7 +39,10 @@ def definition_of(site: Site) -> ImageDefinition:
 @pytest.mark.parametrize("driver", ["libvirt", "lxc", "subprocess"])
 def test_a_new_site_has_a_valid_description_and_cell(tmp_path: Path, template: str, driver: str) -> None:
     directory = tmp_path / "2nd Site!"
-    result = CliRunner().invoke(service, ["new", str(directory), "--from", template, "--driver", driver])
+    words = ["new", str(directory), "--from", template, "--driver", driver]
+    result = CliRunner().invoke(service, words, **ROOT_SETTINGS)
+        service, ["new", str(directory), "--from", template, "--driver", driver], **ROOT_SETTINGS
+    )
     assert "spare proxy --listen 127.0.0.1:8080" in result.output
     config = load(directory / "spare.toml")
     assert (config.cell.name, config.hypervisor.driver) == ("nd-site", driver)
@@ -99,7 +106,7 @@ def test_the_service_finds_the_wheels_of_its_requirements(tmp_path: Path) -> Non
 
 def test_check_gives_its_findings_as_json_and_fails(tmp_path: Path) -> None:
     (tmp_path / "service.toml").write_text('name = "a"\n[php]\nroot = 1\n')
-    result = CliRunner().invoke(service, ["check", str(tmp_path), "-o", "json"], standalone_mode=False)
+    result = CliRunner().invoke(service, ["check", str(tmp_path), "-o", "json"], standalone_mode=False, **ROOT_SETTINGS)
     document = json.loads(result.output)
     assert (result.return_value, document["ok"]) == (2, False)
     assert [(finding["line"], finding["path"]) for finding in document["findings"]] == [(3, "php.root")]
@@ -112,7 +119,7 @@ def test_check_gives_its_findings_as_json_and_fails(tmp_path: Path) -> None:
 def test_check_warns_if_the_cell_file_names_another_image(tmp_path: Path, image: str, is_reported: bool) -> None:
     (tmp_path / "service.toml").write_text('name = "shop"\nstate = ["/srv/data"]\n[php]\nroot = "/srv/site"\n')
     (tmp_path / "spare.toml").write_text(f'[service]\nimage = "{image}"\n')
-    result = CliRunner().invoke(service, ["check", str(tmp_path)], standalone_mode=False)
+    result = CliRunner().invoke(service, ["check", str(tmp_path)], standalone_mode=False, **ROOT_SETTINGS)
     assert result.return_value == 0
     assert ("service.toml:1: warning: name: " in result.output) == is_reported
     assert ('write image = "shop"' in result.output) == is_reported
