@@ -41,8 +41,6 @@ def test_a_new_site_has_a_valid_description_and_cell(tmp_path: Path, template: s
     directory = tmp_path / "2nd Site!"
     words = ["new", str(directory), "--from", template, "--driver", driver]
     result = CliRunner().invoke(service, words, **ROOT_SETTINGS)
-        service, ["new", str(directory), "--from", template, "--driver", driver], **ROOT_SETTINGS
-    )
     assert "spare proxy --listen 127.0.0.1:8080" in result.output
     config = load(directory / "spare.toml")
     assert (config.cell.name, config.hypervisor.driver) == ("nd-site", driver)
