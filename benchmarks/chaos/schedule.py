@@ -7,7 +7,7 @@ import msgspec
 from msgspec import Meta
 
 from benchmarks.chaos.fault_kinds import FaultName
-from replica_manager.config.schema import CrashMilliseconds, DiskMib, Faults, Milliseconds
+from replica_manager.config.value_types import CrashMilliseconds, DiskMib, Faults, Milliseconds
 
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
 """At most an hour; a larger value is probably in the wrong unit."""

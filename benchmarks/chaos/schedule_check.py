@@ -11,8 +11,8 @@ from replica_manager.config.decode import decode_as
 from replica_manager.config.findings import ConfigError, Finding, Report
 from replica_manager.config.loader import read_text
 from replica_manager.config.positions import KeyPath, find_positions
-from replica_manager.config.schema import CELL_NAME_PATTERN
 from replica_manager.config.syntax import parse
+from replica_manager.config.value_types import CELL_NAME_PATTERN
 
 SHIPPED = Path(__file__).parent / "schedules"
 _DOMAIN = re.compile(r"s(?P<server>\d+)\.(?P<role>active|passive)")

@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 from benchmarks.harness.environment import python_command
 from benchmarks.harness.usage import peak_memory_bytes, process_cpu_seconds
-from replica_manager.config.schema import TimeoutsSection
+from replica_manager.config.tuning import TimeoutsSection
 from replica_manager.lab.cell import LocalCell, config_text, loopback_members, write_config
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.system.directories import data_directory
