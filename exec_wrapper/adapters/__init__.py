@@ -4,4 +4,13 @@ In:     ordered HTTP requests with their agreed time and seed; updates and snaps
 Out:    replies, updates and snapshots in canonical form.
 Owns:   the service's processes, the shim that they preload, and the stores that hold their state.
 Never:  imports host code. Unlike the rest of `exec_wrapper`, it may use the image's database drivers.
+
+Requests. A request ends when the single worker answers a probe, since services write after replying; the client waits
+for that work too. A failed request is undone and gets a fixed reply, because any client could crash a worker on every
+replica. After a timeout, the databases are rebuilt too, since a statement outlives its client. Workers must not be
+recycled, since a vanished worker counts as a crash. A change between requests stops the domain, because no vote
+covers it.
+
+Jobs. Management commands and periodic jobs are ordered requests that only a manager can submit. No schedule is
+stored, so a run can be missed or repeated when a server fails.
 """

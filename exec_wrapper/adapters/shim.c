@@ -8,7 +8,20 @@
  * A database (SPARE_SHIM_DATABASE) gets only the wall clock and the random stream, and only in threads that have
  * received a message: its other clocks, its process ids and its files are not visible to the service.
  *
- * For 64-bit glibc. The reasons for each rule are in docs/decisions.md, 0032.
+ * Time. A preloaded library supplies the agreed time; a system call filter would miss clock reads. The clock stands
+ * still during a request, because cold and warm processes read it a different number of times. So that loops end, it
+ * advances by the length of each expired wait, and by 1 µs after 20,000 consecutive reads from one place. Background
+ * threads keep the real clock, or databases would spin. A database thread joins a request only when it receives data,
+ * so that new and reused connections draw the same random bytes.
+ *
+ * Randomness. The streams are ChaCha20, keyed by the request's seed. Each program and requested length has its own,
+ * so a draw that only a cold process makes rarely shifts a token. The process id follows the seed too, which makes
+ * SQLite and OpenSSL reseed. Python's `random` and MariaDB's `RAND()` are reseeded by hooks.
+ *
+ * Files. A file gets the agreed time after every write, which needs no table of descriptors that `dup` or `exec`
+ * could defeat. A write through a memory mapping, or to another user's file, keeps the real time.
+ *
+ * For 64-bit glibc.
  */
 #undef _FORTIFY_SOURCE
 #define _GNU_SOURCE

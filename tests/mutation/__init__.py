@@ -4,5 +4,9 @@ In:     the modules in which a bug could cause a wrong vote or a lost request; t
 Out:    `var/mutants/results.jsonl` with a line per mutant, `var/mutants/summary.md`, and a score.
 Owns:   the mutation operators, the copies of the tree in which mutants run, and the coverage of each test.
 Never:  changes the tree from which it is run.
-Source: docs/decisions.md, 0017, explains why no existing tool is used.
+
+This is our own tool, because mutmut and cosmic-ray cannot remove statements or pass survivors on to the simulator.
+Each mutant runs in a forked process against only the tests and seeds that reach it. A mutant is named by its
+statement, so an accepted survivor outlives unrelated edits. The tool changes only one statement at a time, and misses
+a mutant that runs only in a child process of a test.
 """

@@ -4,4 +4,19 @@ In:     the changes that the service makes; updates and snapshots from other rep
 Out:    canonical updates, undo data and snapshots.
 Owns:   the interface of one store (`store`), its implementations, and `service_state`, which keeps all stores of a
         service at the same sequence number and makes them durable.
+
+An unmodified service commits in several stores, so no cursor is atomic with its state. The durable state is therefore
+one journal, a snapshot followed by updates, from which every start rebuilds the stores. Durable undo data would need
+a hook in every write and a sync per request. A clean stop does not skip the rebuild, because a second way to start
+would gain little and be tested less. When the updates outgrow the snapshot and 8 MiB, a new snapshot replaces both.
+Starting and compacting take time in proportion to the state, and the replica executes nothing meanwhile. The disk
+needs up to five times the state: the live stores, the shadow copy against which files are compared, the snapshot, the
+updates and the next snapshot. A changed file is compared in full, so each write to a large SQLite database costs one
+read of it. A write through a memory mapping is captured only when the file is closed.
+
+An update is a request's sorted net effect, because row order depends on query plans. MariaDB uses its binary log,
+which omits cascaded rows, so undoing such a request rebuilds the store. PostgreSQL uses triggers, because logical
+decoding omits schema changes. A schema change travels as content, since a replayed statement may read the clock.
+Small tables are rewritten in key order, because PostgreSQL's physical order differs between replicas. A database
+server starts empty and never syncs, since the journal is the durable state.
 """

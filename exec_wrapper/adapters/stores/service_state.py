@@ -8,7 +8,7 @@ Invariant: every store that is not in `_unknown` holds the snapshot, the journal
 store is in `_unknown` while it is being changed, and stays there if the change fails. Until it is rebuilt, nothing is
 captured from it and no state is read from it.
 
-Source: docs/decisions.md, 0033.
+The package's docstring gives the reasons.
 """
 
 import importlib

@@ -4,6 +4,13 @@ No I/O: the caller supplies the image manifests and the mapping from directories
 the score.
 
 Source: SPARE §4.6.2 (heterogeneous replicas).
+
+The score counts what all servers share, including SPARE's own packages, since a flaw that one server lacks cannot
+reach `f+1`. It uses no weights, which could not be measured, and no vulnerability feed, which changes daily. A mixed
+cell is as slow as its slower image.
+
+The second RUBiS image differs in Debian release, web server, application server and database. It uses lighttpd,
+because Apache cannot listen on a Unix socket.
 """
 
 import re

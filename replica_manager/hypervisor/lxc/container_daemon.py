@@ -3,7 +3,7 @@
 The daemon exits with the server process. Its containers keep running, and the next daemon adopts them. The containers'
 file systems are mounted in the daemon's mount namespace, so no mounts remain on the host after `kill -9`.
 
-Source: libvirt, "LXC container driver"; mount_namespaces(7); docs/decisions.md, 0010.
+Source: libvirt, "LXC container driver"; mount_namespaces(7).
 """
 
 import asyncio

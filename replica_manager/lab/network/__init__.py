@@ -7,4 +7,8 @@ Never:  opens a protocol socket, contacts a domain, or leaves a device in the ma
 Source: SPARE §4.9.1.2.
 
 `namespaces`, `bridges` and `topology` make blocking kernel calls. Never call them from a running event loop.
+
+Each member, the clients and the switches get a network namespace, and the host's own gets no device. Names follow one
+pattern, so `spare cell down` needs no record after a crash. A packet filter is required, because Linux answers for
+its private address on the public device too.
 """
