@@ -43,6 +43,7 @@ from replica_manager.server.peers.messaging import PeerMessaging
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.compaction import LogKeeping
 from replica_manager.server.storage.recorder import Recorder
+from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.checkpoints import Checkpoints
 from replica_manager.server.transfer.part_spool import PartSpool
 from replica_manager.server.transfer.repair_shell import BootDomain, RepairShell
@@ -120,6 +121,8 @@ class ReplicaServer:
         """Returns why this server cannot serve and which command helps, for the status. Set by the assembly."""
         self.pause = IntakePause(lambda: core.admission.waiting_count, events.record)
         self.monitor = HealthMonitor(core)
+        self.tally = Tally(lambda: core.standing is MemberState.SERVING)
+        events.count = self.tally.on_event
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None
         self.refresh_count = 0
@@ -194,8 +197,10 @@ class ReplicaServer:
     def submit(self, sink: ReplySink, submission: Submission) -> None:
         """Submit a request for ordering. While the intake is paused, refuse it as unavailable."""
         if self.pause.is_paused:
+            self.tally.outcomes[Outcome.UNAVAILABLE] += 1
             sink.replied(submission.client, submission.number, Outcome.UNAVAILABLE, b"")
             return
+        self.tally.arrivals.setdefault((submission.client, submission.number), time.perf_counter())
         self.core.submit(sink, submission, self._clock.wall_us(), self._random.take(RANDOM_BYTES))
         self._touch()
 
@@ -289,6 +294,8 @@ class ReplicaServer:
             self._before_first_answer = None
         for opening in output.openings:
             opening.sink.client_opened(opening.token, opening.client)
+        if output.replies:
+            self.tally.on_replies(output.replies)
         for reply in output.replies:
             reply.sink.replied(reply.client, reply.number, reply.outcome, reply.reply)
         for event in output.events:

@@ -35,3 +35,8 @@ class DurationHistogram:
             if count and seen >= wanted:
                 return self.bound_ms(index)
         return 0.0
+
+    def report(self) -> dict[str, object]:
+        """Return the histogram as JSON values. `counts` is not cumulative, and ends with the unbounded bucket."""
+        bounds_ms = [self.bound_ms(index) for index in range(BUCKET_COUNT - 1)]
+        return {"bounds_ms": bounds_ms, "counts": list(self.counts), "sum_ms": round(self.sum_ms, 3)}

@@ -67,6 +67,8 @@ class EventLog:
         self._ring: deque[Event] = deque(maxlen=ring_events_max)
         self._next_id = file.next_id if file else 1
         self._watchers: list[Callable[[], None]] = []
+        self.count: Callable[[str, dict[str, Any]], None] = lambda _kind, _data: None
+        """Receives the kind and data of every event, including those that the rate limit suppresses."""
 
     @property
     def newest_id(self) -> int:
@@ -80,6 +82,7 @@ class EventLog:
             kind: the name of the event, in snake case, from a fixed set.
             data: the event's values. The optional `text` replaces the generated description.
         """
+        self.count(kind, data)
         now_us = self._clock_us()
         if self._rate.admits(kind, now_us):
             self._append(kind, data, now_us)

@@ -15,6 +15,7 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import events_handler
+from replica_manager.server.control.member_status import member_report
 from replica_manager.server.control.status import cell_report, domain_reports, explanation
 from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.server.peers.interface import PeerTransport
@@ -40,8 +41,8 @@ class ServerHandlers:
         self._storage = storage
         self._transport = transport
         self._stop = stop
-        own = MemberId.server(server.core.settings.server)
-        self._key_files = member_files(CellPaths.of(config).keys, own)
+        self._own = MemberId.server(server.core.settings.server)
+        self._key_files = member_files(CellPaths.of(config).keys, self._own)
 
     def by_name(self) -> dict[str, Handler]:
         """Return the handlers for the control socket."""
@@ -83,6 +84,8 @@ class ServerHandlers:
             "cpu_seconds": _own_cpu_seconds(),
             "rss_bytes": _own_memory_bytes(),
             "uptime_s": round(time.monotonic() - server.started_s, 1),
+            **server.tally.report(),
+            **member_report(self._config, self._own, self._transport, server.driver.counters.write_ms),
         }
 
     def _version(self) -> dict[str, Any]:

@@ -1,0 +1,87 @@
+"""Counts a server's requests and incidents, for its status and its metrics. Nothing here affects a decision."""
+
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from replica_manager.core.output import ClientReply
+from replica_manager.protocol.requests import Outcome
+from replica_manager.records.events.alarms import ALARM_KINDS, alarm_of
+from replica_manager.system.histogram import DurationHistogram
+
+_FAILED = (Outcome.SKIPPED, Outcome.REPLY_LOST, Outcome.UNDECIDED, Outcome.VOID, Outcome.DISPUTED)
+"""The outcomes of requests that were ordered but got no reply. All others but `ANSWERED` are refusals."""
+_INCIDENTS = {
+    "domain_convicted": "convictions",
+    "domain_suspected": "suspicions",
+    "stall_began": "stalls",
+    "repaired": "repairs",
+}
+"""The name of the count for an alarm or an event."""
+_DISPUTES = ("vote_diverged", "vote_contradicts", "vote_exceeded", "request_disputed")
+_DISPUTES_REMEMBERED = 256
+"""One dispute can cause several events. This many recent sequence numbers are kept, so that each counts once."""
+
+
+class Tally:
+    """The counts of one run of a server."""
+
+    def __init__(self, is_serving: Callable[[], bool]) -> None:
+        """Events count only while `is_serving`: a restarting server replays its log, and with it past incidents."""
+        self._is_serving = is_serving
+        self.arrivals: dict[tuple[bytes, int], float] = {}
+        """Client id and request number → `time.perf_counter()` at arrival, for requests that await their outcome."""
+        self.outcomes = [0] * len(Outcome)
+        self._latency = DurationHistogram()
+        self._alarms = dict.fromkeys(sorted(ALARM_KINDS), 0)
+        self._incidents = dict.fromkeys(("disputes", *_INCIDENTS.values()), 0)
+        self._disputed: deque[object] = deque(maxlen=_DISPUTES_REMEMBERED)
+        self._recovery_began_s: float | None = None
+        self._recovery_counts = {"complete": 0, "incomplete": 0}
+        self._last_recovery: dict[str, float | None] = {"last_duration_s": None, "last_complete_s": None}
+
+    def on_replies(self, replies: Sequence[ClientReply]) -> None:
+        """Count the outcomes of requests, and the latency of the answered ones."""
+        now_s = time.perf_counter()
+        for reply in replies:
+            self.outcomes[reply.outcome] += 1
+            arrived_s = self.arrivals.pop((reply.client, reply.number), None)
+            if arrived_s is not None and reply.outcome is Outcome.ANSWERED:
+                self._latency.observe((now_s - arrived_s) * 1000)
+
+    def on_event(self, kind: str, data: Mapping[str, Any]) -> None:
+        """Count an event, whether or not the rate limit suppresses it. A drill's faults are incidents, not alarms."""
+        if not self._is_serving():
+            return
+        alarm = alarm_of(kind, data)
+        if alarm and "drill" not in data:
+            self._alarms[alarm] += 1
+        if incident := _INCIDENTS.get(alarm or kind):
+            self._incidents[incident] += 1
+        elif kind in _DISPUTES and data["sequence"] not in self._disputed:
+            self._disputed.append(data["sequence"])
+            self._incidents["disputes"] += 1
+        elif kind == "recovery_began":
+            self._recovery_began_s = time.monotonic()
+        elif kind in ("recovery_complete", "recovery_incomplete"):
+            self._end_recovery(kind.removeprefix("recovery_"))
+
+    def _end_recovery(self, outcome: str) -> None:
+        self._recovery_counts[outcome] += 1
+        began_s, self._recovery_began_s = self._recovery_began_s, None
+        if began_s is not None:
+            self._last_recovery["last_duration_s"] = round(time.monotonic() - began_s, 3)
+        if outcome == "complete":
+            self._last_recovery["last_complete_s"] = round(time.time(), 3)
+
+    def report(self) -> dict[str, Any]:
+        """Return the counts, as keys of the server's status."""
+        answered, failed = self.outcomes[Outcome.ANSWERED], sum(self.outcomes[one] for one in _FAILED)
+        return {
+            "requests": {"answered": answered, "refused": sum(self.outcomes) - answered - failed, "failed": failed},
+            "latency": self._latency.report(),
+            "incidents": dict(self._incidents),
+            "alarms": dict(self._alarms),
+            "recoveries_ended": {**self._recovery_counts, **self._last_recovery},
+        }
