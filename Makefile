@@ -9,7 +9,7 @@ IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+
   wordpress mediawiki django
 build_images = for image in $(1); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
 
-.PHONY: help setup images demo test test-long check lint fast-tests format docs sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
+.PHONY: help setup images deb demo test test-long check lint fast-tests format docs sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
 
 help:  ## List these targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -19,6 +19,9 @@ setup:  ## Install Debian packages and the virtual environment .venv
 
 images: setup  ## Build all images that are missing
 	@$(call build_images,$(IMAGES))
+
+deb: setup  ## Build the Debian package into dist; make deb VERSION=0.2.1 sets another version
+	$(PYTHON_BIN)/python packaging/build_deb.py $(if $(VERSION),--version $(VERSION))
 
 demo: setup  ## Serve RUBiS from a cell of virtual machines, under load; report in var/demo
 	$(PYTHON_BIN)/spare demo
@@ -89,4 +92,4 @@ replay: setup  ## Record 5,000 requests on virtual machines and replay them on a
 	$(PYTHON_BIN)/python -m benchmarks.machine_replay
 
 clean:  ## Delete var and the caches; does not stop running cells
-	rm -rf var .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf var dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -50,6 +50,7 @@ class Lifecycle:
         """Callbacks that stop all output of the server at once."""
         self.former_incarnation = former_incarnation
         self.rejoin_reason = ""
+        self.is_built = False
         self.has_served = False
         self.outdated: ReleaseTooOld | None = None
         """Why this release cannot take part in the cell."""

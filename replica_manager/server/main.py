@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Collection
+from functools import partial
 
 from replica_manager.config.schema import Config
 from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
@@ -16,6 +17,7 @@ from replica_manager.server.assembly import (
 from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.listeners import ProcessSockets
 from replica_manager.system.clock import OffsetClock, SystemClock
+from replica_manager.system.service_manager import ServiceManager
 
 
 async def run_server(
@@ -50,10 +52,12 @@ async def run_server(
     clock = OffsetClock(SystemClock())
     former_incarnation, loss = 0, ""
     sockets = ProcessSockets(_take_published_socket())
+    systemd = ServiceManager()
     while True:
         async with contextlib.AsyncExitStack() as stack:
             options = StartOptions(frozenset(vouched), is_loss_accepted, imported, former_incarnation, loss)
             assembly = ServerAssembly(config, server_id, stack, standing, clock, options, sockets)
+            stack.enter_context(systemd.reporting(partial(_status, assembly)))
             stack.callback(assembly.release_ports)
             # runs after everything else is closed, even if `build` fails
             stack.push_async_callback(assembly.leave_mark)
@@ -65,6 +69,7 @@ async def run_server(
             except ReleaseTooOld as error:
                 assembly.events.record("program_too_old", reason=str(error))
                 raise
+            assembly.lifecycle.is_built = True
             code = await assembly.serve()
         run = assembly.lifecycle
         if run.outdated is not None:
@@ -78,6 +83,18 @@ async def run_server(
         if not run.has_to_rejoin:
             return code
         standing, former_incarnation, loss = MemberState.LEARNING, run.former_incarnation, run.rejoin_reason
+
+
+def _status(assembly: ServerAssembly) -> str:
+    """Return the line for `systemctl status`. It is empty until the log and the peer port are open."""
+    if assembly.is_over:
+        return "stopping" if assembly.lifecycle.is_built else ""
+    if assembly.lifecycle.booting is not None:
+        return "booting the first domains"
+    if not assembly.lifecycle.is_built:
+        return ""
+    health = assembly.server.health
+    return f"{health.state}; faults tolerated now: {health.faults_tolerated_now}"
 
 
 def _take_published_socket() -> int | None:

@@ -44,6 +44,7 @@ from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.errors import CellHasServed
 from replica_manager.system.loop_failures import end_on_failure
 from replica_manager.system.release import release
+from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
 
 Report = Callable[[str, Mapping[str, Any]], None]
@@ -84,12 +85,13 @@ async def run_witness(
         TransportError: the keys cannot be loaded, or the peer port cannot be opened.
         ReleaseTooOld: a newer release wrote the log.
     """
-    loss = ""
+    loss, systemd = "", ServiceManager()
     while True:
         async with contextlib.AsyncExitStack() as stack:
             server = WitnessServer(
                 config, witness_id, report, is_born=is_born, is_loss_accepted=is_loss_accepted, loss=loss
             )
+            stack.enter_context(systemd.reporting(server.status_line))
             stack.callback(server.leave_mark)
             stack.callback(server.close_storage)
             loop = asyncio.get_running_loop()
@@ -131,7 +133,7 @@ class WitnessServer:
         self._report = report
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Resolves to the reason when the witness must stop."""
-        self.has_failed = False
+        self.has_failed = self._is_open = False
         self.older_copy = ""
         """Set to the reason if the log is an older copy and the witness must start again without it."""
         newest = config.cell.speak_at_most
@@ -192,6 +194,12 @@ class WitnessServer:
         self._report("witness_started", {"identity": str(self.core.identity)})
         await self.channel.transport.open()
         self._exchange.begin()
+        self._is_open = True
+
+    def status_line(self) -> str:
+        """Return the line for `systemctl status`. It is empty until the peer port is open."""
+        linked = sum(map(self.channel.transport.is_up, self._others))
+        return f"linked to {linked} of {len(self._others)} other members" if self._is_open else ""
 
     async def close(self) -> None:
         """Stop the driver and close the links. Idempotent."""

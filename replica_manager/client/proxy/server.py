@@ -21,6 +21,7 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.records.events.rate import EventRate
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.file_limit import admit_connections
+from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
 
 SWEEP_INTERVAL_S = 5.0
@@ -93,9 +94,10 @@ class FailoverProxy:
             tasks = [self._loop.create_task(work) for work in (self._sweep(), self._watch_certificate())]
             scheme = "HTTP" if self.listener.door.certificate is None else "HTTPS"
             host, port = listening.getsockname()[:2]
-            self._log(f"listening for {scheme} on {_bracketed(host)}:{port}")
+            self._log(status := f"listening for {scheme} on {_bracketed(host)}:{port}")
             try:
-                await self._ended.wait()
+                with ServiceManager().reporting(lambda: status):
+                    await self._ended.wait()
                 server.close()
                 await self._drain()
             finally:

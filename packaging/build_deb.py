@@ -1,0 +1,234 @@
+"""Builds the Debian package from this checkout, and prints its path.
+
+The package bundles the Python libraries in the versions that are installed beside the running interpreter, which are
+the ones that the tests ran with. It downloads nothing. Python itself and the bindings of libvirt come from Debian.
+"""
+
+import email.utils
+import gzip
+import hashlib
+import os
+import re
+import shutil
+import string
+import subprocess
+import sys
+import tempfile
+import time
+import tomllib
+import zipfile
+from collections.abc import Iterable, Iterator
+from importlib import metadata
+from pathlib import Path
+
+import click
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from replica_manager.system.release import DISTRIBUTION, release
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parent
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+ENVIRONMENT = "usr/lib/spare/package"
+"""A virtual environment. `debian/postinst` explains why processes run from a copy of it."""
+LIBRARIES = f"lib/python{PYTHON}/site-packages"
+DOCUMENTS = f"usr/share/doc/{DISTRIBUTION}"
+FROM_DEBIAN = ("libvirt-python",)
+ROLE = "replica_manager/hosts/ansible/roles/spare"
+COMPLETIONS = {
+    "bash": "usr/share/bash-completion/completions/spare",
+    "zsh": "usr/share/zsh/vendor-completions/_spare",
+    "fish": "usr/share/fish/vendor_completions.d/spare.fish",
+}
+
+
+class Tree:
+    """The files of the package, in a temporary directory."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.libraries = root / ENVIRONMENT / LIBRARIES
+
+    def write(self, name: str | Path, content: str | bytes, mode: int = 0o644) -> None:
+        """Add a file; it is compressed if its name ends in `.gz`."""
+        path = self.root / name
+        data = content.encode() if isinstance(content, str) else content
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(gzip.compress(data, mtime=0) if path.suffix == ".gz" and data[:2] != b"\x1f\x8b" else data)
+        path.chmod(mode)
+
+    def link(self, name: str, target: str) -> None:
+        """Add a relative symbolic link. Both paths start at the root of the package."""
+        path = self.root / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.symlink_to(os.path.relpath(self.root / target, path.parent))
+
+    def files(self) -> list[Path]:
+        """Return the regular files."""
+        return sorted(path for path in self.root.rglob("*") if path.is_file() and not path.is_symlink())
+
+    def python(self, *arguments: str) -> str:
+        """Run the package's own code with its own libraries, and return the output."""
+        return _run(sys.executable, "-BPS", *arguments, PYTHONPATH=str(self.libraries))
+
+
+def build(version: str, output: Path) -> Path:
+    """Build the package of a Python version number into the directory `output`, and return its path."""
+    os.umask(0o022)
+    debian_version = re.sub(r"(a|b|rc)", r"~\1", version).replace(".dev", "~~dev")  # keeps the order of versions
+    architecture = _run("dpkg", "--print-architecture").strip()
+    epoch = int(os.environ.get("SOURCE_DATE_EPOCH") or time.time())
+    output.mkdir(parents=True, exist_ok=True)
+    target = output / f"{DISTRIBUTION}_{debian_version}_{architecture}.deb"
+    with tempfile.TemporaryDirectory(prefix="spare-deb-") as directory:
+        tree = Tree(Path(directory) / "root")
+        bundled = _bundled()
+        _add_code(tree, version, Path(directory))
+        _add_libraries(tree, bundled)
+        _add_integration(tree, epoch)
+        _add_documents(tree, bundled, debian_version, epoch)
+        _add_control(tree, debian_version, architecture)
+        built = Path(directory) / target.name
+        _run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z4", "--build", str(tree.root), str(built))
+        shutil.move(built, target)
+    return target
+
+
+def _add_code(tree: Tree, version: str, scratch: Path) -> None:
+    _run(sys.executable, "-P", "-m", "hatchling", "build", "--target", "wheel", "--directory", str(scratch))
+    with zipfile.ZipFile(next(scratch.glob("*.whl"))) as wheel:
+        for member in wheel.infolist():
+            content = wheel.read(member)
+            if member.filename.endswith(("/system/release.py", ".dist-info/METADATA")):
+                content = content.replace(release().encode(), version.encode(), 1)
+            # Image recipes copy files with their modes.
+            mode = 0o755 if member.external_attr >> 16 & 0o100 else 0o644
+            tree.write(tree.libraries / member.filename.replace(release(), version), content, mode)
+    tree.write(f"{ENVIRONMENT}/pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = true\n")
+    # postinst copies the environment to another depth, so a relative link would break.
+    (tree.root / ENVIRONMENT / "bin").mkdir()
+    (tree.root / ENVIRONMENT / "bin/python3").symlink_to(f"/usr/bin/python{PYTHON}")
+    tree.write("usr/bin/spare", (HERE / "debian/spare").read_text(), 0o755)
+    tree.write("usr/lib/spare/prune-releases", (HERE / "debian/prune-releases").read_text(), 0o755)
+    # The wrapper needs only the standard library. Domains and adapters import it with Debian's python3.
+    tree.link("usr/lib/python3/dist-packages/exec_wrapper", f"usr/lib/spare/current/{LIBRARIES}/exec_wrapper")
+
+
+def _bundled() -> list[metadata.Distribution]:
+    """Return the installed distributions that the project needs, directly or not, and that Debian does not supply."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    pending = [Requirement(text) for text in (*project["dependencies"], *project["optional-dependencies"]["fast"])]
+    found: dict[str, metadata.Distribution] = {}
+    while pending:
+        wanted = pending.pop()
+        if (name := canonicalize_name(wanted.name)) in FROM_DEBIAN:
+            continue
+        installed = next(iter(metadata.distributions(name=name)), None)
+        if installed is None or not wanted.specifier.contains(installed.version, prereleases=True):
+            raise click.ClickException(f"{wanted} is not installed; run make setup")
+        if name not in found or wanted.extras:
+            pending += _requirements(installed, wanted.extras)
+        found[name] = installed
+    return [found[name] for name in sorted(found)]
+
+
+def _requirements(distribution: metadata.Distribution, extras: Iterable[str]) -> Iterator[Requirement]:
+    for one in map(Requirement, distribution.requires or ()):
+        if one.marker is None or any(one.marker.evaluate({"extra": extra}) for extra in ("", *extras)):
+            yield one
+
+
+def _add_libraries(tree: Tree, bundled: list[metadata.Distribution]) -> None:
+    for distribution in bundled:
+        for file in distribution.files or ():
+            if file.parts[0] != ".." and file.suffix not in (".pyc", ".pyi", ".pyx", ".pxd", ".pxi", ".c", ".h"):
+                tree.write(tree.libraries / file, file.read_binary())
+    _run("strip", "--strip-unneeded", *map(str, tree.libraries.rglob("*.so")))
+
+
+def _add_integration(tree: Tree, epoch: int) -> None:
+    for unit in (HERE / "systemd").glob("spare-*"):
+        tree.write(f"lib/systemd/system/{unit.name}", unit.read_text())
+        if unit.suffix == ".service" and unit.name != "spare-server@.service":
+            tree.write(f"lib/systemd/system/{unit.name}.d/confined.conf", (HERE / "systemd/confined.conf").read_text())
+    (tree.root / "etc/spare").mkdir(parents=True)
+    for shell, name in COMPLETIONS.items():
+        tree.write(name, tree.python("-m", "replica_manager", "completion", shell))
+    date = time.strftime("%Y-%m-%d", time.gmtime(epoch))
+    tree.write("usr/share/man/man1/spare.1.gz", tree.python(str(HERE / "manual_page.py"), date))
+    tree.link("usr/share/ansible/roles/spare", f"{ENVIRONMENT}/{LIBRARIES}/{ROLE}")
+    for path in (HERE / "monitoring").rglob("*"):
+        if path.is_file() and "test" not in path.name:
+            tree.write(Path("usr/share/spare") / path.relative_to(HERE), path.read_bytes())
+
+
+def _add_documents(tree: Tree, bundled: list[metadata.Distribution], version: str, epoch: int) -> None:
+    for path in (ROOT / "docs").rglob("*"):
+        if path.is_file() and path.suffix not in (".py", ".pyc"):
+            tree.write(DOCUMENTS / path.relative_to(ROOT / "docs"), path.read_bytes())
+    tree.write(f"{DOCUMENTS}/NEWS.gz", (ROOT / "CHANGELOG.md").read_text())
+    maintainer = email.message_from_string((HERE / "debian/control").read_text())["Maintainer"]
+    entry = f"{DISTRIBUTION} ({version}) bookworm; urgency=medium\n\n  * See NEWS.gz for the changes.\n\n"
+    tree.write(f"{DOCUMENTS}/changelog.gz", f"{entry} -- {maintainer}  {email.utils.formatdate(epoch)}\n")
+    notices = [(HERE / "debian/copyright").read_text(), *map(_notice, bundled)]
+    tree.write(f"{DOCUMENTS}/copyright", "\n".join(notices))
+
+
+def _notice(distribution: metadata.Distribution) -> str:
+    """Return the name of a bundled library with the texts of its licences."""
+    is_licence = re.compile(r"\.dist-info/(.*/)?(LICEN[CS]E|COPYING|NOTICE)", re.IGNORECASE).search
+    texts = [_licence(file) for file in distribution.files or () if is_licence(str(file))]
+    if not texts:
+        raise click.ClickException(f"{distribution.name} has no licence file, so it cannot be bundled")
+    return "\n".join([f"{'=' * 79}\n{distribution.name} {distribution.version}\n", *texts])
+
+
+def _licence(file: metadata.PackagePath) -> str:
+    """Return the text of a licence file, or its place if it contains a licence that every Debian system has."""
+    text = file.read_text("utf-8")
+    if "TERMS AND CONDITIONS FOR" in text:  # Apache and GPL
+        return f"See /{ENVIRONMENT}/{LIBRARIES}/{file}\nand /usr/share/common-licenses.\n"
+    return text
+
+
+def _add_control(tree: Tree, version: str, architecture: str) -> None:
+    files = tree.files()
+    digests = (hashlib.md5(path.read_bytes(), usedforsecurity=False).hexdigest() for path in files)
+    sums = [f"{digest}  {path.relative_to(tree.root)}\n" for digest, path in zip(digests, files, strict=True)]
+    running = "".join(line for line in sums if "  usr/share/" not in line)
+    values = {
+        "build": f"{version}-{hashlib.sha256(running.encode()).hexdigest()[:8]}",
+        "version": version,
+        "architecture": architecture,
+        "size_kib": sum(path.stat().st_size // 1024 + 1 for path in files),
+        "python": PYTHON,
+        "next_python": f"{sys.version_info.major}.{sys.version_info.minor + 1}",
+    }
+    tree.write("DEBIAN/md5sums", "".join(sums))
+    for name in ("control", "postinst", "prerm", "postrm"):
+        text = string.Template((HERE / "debian" / name).read_text()).safe_substitute(values)
+        tree.write(f"DEBIAN/{name}", text, 0o644 if name == "control" else 0o755)
+
+
+def _run(*command: str, **variables: str) -> str:
+    if shutil.which(command[0]) is None:
+        raise click.ClickException(f"{command[0]} is not installed; run make setup")
+    environment = {**os.environ, **variables}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise click.ClickException(f"{' '.join(command[:4])} failed:\n{done.stderr}")
+    return done.stdout
+
+
+@click.command(help=__doc__)
+@click.option("--version", default=release(), show_default=True, help="Version of the package and of `spare version`.")
+@click.option("--output", type=click.Path(path_type=Path, file_okay=False), default=ROOT / "dist", help="Directory.")
+def main(version: str, output: Path) -> None:
+    if not re.fullmatch(r"\d+(\.\d+)*((a|b|rc)\d+)?(\.dev\d+)?", version):
+        raise click.BadParameter(f"{version!r} is not like 0.2.1, 0.3.0rc1 or 0.3.0.dev2", param_hint="--version")
+    click.echo(build(version, output.resolve()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Cells on guests with systemd and sshd, installed from the Debian package and run with the real commands."""

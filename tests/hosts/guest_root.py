@@ -1,0 +1,61 @@
+"""The root file system of a fresh Debian 12 host, and an apt repository for it. Both are built once and cached."""
+
+import fcntl
+import hashlib
+import shutil
+import subprocess
+from pathlib import Path
+
+from images.apt_sources import proxy_options, sources_for
+from replica_manager.system.directories import data_directory
+
+RELEASE = "bookworm"
+INSTALLED = ("systemd-sysv", "dbus", "openssh-server", "python3", "iproute2", "procps")
+"""What a minimal server image has. None of SPARE's own dependencies belongs here."""
+OFFERED = (
+    *("python3-libvirt", "e2fsprogs", "ansible-core", "python3-apt", "rsync", "sudo"),
+    *("qemu-system-x86", "qemu-utils", "libvirt-daemon-system", "libvirt-daemon-driver-lxc"),
+)
+"""What apt can install in a guest, with all dependencies."""
+REPOSITORY = "/srv/debian"
+
+_CUSTOMIZE = f"""
+set -e
+APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get install --yes --download-only {" ".join(OFFERED)}
+mkdir "$1{REPOSITORY}"
+mv "$1"/var/cache/apt/archives/*.deb "$1{REPOSITORY}"
+(cd "$1{REPOSITORY}" && dpkg-scanpackages . > Packages)
+chroot "$1" systemctl enable systemd-networkd
+chroot "$1" systemctl mask apt-daily.timer apt-daily-upgrade.timer fstrim.timer e2scrub_all.timer console-getty.service
+"""
+
+
+def guest_root() -> Path:
+    """Return the cached root file system, after building it if necessary. Guests must not write to it."""
+    cache = data_directory() / "hosts"
+    cache.mkdir(parents=True, exist_ok=True)
+    root = cache / hashlib.sha256(repr((RELEASE, INSTALLED, _CUSTOMIZE)).encode()).hexdigest()[:12]
+    with (cache / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not root.exists():
+            unfinished = cache / "unfinished"
+            shutil.rmtree(unfinished, ignore_errors=True)
+            _build(unfinished)
+            unfinished.rename(root)
+    return root.resolve()
+
+
+def _build(root: Path) -> None:
+    command = [
+        *("unshare", "--mount", "mmdebstrap", "--variant=apt", f"--include={','.join(INSTALLED)}"),
+        "--dpkgopt=force-unsafe-io",
+        f"--customize-hook={_CUSTOMIZE}",
+        *(f"--aptopt={option}" for option in proxy_options()),
+        *(RELEASE, str(root), *(source.as_line() for source in sources_for(RELEASE))),
+    ]
+    built = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert built.returncode == 0, built.stderr[-4000:]
+    for pattern in ("machine-id", "resolv.conf", "ssh/ssh_host_*", "apt/apt.conf.d/99mmdebstrap"):
+        for path in (root / "etc").glob(pattern):
+            path.unlink()
+    (root / "etc/apt/sources.list").write_text(f"deb [trusted=yes] file:{REPOSITORY} ./\n")
