@@ -22,6 +22,7 @@ from replica_manager.config.value_types import (
     MemberId,
     MemoryMib,
     Milliseconds,
+    ProbePath,
     ProtocolVersion,
     Share,
     Span,
@@ -209,6 +210,15 @@ class AlarmSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Time limit of the command. A slower command is killed, and the failure is logged as an event."""
 
 
+class DrillsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[drills]`: real faults that an operator causes with `spare drill`."""
+
+    enabled: bool = False
+    """Allows drills. Until a drill ends, the cell tolerates one fault fewer."""
+    probe_path: ProbePath = "/"
+    """With `listen = "http"`, a drill on an idle cell requests this path with `GET`. Empty: it waits for clients."""
+
+
 class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[[server]]`: one section per server, `f + 1` in total. A one-machine cell may omit all of them."""
 
@@ -289,3 +299,5 @@ class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The file that this configuration was read from. The loader sets it; it is not a key."""
     http: HttpSection = HttpSection()
     """How HTTP clients are accepted."""
+    drills: DrillsSection = DrillsSection()
+    """Whether drills are allowed."""
