@@ -1,4 +1,4 @@
-"""A blocking client for a server's control socket, used by the `spare` commands."""
+"""A blocking client for a member's control socket or management port, used by the `spare` commands."""
 
 import socket
 import time
@@ -9,8 +9,9 @@ from typing import Any
 
 import msgspec
 
-from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_errors import AccessDenied, ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.control_messages import RESPONSE_BYTES_MAX, Request, Response, encode
+from replica_manager.protocol.control_roles import UNAUTHORIZED
 
 ANSWER_TIMEOUT_S = 10.0
 CHUNK_BYTES = 64 * 1024
@@ -19,12 +20,15 @@ CHUNK_BYTES = 64 * 1024
 class ControlClient:
     """A connection to the control socket of one process. Use it as a context manager."""
 
-    def __init__(self, path: Path, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
+    def __init__(
+        self, path: Path | str, timeout_s: float = ANSWER_TIMEOUT_S, connection: socket.socket | None = None
+    ) -> None:
         """Connect to a control socket.
 
         Args:
             path: the path of the socket.
             timeout_s: the timeout for each response.
+            connection: an open connection to use instead. `path` then only names the other end in messages.
 
         Raises:
             ControlUnavailable: no process listens on the socket, or the socket belongs to another user.
@@ -33,6 +37,11 @@ class ControlClient:
         self._timeout_s = timeout_s
         self._received = bytearray()
         self._next_id = 0
+        self.stream_timeout_s: float | None = None
+        """The longest silence that `stream` waits for; `None` means no limit."""
+        if connection is not None:
+            self._socket = connection
+            return
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.settimeout(timeout_s)
         try:
@@ -62,11 +71,11 @@ class ControlClient:
             ControlUnavailable: the process closed the connection or exited.
         """
         self._send(method, params)
-        response = self._receive(time.monotonic() + self._timeout_s)
+        response = self._receive(self._timeout_s)
         return _value(response, response.result)
 
     def stream(self, method: str, **params: Any) -> Iterator[Any]:
-        """Call a streaming method and yield its items as they arrive. There is no timeout.
+        """Call a streaming method and yield its items as they arrive. See `stream_timeout_s`.
 
         Raises:
             RequestRefused: the process ended the stream with an error.
@@ -74,7 +83,7 @@ class ControlClient:
         """
         self._send(method, params)
         while True:
-            response = self._receive(None)
+            response = self._receive(self.stream_timeout_s)
             if response.end:
                 return
             yield _value(response, response.item)
@@ -89,12 +98,13 @@ class ControlClient:
         except OSError as error:
             raise ControlUnavailable(f"the connection to {self._path} was lost: {error.strerror}") from error
 
-    def _receive(self, deadline_s: float | None) -> Response:
-        """Return the next response. `deadline_s` is a monotonic time; `None` means no timeout."""
+    def _receive(self, timeout_s: float | None) -> Response:
+        """Return the next response. `None` means no timeout."""
+        deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         while (end := self._received.find(b"\n")) < 0:
             if len(self._received) > RESPONSE_BYTES_MAX:
                 raise ControlUnavailable(f"the response from {self._path} exceeds {RESPONSE_BYTES_MAX} bytes")
-            self._received += self._receive_chunk(deadline_s)
+            self._received += self._receive_chunk(deadline_s, timeout_s)
         line = bytes(self._received[:end])
         del self._received[: end + 1]
         try:
@@ -107,14 +117,14 @@ class ControlClient:
             raise ControlUnavailable(f"{self._path} responded to request {response.id} instead of {self._next_id}")
         return response
 
-    def _receive_chunk(self, deadline_s: float | None) -> bytes:
+    def _receive_chunk(self, deadline_s: float | None, timeout_s: float | None) -> bytes:
         remaining_s = None if deadline_s is None else max(0.001, deadline_s - time.monotonic())
         self._socket.settimeout(remaining_s)
         try:
             chunk = self._socket.recv(CHUNK_BYTES)
         except TimeoutError as error:
             hint = "the server's event loop may be blocked; see its log"
-            raise ControlTimeout(f"{self._path} did not respond within {self._timeout_s:g} s", hint) from error
+            raise ControlTimeout(f"{self._path} did not respond within {timeout_s:g} s", hint) from error
         except OSError as error:
             raise ControlUnavailable(f"the connection to {self._path} was lost: {error.strerror}") from error
         if not chunk:
@@ -128,11 +138,13 @@ class ControlClient:
 def _value(response: Response, value: Any) -> Any:
     """Return `value`, a field of `response`, or raise `RequestRefused` if the response is an error."""
     if not isinstance(response.error, msgspec.UnsetType):
+        if response.error.code == UNAUTHORIZED:
+            raise AccessDenied(response.error.message, response.error.hint)
         raise RequestRefused(response.error.code, response.error.message, response.error.hint)
     return None if value is msgspec.UNSET else value
 
 
-def _unavailable(path: Path, error: OSError) -> ControlUnavailable:
+def _unavailable(path: Path | str, error: OSError) -> ControlUnavailable:
     if isinstance(error, PermissionError):
         return ControlUnavailable(f"{path} belongs to another user", "run as the user that started the cell")
     if isinstance(error, TimeoutError):

@@ -9,6 +9,13 @@ from pathlib import Path
 
 from agreement.identifiers import MemberId
 
+OPERATORS_AUTHORITY = "operators.crt"
+"""The file with the certificate of the authority that issues operators' certificates."""
+REVOKED = "revoked"
+"""The directory with one revocation certificate per revoked key, named `<key id>.pem`."""
+MEMBER_SERVER_NAME = "member"
+"""The TLS server name with which a client of the management port announces a member's certificate."""
+
 
 @dataclass(frozen=True, slots=True)
 class MemberFiles:

@@ -1,14 +1,42 @@
 """The listening addresses of a cell's members. Does no I/O."""
 
 from agreement.identifiers import MemberId
-from replica_manager.config.schema import Config
+from replica_manager.config.schema import Config, ServerSection, WitnessSection
 from replica_manager.protocol.addresses import Address, parse_address
+
+MANAGEMENT_PORT_OFFSET = 100
+"""On hosts, the default management port of a member is this much higher than its private port."""
 
 
 def private_addresses(config: Config) -> dict[MemberId, Address]:
     """Return the peer address of every member."""
     found = {MemberId.server(server.id): parse_address(server.private_address) for server in config.server}
     return found | {MemberId.witness(one.id): parse_address(one.private_address) for one in config.witness}
+
+
+def management_addresses(config: Config) -> dict[MemberId, Address]:
+    """Return the address at which each member accepts operators' commands over TLS. A member may have none.
+
+    A default never takes a port that the file gives to something else on the same host.
+    """
+    sections: dict[MemberId, ServerSection | WitnessSection] = {MemberId.server(one.id): one for one in config.server}
+    sections |= {MemberId.witness(one.id): one for one in config.witness}
+    taken = {
+        (one.host, parse_address(text).port)
+        for one in sections.values()
+        for key in one.__struct_fields__
+        if key.endswith("_address") and (text := getattr(one, key))
+    }
+    found = {}
+    for member, one in sections.items():
+        if one.management_address:
+            found[member] = parse_address(one.management_address)
+        elif config.cell.kind == "hosts":
+            private = parse_address(one.private_address)
+            port = private.port + MANAGEMENT_PORT_OFFSET
+            if port <= 65535 and (one.host, port) not in taken:
+                found[member] = Address(private.host, port)
+    return found
 
 
 def public_address(config: Config, server_id: int) -> Address:

@@ -20,6 +20,7 @@ WITNESSES: KeyPath = ("cell", "witnesses")
 KIND: KeyPath = ("cell", "kind")
 NETWORK: KeyPath = ("cell", "network")
 LISTEN: KeyPath = ("service", "listen")
+MANAGEMENT = "management_address"
 
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104  (compared, not bound)
 OWN_ADDRESSES = frozenset(("127.0.0.1", "::1", "localhost", ANY_ADDRESS, "::"))
@@ -91,13 +92,13 @@ def _addresses(config: Config) -> Iterator[tuple[KeyPath, str, str]]:
     has_own_networks = config.cell.kind == "one-machine" and config.cell.network == "namespaces"
     for index, server in enumerate(config.server):
         place = f"s{index}" if has_own_networks else server.host
-        for key in ("public_address", "framed_address", "private_address", "publish", "admin_address"):
+        for key in ("public_address", "framed_address", "private_address", "publish", "admin_address", MANAGEMENT):
             if text := getattr(server, key):
                 yield ("server", index, key), text, "" if key == "publish" else place
     for index, witness in enumerate(config.witness):
-        if witness.private_address:
-            place = f"w{index}" if has_own_networks else witness.host
-            yield ("witness", index, "private_address"), witness.private_address, place
+        for key in ("private_address", MANAGEMENT):
+            if text := getattr(witness, key):
+                yield ("witness", index, key), text, f"w{index}" if has_own_networks else witness.host
 
 
 def _check_addresses(config: Config, report: Report) -> None:
@@ -202,7 +203,7 @@ def _check_reach(config: Config, report: Report) -> None:
         return
     for path, text, _ in _addresses(config):
         is_dialled = path[-1] == ("public_address" if config.service.listen == "framed" else "framed_address")
-        if path[-1] != "private_address" and not is_dialled:
+        if path[-1] not in ("private_address", MANAGEMENT) and not is_dialled:
             continue
         with suppress(ValueError):  # `_check_addresses` reports it
             if parse_address(text).host in OWN_ADDRESSES:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from agreement.identifiers import MemberId
 from replica_manager.config.schema import Config
 
 SOCKET_PATH_BYTES_MAX = 107
@@ -46,6 +47,10 @@ class CellPaths:
         """Return the socket on which the server accepts operator commands."""
         return self.runtime("server", server) / "control.sock"
 
+    def member_socket(self, member: MemberId) -> Path:
+        """Return the control socket of a server or witness."""
+        return self.runtime("server" if member.is_server else "witness", member.number) / "control.sock"
+
     def hypervisor_root(self, server: int) -> Path:
         """Return the root of the server's private libvirt: `qemu:///embed`, or a libvirtd for containers."""
         return self.runtime("server", server) / HYPERVISOR_DIRECTORY
@@ -69,6 +74,12 @@ class CellPaths:
     def audit_head(self, server: int) -> Path:
         """Return the file that names the last audit record known to be on disk."""
         return self.state_dir / "log" / f"audit-{server}.head"
+
+    def audit_files(self, member: MemberId) -> tuple[Path, Path]:
+        """Return the audit log and the head file of a server or witness."""
+        log = self.audit_log(member.number)
+        log = log if member.is_server else log.with_name(f"witness-{log.name}")
+        return log, log.with_suffix(".head")
 
     def witness_event_file(self, witness: int) -> Path:
         """Return the witness's event file."""

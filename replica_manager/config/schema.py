@@ -219,7 +219,7 @@ class DrillsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """With `listen = "http"`, a drill on an idle cell requests this path with `GET`. Empty: it waits for clients."""
 
 
-class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
     """`[[server]]`: one section per server, `f + 1` in total. A one-machine cell may omit all of them."""
 
     id: MemberId
@@ -251,9 +251,12 @@ class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     rack: str = ""
     """Rack name. Two members in one rack cause a warning, and `spare cell check` scores hosts and racks for
     diversity."""
+    management_address: str = ""
+    """`address:port` for operators' commands over mutual TLS. On hosts the default is `private_address` with a port
+    that is 100 higher; one-machine cells have none by default."""
 
 
-class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
     """`[[witness]]`: one section per witness. A one-machine cell may omit all of them."""
 
     id: MemberId
@@ -265,6 +268,8 @@ class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     and by default port 7250 + id on loopback."""
     rack: str = ""
     """Rack name. Two members in one rack cause a warning."""
+    management_address: str = ""
+    """As in `[[server]]`."""
 
 
 class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

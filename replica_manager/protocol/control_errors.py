@@ -30,6 +30,18 @@ class ControlTimeout(ControlUnavailable):
     """
 
 
+class AccessDenied(ControlUnavailable):
+    """Raised by the client when it has no operator certificate that the member accepts, or does not trust the member.
+
+    It says nothing about the member's health. A valid certificate with too low a role raises `RequestRefused` with the
+    code `forbidden` instead.
+    """
+
+
+class NoCertificate(AccessDenied):
+    """Raised by the client when this machine has no operator certificate, which is normal on a member's host."""
+
+
 class AlreadyRuns(ControlError):
     """Raised when an operator starts a second process for the same member. The first process keeps running."""
 

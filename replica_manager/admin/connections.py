@@ -1,0 +1,200 @@
+"""Connects to a member: through its control socket if it runs on this machine, and otherwise over mutual TLS."""
+
+import contextlib
+import os
+import socket
+import ssl
+from collections.abc import Iterator
+from contextvars import ContextVar
+from pathlib import Path
+from typing import cast
+
+from agreement.identifiers import MemberId
+from replica_manager.admin.control_client import ANSWER_TIMEOUT_S, ControlClient
+from replica_manager.config.address_plan import Endpoint
+from replica_manager.config.key_files import identity_uri, member_name
+from replica_manager.config.member_addresses import management_addresses
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import (
+    AccessDenied,
+    ControlError,
+    ControlTimeout,
+    ControlUnavailable,
+    NoCertificate,
+    RequestRefused,
+)
+from replica_manager.protocol.control_roles import ADMIN, VIA, VIEWER
+from replica_manager.system.tcp import keep_alive
+
+OPERATOR_VARIABLE = "SPARE_OPERATOR"
+"""The environment variable that selects an operator's certificate, by name or by the path of its file."""
+DEFAULT_OPERATOR = "operator.pem"
+OPERATORS = "operators"
+"""The directory with one file per operator, below the key directory."""
+CONNECT_TIMEOUT_S = 10.0
+"""The limit for the TCP connection and for the TLS handshake, however long a response may take."""
+
+_via = ContextVar("via", default="")
+
+
+def members_of(config: Config) -> list[MemberId]:
+    """Return the servers and then the witnesses."""
+    return [MemberId.server(one.id) for one in config.server] + [MemberId.witness(one.id) for one in config.witness]
+
+
+def is_local(config: Config, member: MemberId) -> bool:
+    """Return whether `member` has its files on this machine. If so, a missing control socket means that it is down."""
+    if config.cell.kind == "one-machine" and member not in management_addresses(config):
+        return True
+    paths = CellPaths.of(config)
+    state = paths.state("server" if member.is_server else "witness", member.number)
+    return os.path.exists(state) or os.path.exists(paths.member_socket(member))
+
+
+def key_directory(config: Config) -> Path:
+    """Return the directory in which commands keep keys: `keys/` next to the cell file, or else the members' own."""
+    beside, own = config.path.parent / "keys", CellPaths.of(config).keys
+    has_beside, has_own = (os.path.exists(one / "authority.crt") for one in (beside, own))
+    if config.cell.kind == "hosts":
+        return beside if has_beside or (beside.is_dir() and not has_own) else own
+    return beside if has_beside and not has_own else own
+
+
+def operator_file(config: Config) -> Path:
+    """Return the file with the operator's certificate and key that commands use. It may not exist."""
+    chosen = os.environ.get(OPERATOR_VARIABLE, "")
+    if "/" in chosen or chosen.endswith(".pem"):
+        return Path(chosen).expanduser()
+    name = f"{OPERATORS}/{chosen}.pem" if chosen else DEFAULT_OPERATOR
+    beside = config.path.parent / "keys" / name
+    return beside if os.path.exists(beside) else key_directory(config) / name
+
+
+@contextlib.contextmanager
+def via(note: str) -> Iterator[None]:
+    """Add `note` to the audit records of the connections that this thread or task opens within the block."""
+    token = _via.set(note)
+    try:
+        yield
+    finally:
+        _via.reset(token)
+
+
+def own_role(config: Config) -> str:
+    """Return `admin` or `viewer`: the role of the operator's certificate, or `admin` if only local sockets are used.
+
+    Raises:
+        KeysError: the certificate cannot be read.
+    """
+    file = operator_file(config)
+    if not os.path.exists(file):
+        return ADMIN if any(is_local(config, member) for member in members_of(config)) else VIEWER
+    from replica_manager.admin.pki.operators import read_operator
+
+    return read_operator(file).role
+
+
+def connect(config: Config, member: MemberId, timeout_s: float = ANSWER_TIMEOUT_S) -> ControlClient:
+    """Return a connection to `member`. `timeout_s` limits the wait for each response.
+
+    Raises:
+        AccessDenied: the operator's certificate is missing (`NoCertificate`), expired, revoked or not trusted.
+        ControlTimeout: the member did not respond in time.
+        ControlUnavailable: the member is down or cannot be reached.
+    """
+    try:
+        client = ControlClient(CellPaths.of(config).member_socket(member), timeout_s)
+    except ControlTimeout:
+        raise
+    except ControlUnavailable as error:
+        if is_local(config, member) and not (_is_foreign_socket(error) and os.path.exists(operator_file(config))):
+            raise
+    else:
+        return _introduce(client) if _via.get() else client
+    file = operator_file(config)
+    if not os.path.exists(file):
+        hint = f"create one with `spare keys operator add`, or select one with {OPERATOR_VARIABLE}"
+        raise NoCertificate(f"there is no operator certificate {file}", hint)
+    return connect_tls(config, member, client_context(file, file, file), timeout_s)
+
+
+def client_context(certificate: Path, key: Path, authority: Path) -> ssl.SSLContext:
+    """Return a TLS context that presents `certificate` and trusts the members' `authority`.
+
+    Raises:
+        AccessDenied: a file is missing or invalid.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # `connect_tls` checks the member's URI instead
+    try:
+        context.load_cert_chain(certificate, key, password="")
+        context.load_verify_locations(authority)
+    except OSError as error:
+        reason = "it is damaged, or lacks its key" if isinstance(error, ssl.SSLError) else error.strerror
+        raise AccessDenied(f"the certificate {certificate} cannot be used: {reason}", "see `spare keys`") from error
+    return context
+
+
+def connect_tls(
+    config: Config, member: MemberId, context: ssl.SSLContext, timeout_s: float, server_name: str | None = None
+) -> ControlClient:
+    """Connect to the management port of `member`, and verify that this member answers.
+
+    Raises:
+        AccessDenied, ControlTimeout, ControlUnavailable: as for `connect`.
+    """
+    address = management_addresses(config).get(member)
+    if address is None:
+        hint = f"set management_address for it in {config.path.name}"
+        raise ControlUnavailable(f"{member_name(member)} has no management address", hint)
+    place = f"{member_name(member)} at {Endpoint(*address)}"
+    connection = _handshake(place, address, context, min(timeout_s, CONNECT_TIMEOUT_S), server_name)
+    names = cast(tuple[tuple[str, str], ...], (connection.getpeercert() or {}).get("subjectAltName", ()))
+    found = [value for kind, value in names if kind == "URI"]
+    if found != [identity_uri(config.cell.name, member)]:
+        connection.close()
+        raise AccessDenied(f"{place} identifies itself as {found}", "check the addresses in the cell file")
+    try:
+        return _introduce(ControlClient(place, timeout_s, connection))
+    except (AccessDenied, ControlTimeout):
+        raise
+    except ControlUnavailable as error:
+        # In TLS 1.3 the server checks the client's certificate after the client has completed the handshake.
+        hint = "it may have expired (see `spare keys operator list`), or the member may lack keys/operators.crt"
+        raise AccessDenied(f"{place} did not accept the certificate", hint) from error
+
+
+def _handshake(
+    place: str, address: Address, context: ssl.SSLContext, timeout_s: float, server_name: str | None
+) -> ssl.SSLSocket:
+    try:
+        with socket.create_connection(address, timeout_s) as plain:
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            keep_alive(plain)
+            return context.wrap_socket(plain, server_hostname=server_name)
+    except TimeoutError as error:
+        raise ControlTimeout(f"{place} did not respond within {timeout_s:g} s") from error
+    except ssl.SSLCertVerificationError as error:
+        hint = "check that the keys belong to this cell; if the certificate has expired, run `spare keys renew`"
+        raise AccessDenied(f"the certificate of {place} is not trusted: {error.verify_message}", hint) from error
+    except OSError as error:
+        hint = "check that it runs and that no firewall blocks the port; release 0.1.0 has no management port"
+        raise ControlUnavailable(f"{place} cannot be reached: {error.strerror or error}", hint) from error
+
+
+def _introduce(client: ControlClient) -> ControlClient:
+    """Send the note for the audit log. The response also shows that the member has accepted the connection."""
+    try:
+        client.call(VIA, note=_via.get())
+    except ControlError as error:
+        if not (isinstance(error, RequestRefused) and error.code == "not_found"):  # release 0.1.0 lacks the method
+            client.close()
+            raise
+    return client
+
+
+def _is_foreign_socket(error: ControlUnavailable) -> bool:
+    return isinstance(error.__cause__, PermissionError)

@@ -1,0 +1,70 @@
+"""Who may call which control method, and what the audit log records about the call.
+
+A method that is missing from `RULES` needs the role `admin`, and every call is recorded without its parameters.
+"""
+
+from typing import Final, Literal, NamedTuple
+
+VIEWER: Final = "viewer"
+ADMIN: Final = "admin"
+MEMBER: Final = "member"
+"""The role of a server or witness. It is not an operator's role, and does not include `viewer`."""
+LOCAL: Final = "local"
+"""The role of a caller on the control socket, who can already read and write all of the member's files."""
+
+UNAUTHORIZED: Final = "unauthorized"
+"""The error code for a certificate that gives no access. The member then closes the connection."""
+FORBIDDEN: Final = "forbidden"
+"""The error code for a method that the caller's role does not allow."""
+VIA: Final = "via"
+"""The method that attaches a `note` to the audit records of a connection, such as the name of the calling tool."""
+
+
+class Rule(NamedTuple):
+    """The access rule of one method."""
+
+    role: str = ADMIN
+    """The role that the method needs. `admin` includes `viewer` and `member`, and `local` includes all."""
+    recorded: tuple[str, ...] = ()
+    """The parameters that the audit log records. Never list one that may contain a secret."""
+    audit: Literal["always", "hourly", "remote"] = "always"
+    """`always`: record every call. `hourly`: one call per caller and hour, for reads that are repeated. `remote`: as
+    `hourly`, but only for operators on the management port, for reads that reveal none of the service's data."""
+
+
+RULES: Final = {
+    "status": Rule(VIEWER, audit="remote"),
+    "events": Rule(VIEWER, audit="remote"),
+    "set_aside": Rule(VIEWER, audit="remote"),
+    "explain": Rule(VIEWER, ("sequence",), "hourly"),
+    "activate": Rule(ADMIN, ("domain",)),
+    "checkpoint": Rule(ADMIN),
+    "export": Rule(LOCAL, ("path",)),
+    "halt_roll": Rule(ADMIN, ("reason",)),
+    "inject": Rule(ADMIN, ("fault", "domain")),
+    "leave": Rule(ADMIN),
+    "pause": Rule(ADMIN),
+    "prune": Rule(ADMIN, ("paths", "force")),
+    "recover": Rule(ADMIN, ("kind",)),
+    "resolve": Rule(ADMIN, ("sequence", "action")),
+    "retire": Rule(ADMIN, ("domain", "reason")),
+    "roll": Rule(ADMIN, ("images",)),
+    "run_command": Rule(ADMIN, ("name",)),
+    "stop": Rule(ADMIN, ("reason",)),
+    # These carry only documents that an authority has signed, and the member verifies them.
+    "certificates": Rule(MEMBER, audit="remote"),
+    "revocations": Rule(MEMBER, audit="remote"),
+    "install_certificate": Rule(MEMBER),
+    "install_revocation": Rule(MEMBER),
+}
+
+
+def rule_of(method: str) -> Rule:
+    """Return the rule of `method`."""
+    return RULES.get(method, Rule())
+
+
+def is_allowed(role: str, method: str) -> bool:
+    """Return whether a caller with `role` may call `method`."""
+    needed = rule_of(method).role
+    return role in (LOCAL, needed) or (role == ADMIN and needed != LOCAL)
