@@ -221,8 +221,8 @@ class Bed:
             guest.wait_until_up()
 
     def share(self, path: Path) -> str:
-        """Make a file readable in all guests, and return its path there."""
-        shutil.copy(path, self.shared)
+        """Make a file or directory readable in all guests, and return its path there."""
+        subprocess.run(["cp", "-a", path, self.shared], check=True)
         return f"/mnt/{path.name}"
 
     def run(self, *command: str) -> None:

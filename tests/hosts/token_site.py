@@ -1,0 +1,65 @@
+"""A web service that keeps a list of tokens, and a load for it. Both run in guests, with the installed package.
+
+`POST /TOKEN` appends the token to one of ten lists, so a lost or repeated write shows. `GET /` returns all tokens.
+"""
+
+import http.client
+import itertools
+import json
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from exec_wrapper.examples.key_value import KeyValueAdapter
+from exec_wrapper.examples.key_value_commands import decode_fields, encode_append, encode_get
+from exec_wrapper.service_adapter import Outcome, RequestContext
+
+CLIENTS = 4
+
+
+class TokenSite(KeyValueAdapter):
+    def execute(self, request: bytes, context: RequestContext) -> Outcome:
+        method, target, _ = request.split(b" ", 2)
+        if method == b"POST":
+            update = super().execute(encode_append(target[-1:], target[1:] + b" "), context).update
+            return Outcome(_reply(b"added"), update)
+        replies = [KeyValueAdapter.execute(self, encode_get(b"%d" % digit), context).reply for digit in range(10)]
+        return Outcome(_reply(b"".join(field for reply in replies for field in decode_fields(reply, 1))), b"")
+
+
+def _reply(body: bytes) -> bytes:
+    return b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+
+
+def create_adapter(arguments: Sequence[str]) -> TokenSite:
+    return TokenSite(Path(arguments[0]))
+
+
+def write_until_input_ends(prefix: str) -> None:
+    """Add tokens through the proxy without any retry. Print one JSON line for each request."""
+    numbers, is_over, printing = itertools.count(), threading.Event(), threading.Lock()
+
+    def write() -> None:
+        connection = http.client.HTTPConnection("127.0.0.1", 8080, timeout=120)
+        while not is_over.wait(0.1):
+            token, began_s = f"{prefix}{next(numbers)}", time.monotonic()
+            try:
+                connection.request("POST", f"/{token}")
+                reply = connection.getresponse()
+                outcome = f"{reply.status} {reply.read().decode()}"
+            except (OSError, http.client.HTTPException) as error:
+                connection.close()
+                outcome = repr(error)
+            with printing:
+                print(json.dumps([token, outcome, time.monotonic() - began_s]), flush=True)
+
+    for _ in range(CLIENTS):
+        threading.Thread(target=write).start()
+    sys.stdin.read()
+    is_over.set()
+
+
+if __name__ == "__main__":
+    write_until_input_ends(sys.argv[1])
