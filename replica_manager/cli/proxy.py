@@ -1,6 +1,7 @@
 """`spare proxy`: an HTTP front end that hides server failures from clients."""
 
 import contextlib
+import os
 import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -69,6 +70,11 @@ if TYPE_CHECKING:
     default=None,
     help="Expect a PROXY protocol header from trusted proxies.  [default: as in [http]]",
 )
+@click.option(
+    "--state-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Keep the addresses of servers that have moved here.  [default: $STATE_DIRECTORY, or ~/.local/state/spare]",
+)
 @config_option
 @click.pass_obj
 def proxy(
@@ -79,6 +85,7 @@ def proxy(
     deadline_s: float,
     connections_max: int,
     requests_max: int,
+    state_dir: Path | None = None,
     **http_options: Any,
 ) -> None:
     """Serve HTTP clients and fail over between servers.
@@ -92,7 +99,7 @@ def proxy(
     """
     config = _with_http_options(settings.load(), **http_options)
     address = _parsed(listen)
-    proxied = _settings(config, deadline_s, connections_max, requests_max)
+    proxied = _settings(config, deadline_s, connections_max, requests_max, state_dir or _default_state_dir())
     from replica_manager.client.proxy.server import run_proxy
 
     with contextlib.ExitStack() as stack:
@@ -146,22 +153,31 @@ def _parsed(text: str) -> "Address":
         raise click.BadParameter(str(error), param_hint="--listen") from error
 
 
-def _settings(config: "Config", deadline_s: float, connections_max: int, requests_max: int) -> "ProxySettings":
+def _default_state_dir() -> Path:
+    """Return the `StateDirectory=` of the systemd unit, or else the user's directory for state."""
+    of_user = Path(os.environ.get("XDG_STATE_HOME") or f"{os.environ.get('HOME', '')}/.local/state")
+    return Path(os.environ.get("STATE_DIRECTORY", "").partition(":")[0] or of_user / "spare")
+
+
+def _settings(
+    config: "Config", deadline_s: float, connections_max: int, requests_max: int, state_dir: Path
+) -> "ProxySettings":
     from replica_manager.client.errors import NoFramedPort
     from replica_manager.client.failover_values import FailoverSettings
     from replica_manager.client.proxy.server import ProxySettings
-    from replica_manager.config.member_addresses import framed_address
+    from replica_manager.client.proxy.server_finder import ServerFinder
     from replica_manager.intake.front_door import FrontDoor
 
-    addresses = [found for server in config.server if (found := framed_address(config, server.id)) is not None]
-    if not addresses:
+    finder = ServerFinder(config, state_dir / f"proxy-{config.cell.name}.json", progress())
+    if not finder.addresses:
         raise NoFramedPort(config.cell.name)
     return ProxySettings(
-        addresses,
+        list(finder.addresses.values()),
         config.limits.request_bytes_max,
         connections_max,
         FailoverSettings(deadline_ms=round(deadline_s * 1000), open_requests_max=requests_max),
         FrontDoor.of(config),
+        finder,
     )
 
 

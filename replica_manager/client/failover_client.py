@@ -107,6 +107,17 @@ class FailoverClient:
             if not future.done():
                 future.set_exception(ClientClosed("the client was closed; the outcome of the request is unknown"))
 
+    def is_connected(self, server: int) -> bool:
+        """Return whether the connection to the server with this index in `addresses` is open."""
+        return server in self._lines
+
+    def move(self, server: int, address: Address, *, hang_up: bool) -> None:
+        """Connect to a server at `address` from now on. With `hang_up`, close an open connection to it first."""
+        self._addresses[server] = address
+        if hang_up and (line := self._lines.get(server)) is not None:
+            line.hang_up()
+            self._on_end(server, line, "the server has moved")
+
     # -- callback interface ------------------------------------------------------------------------------------
 
     def open_client(self, on_opened: OnOpened) -> None:

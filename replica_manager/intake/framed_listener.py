@@ -10,6 +10,7 @@ from replica_manager.intake.front_door import FrontDoor, peer_of
 from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.intake.port import IntakePort
 from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
+from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
     HEADER_BYTES_MAX,
     ClientOpened,
@@ -17,6 +18,8 @@ from replica_manager.protocol.framed_messages import (
     FrameSplitter,
     OpenClient,
     Reply,
+    Request,
+    ServerList,
     ToClient,
     decode_to_server,
     frame_parts,
@@ -128,10 +131,12 @@ class FramedConnection(asyncio.Protocol):
     def _take(self, body: bytes) -> None:
         message = decode_to_server(body)
         self._has_sent_message = True
-        if isinstance(message, OpenClient):
+        if isinstance(message, Request):
+            self._port.submit(self, Submission(ClientId(bytes(message.client)), message.number, message.payload))
+        elif isinstance(message, OpenClient):
             self._port.open_client(self, message.token)
         else:
-            self._port.submit(self, Submission(ClientId(bytes(message.client)), message.number, message.payload))
+            self._send(ServerList(self._listener.list_servers()))
 
     def reject(self, reason: str) -> None:
         """Abort the connection and report `reason`."""
@@ -176,7 +181,7 @@ class FramedConnection(asyncio.Protocol):
         """Send the reply."""
         self._send(Reply(client, number, outcome, reply))
 
-    def _send(self, message: ToClient) -> None:
+    def _send(self, message: ToClient | ServerList) -> None:
         if self._transport is None:
             return
         if not self._out:
@@ -217,6 +222,8 @@ class FramedListener:
         self.port = port
         self.port_for: Callable[[IpAddress | None], IntakePort] = lambda _peer: self.port
         """Returns the port for a connection from the given address. The listener's owner may replace it."""
+        self.list_servers: Callable[[], dict[int, Address]] = dict
+        """Returns the content of `ServerList`. The listener's owner may replace it."""
         self.request_bytes_max = request_bytes_max
         self.on_rejected = on_rejected
         self.now_ms = now_ms

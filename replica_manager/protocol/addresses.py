@@ -18,6 +18,16 @@ class Address(NamedTuple):
     port: int
     """1 to 65535."""
 
+    @property
+    def text(self) -> str:
+        """The address in the form that `parse_address` reads."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    @property
+    def is_wildcard(self) -> bool:
+        """Whether it stands for all addresses of a host, so that no other host can dial it."""
+        return self.host in ("0.0.0.0", "::")  # noqa: S104 - nothing is bound
+
 
 def parse_address(text: str) -> Address:
     """Parse `host:port`.

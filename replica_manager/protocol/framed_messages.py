@@ -6,6 +6,7 @@ that is repeated with the same number and payload, even to another server, is an
 
 import msgspec
 
+from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.large_values import (
     LARGE_BYTES,
     MemoryBuffer,
@@ -57,11 +58,22 @@ class Reply(_FramedMessage, frozen=True, tag=4):
     payload: bytes
 
 
+class ListServers(_FramedMessage, frozen=True, tag=5):
+    """Client → server: ask where the servers are. Use a connection of its own, because release 0.1.0 closes it."""
+
+
+class ServerList(_FramedMessage, frozen=True, tag=6):
+    """Server → client: the reply to `ListServers`."""
+
+    addresses: dict[int, Address]
+    """Server id → framed address, for the sender and for the servers to which it has a link now."""
+
+
 ToServer = OpenClient | Request
 ToClient = ClientOpened | Reply
 
 _encoder = msgspec.msgpack.Encoder()
-_to_server: msgspec.msgpack.Decoder[ToServer] = msgspec.msgpack.Decoder(ToServer)
+_to_server: msgspec.msgpack.Decoder[ToServer | ListServers] = msgspec.msgpack.Decoder(ToServer | ListServers)
 _to_client: msgspec.msgpack.Decoder[ToClient] = msgspec.msgpack.Decoder(ToClient)
 _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
@@ -73,13 +85,13 @@ class FramedError(Exception):
     """The complete frames before the invalid bytes that no earlier call has returned."""
 
 
-def encode(message: ToServer | ToClient) -> bytes:
+def encode(message: ToServer | ToClient | ListServers | ServerList) -> bytes:
     """Return the frame of `message`, length included."""
     body = _encoder.encode(message)
     return len(body).to_bytes(LENGTH_BYTES) + body
 
 
-def frame_parts(message: ToServer | ToClient) -> list[bytes]:
+def frame_parts(message: ToServer | ToClient | ServerList) -> list[bytes]:
     """Return the same as `encode` in consecutive parts; a large payload is one of them, and is not copied."""
     if not isinstance(message, Request | Reply) or len(message.payload) <= LARGE_BYTES:
         return [encode(message)]
@@ -144,7 +156,7 @@ class FrameSplitter:
         return bodies
 
 
-def decode_to_server(body: bytes) -> ToServer:
+def decode_to_server(body: bytes) -> ToServer | ListServers:
     """Return the client's message.
 
     Raises:

@@ -259,8 +259,9 @@ class ServerAssembly:
         self.lifecycle.spawn(watch_certificates(member_files(self._paths.keys, own), self._record))
         # The greeting is computed per link: it never offers a version below the one that the cell has agreed on.
         hello = partial(self._hello, release())
-        addresses, look_up = private_addresses(self._config), AddressLookup(self._config).address_of
         directory, is_born = self._paths.state("server", self._id), self._log.standing is MemberState.SERVING
+        addresses = private_addresses(self._config)
+        lookup = AddressLookup(self._config, own, directory, is_born=is_born)
         self._exchange: ProgressExchange = ProgressExchange(
             directory, self._log_report, self._on_older_copy, is_born=is_born
         )
@@ -274,10 +275,11 @@ class ServerAssembly:
             PeerMessage | LogReport,
             self._exchange.guard(handler),
             lambda handler: TlsPeerTransport(
-                addresses, own, tls, handler, generator=random.Random(), hello=hello, look_up=look_up
+                addresses, own, tls, handler, generator=random.Random(), hello=hello, lookup=lookup
             ),
         )
         self._exchange.channel = self._channel
+        self._listeners.list_servers = partial(lookup.framed_addresses, self._channel.transport.is_up)
         self._log.begin()
         self.driver: AgreementDriver = AgreementDriver(
             node,

@@ -52,6 +52,8 @@ class ServerListeners:
         is_http = config.service.listen == "http"
         plain = FrontDoor(new_buffer=new_buffer, spool_bytes_max=config.limits.spool_bytes_max)
         self._door = FrontDoor.of(config, new_buffer) if is_http else plain
+        self.list_servers: Callable[[], dict[int, Address]] = dict
+        """Returns the framed addresses of the servers, for proxies. Set by the assembly."""
 
     async def watch_certificate(self) -> None:
         """Reload the site certificate, if there is one, whenever its files change."""
@@ -72,6 +74,7 @@ class ServerListeners:
         heads = self._door.head_limits
         checked = HttpPayloads(port, limit, heads) if self._config.service.listen == "http" else port
         listener = FramedListener(checked, limit, connections_max, self._rejected, monotonic_ms, self._door)
+        listener.list_servers = self.list_servers
         if self._door.forwards_headers:
             untrusted = UntrustedPayloads(port, limit, self._door.new_buffer, heads)
             listener.port_for = lambda peer: checked if self._is_trusted(peer) else untrusted

@@ -160,7 +160,7 @@ class WitnessServer:
         except BaseException:
             self.storage.close()
             raise
-        addresses, look_up = private_addresses(config), AddressLookup(config).address_of
+        addresses, lookup = private_addresses(config), AddressLookup(config, own, directory, is_born=is_born)
         self._others = sorted(set(addresses) - {own})
         self.channel: PeerChannel[Message | Links] = PeerChannel(
             Message | Links | LogReport,
@@ -173,7 +173,7 @@ class WitnessServer:
                 )
             ),
             lambda handler: TlsPeerTransport(
-                addresses, own, tls, handler, generator=random.Random(), hello=lambda: hello, look_up=look_up
+                addresses, own, tls, handler, generator=random.Random(), hello=lambda: hello, lookup=lookup
             ),
         )
         self._exchange.channel = self.channel

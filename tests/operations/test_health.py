@@ -4,21 +4,15 @@ import asyncio
 import json
 import re
 import signal
-import subprocess
-import sys
 from collections.abc import Callable
 from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 
-from agreement.identifiers import MemberId
 from replica_manager.admin.export import export_state
-from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.paused_cell import paused
 from replica_manager.protocol.addresses import parse_address
-from replica_manager.server.peers.address_lookup import AddressLookup
-from tests.operations.live_cell import REPOSITORY, LiveCell, SteadyClient
+from tests.operations.live_cell import LiveCell, SteadyClient
 from tests.operations.poisonous_service import POISON
 
 pytestmark = pytest.mark.slow
@@ -78,43 +72,6 @@ def test_a_held_request_stops_the_cell_until_it_is_skipped(make_cell: Callable[.
     cell.wait("the alarm", lambda: bool(cell.events("not_serving")))
     cell.ok("resolve", str(cell.events("request_held")[0]["data"]["sequence"]), "--skip", "--yes")
     await_health(cell, 200, 1)
-
-
-@pytest.mark.long
-def test_a_server_at_a_new_address_is_missed_until_the_witness_finds_it(make_cell: Callable[..., LiveCell]) -> None:
-    """The witness has a file of its own, as on another host, and is never restarted."""
-    cell = make_cell(cell='restart = "never"')
-    cell.ok("cell", "up")
-    own_file = cell.directory / "witness.toml"
-    own_file.write_text(cell.file.read_text())
-    cell.kill("witness 0", number=signal.SIGTERM)
-    cell.wait("the end of the witness", lambda: not cell.record("witness 0").is_alive)
-    command = [sys.executable, "-m", "replica_manager", "witness", "run", "--id", "0", "-c", str(own_file)]
-    with subprocess.Popen(command, cwd=REPOSITORY) as witness:
-        try:
-            await_health(cell, 200, 1)
-            cell.ok("server", "leave", "1", "--yes")
-            old = cell.config.server[1].private_address
-            cell.file.write_text(cell.file.read_text().replace(old, f"127.0.0.1:{free_port()}"))
-            cell.ok("server", "join", "1")
-            await_health(cell, 200, 0, "link_missing")
-            own_file.write_text(cell.file.read_text())
-            await_health(cell, 200, 1)
-            cell.kill("server 0")
-            assert cell.put_and_get().endswith(b"1")
-        finally:
-            witness.terminate()
-
-
-def test_only_a_sound_file_of_the_same_cell_moves_a_member(tmp_path: Path) -> None:
-    cell = LiveCell(tmp_path)
-    lookup, old = AddressLookup(cell.config), cell.config.server[1].private_address
-    moved = cell.file.read_text().replace(old, "127.0.0.1:1025")
-    for text, address in ((moved + "[", old), (moved.replace("ops-", "other-"), old), (moved, "127.0.0.1:1025")):
-        cell.file.write_text(text)
-        assert asyncio.run(lookup.address_of(MemberId.server(1))) == parse_address(address)
-    cell.file.unlink()
-    assert asyncio.run(lookup.address_of(MemberId.server(1))).port == 1025
 
 
 async def send_poison(cell: LiveCell) -> None:

@@ -12,6 +12,7 @@ from replica_manager.client.failover_client import FailoverClient
 from replica_manager.client.failover_values import FailoverSettings, Noted
 from replica_manager.client.large_uploads import LargeUploads
 from replica_manager.client.proxy.port import ProxyPort
+from replica_manager.client.proxy.server_finder import ServerFinder
 from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
@@ -45,6 +46,8 @@ class ProxySettings:
     connections_max: int = 8192
     failover: FailoverSettings = field(default_factory=FailoverSettings)
     door: FrontDoor = field(default_factory=FrontDoor)
+    finder: ServerFinder | None = None
+    """Follows servers that move. Without it, `addresses` are fixed."""
 
 
 class FailoverProxy:
@@ -53,6 +56,7 @@ class FailoverProxy:
     def __init__(self, settings: ProxySettings, tell: Callable[[str], None]) -> None:
         """Create the proxy. `tell` receives log lines for the operator."""
         self._log = tell
+        self._finder = settings.finder
         self._rate = EventRate(LINES_BURST, LINES_PER_SECOND)
         self._unreachable: set[int] = set()
         self._ended = asyncio.Event()
@@ -92,6 +96,8 @@ class FailoverProxy:
         async with self._client:
             server = await self._loop.create_server(self.listener.connection, sock=listening, backlog=BACKLOG)
             tasks = [self._loop.create_task(work) for work in (self._sweep(), self._watch_certificate())]
+            if self._finder is not None:
+                tasks.append(self._loop.create_task(self._finder.follow(self._client)))
             scheme = "HTTP" if self.listener.door.certificate is None else "HTTPS"
             host, port = listening.getsockname()[:2]
             self._log(status := f"listening for {scheme} on {_bracketed(host)}:{port}")

@@ -49,6 +49,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("version_raised", "The cell switched to a newer protocol.", "version"),
         Entry("peer_up peer_down", "A link to a member opened, or closed.", "member"),
         Entry("peer_refused peer_unreachable", "A link was refused, or could not be opened."),
+        Entry("peer_moved", "A member announced a new address.", "member address"),
         Entry("queue_overflowed resync_needed", "Messages to a slow member were dropped, or are sent again."),
         Entry("certificate_expires", "A certificate expires within three weeks."),
         Entry("certificates_renewed renewal_failed", "The supervisor renewed certificates, or could not."),

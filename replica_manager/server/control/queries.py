@@ -1,5 +1,6 @@
 """The control socket handlers that read a server's state, and those for checkpoint, export, pause and stop."""
 
+import asyncio
 import os
 import resource
 import time
@@ -21,7 +22,11 @@ from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.server.replica import ReplicaServer
 from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.system.durable_files import replace_file
 from replica_manager.system.release import release
+
+BACKUP_MARK = "last-backup"
+"""An empty file in the server's state directory. Its modification time is that of the last verified backup."""
 
 
 class ServerHandlers:
@@ -42,6 +47,7 @@ class ServerHandlers:
         self._transport = transport
         self._stop = stop
         self._own = MemberId.server(server.core.settings.server)
+        self._backup_mark = CellPaths.of(config).state("server", self._own.number) / BACKUP_MARK
         self._key_files = member_files(CellPaths.of(config).keys, self._own)
 
     def by_name(self) -> dict[str, Handler]:
@@ -51,6 +57,7 @@ class ServerHandlers:
             "explain": self.explain,
             "checkpoint": self.checkpoint,
             "export": self._server.exports.export,
+            "note_backup": self.note_backup,
             "pause": self._server.pause.hold,
             "stop": self.stop,
             "events": events_handler(self._server.events),
@@ -86,7 +93,22 @@ class ServerHandlers:
             "uptime_s": round(time.monotonic() - server.started_s, 1),
             **server.tally.report(),
             **member_report(self._config, self._own, self._transport, server.driver.counters.write_ms),
+            "last_backup_s": self._last_backup_s(),
         }
+
+    def _last_backup_s(self) -> float | None:
+        try:
+            return round(self._backup_mark.stat().st_mtime, 3)
+        except OSError:
+            return None
+
+    async def note_backup(self, _parameters: dict[str, Any]) -> dict[str, Any]:
+        """Remember that a backup of the cell has just been written and verified."""
+        try:
+            await asyncio.to_thread(replace_file, self._backup_mark, b"")
+        except OSError as error:
+            raise RequestRefused("not_ready", f"{self._backup_mark} cannot be written: {error.strerror}") from error
+        return {"last_backup_s": self._last_backup_s()}
 
     def _version(self) -> dict[str, Any]:
         """Return the protocol versions of the cell, of this server and its log, and of the link to each other

@@ -7,6 +7,7 @@ from typing import ParamSpec, Protocol, cast
 
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
+from replica_manager.server.peers.hello import Announcement
 from replica_manager.server.peers.interface import PeerVersion
 from replica_manager.server.peers.link import PeerLink
 
@@ -82,8 +83,18 @@ class PeerConnection(asyncio.BufferedProtocol):
         return None if hello is None else PeerVersion(self._link.version, hello.release)
 
     @property
+    def announcement(self) -> Announcement | None:
+        """The peer's addresses, if it has announced them."""
+        return self._link.announcement
+
+    @property
+    def is_dialer(self) -> bool:
+        """Whether this member opened the connection."""
+        return self._link.is_dialer
+
+    @property
     def was_open(self) -> bool:
-        """Whether the peer's greeting was ever received."""
+        """Whether the link was ever open."""
         return self._link.is_open
 
     @property

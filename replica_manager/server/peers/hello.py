@@ -4,11 +4,15 @@ Version 1 has no negotiation. Its greeting is `spare-peer 1`, and it refuses any
 find out beforehand whether its peer understands `Hello`. It offers `HELLO_PROTOCOL` in the TLS handshake, which selects
 it only if both ends offer it. A version 1 end offers nothing.
 
+From version 3 on, each end then sends an `Announcement` of its addresses. It is a frame of its own, because older ends
+limit the greeting to 64 bytes.
+
 Source: RFC 7301 (application-layer protocol negotiation); docs/decisions.md, 0026.
 """
 
 import msgspec
 
+from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, VersionRange
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 
@@ -18,6 +22,9 @@ HELLO_SINCE = 2
 FIRST_GREETING = b"spare-peer 1"
 """The greeting of protocol version 1."""
 GREETING_BYTES_MAX = 64
+ANNOUNCEMENT_SINCE = 3
+"""The first protocol version that sends `Announcement`."""
+ANNOUNCEMENT_BYTES_MAX = 4096
 _PREFIX = b"spare-peer "
 RELEASE_LENGTH_MAX = 24
 """Longer release names are truncated."""
@@ -32,11 +39,21 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The newest version that the member supports."""
     release: str
     """The member's release, for operators; empty if unknown."""
+    announces: bool = False
+    """Whether the member exchanges announcements. They are sent only if both ends do."""
 
     @property
     def range(self) -> VersionRange:
         """The supported versions."""
         return VersionRange(self.oldest, self.newest)
+
+
+class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The addresses at which a member listens, according to its own file. Additional fields are ignored."""
+
+    private: Address
+    framed: Address | None
+    """None for a witness, and for a server without a port for framed clients."""
 
 
 DEFAULT_HELLO = Hello(OLDEST_VERSION, NEWEST_VERSION, "")
@@ -54,7 +71,7 @@ def greeting_of(own: Hello, *, is_hello_known: bool) -> bytes:
         _common(own, FIRST_HELLO)
         return FIRST_GREETING
     release = own.release.encode("ascii", "replace")[:RELEASE_LENGTH_MAX].decode()
-    return _PREFIX + msgspec.msgpack.encode(Hello(own.oldest, own.newest, release))
+    return _PREFIX + msgspec.msgpack.encode(Hello(own.oldest, own.newest, release, own.announces))
 
 
 def read_greeting(frame: bytes, own: Hello, *, is_hello_known: bool) -> tuple[Hello, int]:
@@ -74,6 +91,21 @@ def read_greeting(frame: bytes, own: Hello, *, is_hello_known: bool) -> tuple[He
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise LinkRefused(RefusalReason.PROTOCOL, f"greeting {frame!r} cannot be decoded: {error}") from error
     return other, _common(own, other)
+
+
+def read_announcement(frame: bytes) -> Announcement:
+    """Return the peer's announcement.
+
+    Raises:
+        LinkRefused: the frame is not an announcement of valid addresses.
+    """
+    try:
+        announcement = msgspec.msgpack.decode(frame, type=Announcement)
+        for address in filter(None, (announcement.private, announcement.framed)):
+            parse_address(address.text)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise LinkRefused(RefusalReason.PROTOCOL, f"the announcement cannot be decoded: {error}") from error
+    return announcement
 
 
 def _common(own: Hello, other: Hello) -> int:

@@ -33,6 +33,14 @@ class PeerUnreachable:
 
 
 @dataclass(frozen=True, slots=True)
+class PeerMoved:
+    """A member has announced another address than the one that this member knew."""
+
+    member: MemberId
+    address: str
+
+
+@dataclass(frozen=True, slots=True)
 class QueueOverflowed:
     """A member reads too slowly, so the oldest frames queued for it are being dropped."""
 
@@ -48,7 +56,7 @@ class ResyncNeeded:
     dropped_frame_count: int
 
 
-PeerEvent = PeerRefused | PeerUnreachable | QueueOverflowed | ResyncNeeded
+PeerEvent = PeerRefused | PeerUnreachable | PeerMoved | QueueOverflowed | ResyncNeeded
 
 
 class PeerVersion(NamedTuple):

@@ -4,21 +4,28 @@ The layers are TLS 1.3 (OpenSSL over memory buffers), then frames (a 4-byte big-
 first frame from each end is a greeting; see `hello`.
 
 The link is open once the *peer's* greeting has arrived. In TLS 1.3, the dialer's handshake completes before its
-certificate is verified. Without the greeting, the dialer would use a link that the acceptor is about to refuse.
+certificate is verified. Without the greeting, the dialer would use a link that the acceptor is about to refuse. If the
+ends exchange announcements, the link opens with the peer's announcement instead.
 """
 
 import ssl
 import struct
 from collections.abc import Callable, Sequence
 
+import msgspec
+
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 from replica_manager.server.peers.hello import (
+    ANNOUNCEMENT_BYTES_MAX,
+    ANNOUNCEMENT_SINCE,
     DEFAULT_HELLO,
     GREETING_BYTES_MAX,
     HELLO_PROTOCOL,
+    Announcement,
     Hello,
     greeting_of,
+    read_announcement,
     read_greeting,
 )
 from replica_manager.server.peers.tls import peer_identity
@@ -42,6 +49,7 @@ class PeerLink:
         accept: Callable[[str], MemberId],
         frame_bytes_max: int,
         own: Hello = DEFAULT_HELLO,
+        announcement: Announcement | None = None,
     ) -> None:
         """Create one end of a link.
 
@@ -51,21 +59,26 @@ class PeerLink:
             accept: maps the identity in the peer's certificate to a member, or raises `LinkRefused`.
             frame_bytes_max: the size limit of a frame.
             own: this end's greeting.
+            announcement: this end's addresses, if it offers to exchange announcements.
         """
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=not is_dialer)
         self._accept = accept
         self._frame_bytes_max = frame_bytes_max
-        self._own = own
+        self._own = msgspec.structs.replace(own, announces=bool(announcement) and own.newest >= ANNOUNCEMENT_SINCE)
+        self._own_announcement = announcement
+        self.is_dialer = is_dialer
         self._plain = bytearray()
         self._is_shaken = False
         self.member: MemberId | None = None
         """The peer, known after the handshake."""
         self.is_open = False
-        """Whether the peer's greeting has arrived, so that frames may be sent."""
+        """Whether the peer's greeting and any announcement have arrived, so that frames may be sent."""
         self.hello: Hello | None = None
         """The peer's greeting, once the link is open."""
+        self.announcement: Announcement | None = None
+        """The peer's addresses, if the link is open and the ends have exchanged them."""
         self.version = 0
         """The negotiated protocol version, once the link is open."""
         self.is_ended = False
@@ -132,9 +145,15 @@ class PeerLink:
             raise LinkRefused(RefusalReason.TLS, tls_reason(error)) from error
 
     def _take_greeting(self) -> None:
-        for frame in split_frames(self._plain, GREETING_BYTES_MAX, count_max=1):
-            self.hello, self.version = read_greeting(frame, self._own, is_hello_known=self._is_hello_known)
-            self.is_open = True
+        if self.hello is None:
+            for frame in split_frames(self._plain, GREETING_BYTES_MAX, count_max=1):
+                self.hello, self.version = read_greeting(frame, self._own, is_hello_known=self._is_hello_known)
+                self.is_open = not (self._own.announces and self.hello.announces)
+                if not self.is_open:
+                    self.send([msgspec.msgpack.encode(self._own_announcement)])
+        if self.hello is not None and not self.is_open:
+            for frame in split_frames(self._plain, ANNOUNCEMENT_BYTES_MAX, count_max=1):
+                self.announcement, self.is_open = read_announcement(frame), True
 
 
 def join_frames(frames: Sequence[bytes]) -> bytes:

@@ -4,24 +4,31 @@ In each pair, the member that sorts later dials the other (witnesses sort after 
 connections never compete. A member that dials again has lost its connection. The acceptor therefore replaces the old
 connection, which may only appear to be alive.
 
+A member that is not dialed may have moved. It therefore connects in the other direction, only to announce its address;
+both ends close that connection as soon as it is open. See `address_lookup`.
+
 All frames queued before a `flush` are sent in one write per member. Under load that is one TLS record and one system
 call for dozens of messages, and it does not delay a single request.
 """
 
 import asyncio
+import contextlib
+import itertools
 import random
 import ssl
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from agreement.identifiers import MemberId
+from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.connection import WRITE_BUFFER_BYTES, PeerConnection, address_text
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
-from replica_manager.server.peers.hello import DEFAULT_HELLO, Hello
+from replica_manager.server.peers.hello import ANNOUNCEMENT_SINCE, DEFAULT_HELLO, Hello
 from replica_manager.server.peers.interface import (
     PeerCounters,
     PeerEvent,
     PeerHandler,
+    PeerMoved,
     PeerRefused,
     PeerUnreachable,
     PeerVersion,
@@ -41,6 +48,8 @@ HANDSHAKE_TIMEOUT_S = 5.0
 HANDSHAKES_MAX = 64
 """The limit on connections that have not sent a greeting yet. Members need only a few."""
 DIAL_TIMEOUT_S = 3.0
+ANNOUNCE_INTERVAL_S = 2.0
+"""Longer than the longest pause between two dials, so that a member that knows the address normally dials first."""
 
 Address = tuple[str, int]
 
@@ -51,6 +60,7 @@ class _Peer:
     def __init__(self, member: MemberId, address: Address, queue_bytes_max: int) -> None:
         self.member = member
         self.address = address
+        """The address that worked last; at first, the configured one."""
         self.connection: PeerConnection | None = None
         self.queue = SendQueue(queue_bytes_max)
 
@@ -70,7 +80,7 @@ class TlsPeerTransport:
         queue_bytes_max: int = QUEUE_BYTES_MAX,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         hello: Callable[[], Hello] = lambda: DEFAULT_HELLO,
-        look_up: Callable[[MemberId], Awaitable[Address]] | None = None,
+        lookup: AddressLookup | None = None,
     ) -> None:
         """Create the transport; `open` starts it.
 
@@ -84,14 +94,14 @@ class TlsPeerTransport:
             queue_bytes_max: the size limit of each member's send queue.
             handshake_timeout_s: the time allowed from connecting to the greeting.
             hello: returns this member's greeting; called for each new link.
-            look_up: returns a member's current address; called when the member is unreachable.
+            lookup: finds members that have moved. Without it, addresses are fixed and none is announced.
         """
         self.counters = PeerCounters()
         self._own, self._address = own, members[own]
         self._tls, self._handler, self._generator = tls, handler, generator
         self._frame_bytes_max, self._queue_bytes_max = frame_bytes_max, queue_bytes_max
         self._handshake_timeout_s, self._hello = handshake_timeout_s, hello
-        self._look_up = look_up
+        self._lookup = lookup
         self._peers = {
             member: _Peer(member, address, queue_bytes_max) for member, address in members.items() if member != own
         }
@@ -112,10 +122,11 @@ class TlsPeerTransport:
             self._server = await loop.create_server(self._accepted, host, port)
         except OSError as error:
             raise TransportError(f"peer port {host}:{port} cannot be opened: {error.strerror}") from error
+        is_announcing = self._lookup is not None and self._hello().newest >= ANNOUNCEMENT_SINCE
         self._dialers = [
-            loop.create_task(self._dial(peer), name=f"dial-{peer.member}")
-            for peer in self._peers.values()
-            if peer.member < self._own
+            loop.create_task((self._dial if member < self._own else self._announce)(peer), name=f"dial-{member}")
+            for member, peer in self._peers.items()
+            if member < self._own or is_announcing
         ]
         for dialer in self._dialers:
             dialer.add_done_callback(raise_failure)
@@ -184,7 +195,15 @@ class TlsPeerTransport:
         """Make this the member's connection, replacing any earlier one."""
         assert connection.member is not None
         self._handshakes.pop(connection, None)
-        peer = self._peers[connection.member]
+        peer, announcement = self._peers[connection.member], connection.announcement
+        is_link = connection.is_dialer == (peer.member < self._own)
+        # A mere announcement does not overrule a working link: it may come from a former host of the member.
+        is_current = is_link or peer.connection is None
+        if is_current and announcement and self._lookup and self._lookup.learn(peer.member, announcement):
+            self._handler.on_event(PeerMoved(peer.member, announcement.private.text))
+        if not is_link:
+            connection.end()
+            return
         if peer.connection is not None:
             self._retire(peer).end()
         peer.connection = connection
@@ -253,16 +272,21 @@ class TlsPeerTransport:
         self, context: ssl.SSLContext, *, is_dialer: bool, accept: Callable[[str], MemberId]
     ) -> PeerConnection:
         link = PeerLink(
-            context, is_dialer=is_dialer, accept=accept, frame_bytes_max=self._frame_bytes_max, own=self._hello()
+            context,
+            is_dialer=is_dialer,
+            accept=accept,
+            frame_bytes_max=self._frame_bytes_max,
+            own=self._hello(),
+            announcement=None if self._lookup is None else self._lookup.own,
         )
         return PeerConnection(self, link, self._handshake_timeout_s)
 
     def _accept_dialer(self, identity: str) -> MemberId:
-        """Return the member with this identity, if it is one that should dial this member."""
+        """Return the member with this identity, if it is one that may dial this member."""
         member = self._identities.get(identity)
         if member is None:
             raise LinkRefused(RefusalReason.IDENTITY, f"{identity} is not a member of this cell")
-        if member <= self._own:
+        if member == self._own or (member < self._own and self._lookup is None):
             raise LinkRefused(
                 RefusalReason.IDENTITY, f"{identity} must not dial this member: the connection is opened from this side"
             )
@@ -278,9 +302,10 @@ class TlsPeerTransport:
         """Keep a connection to one member open, redialing until cancelled."""
         backoff = Backoff(self._generator)
         is_reported = False
-        address = peer.address
+        failures = 0
         while True:
-            connection = None
+            address = await self._next_address(peer, failures)
+            failures += 1
             try:
                 connection = await self._dial_once(peer, address)
             except (OSError, TransportError) as error:
@@ -290,16 +315,24 @@ class TlsPeerTransport:
             else:
                 await asyncio.shield(connection.closed)
                 if connection.was_open:
-                    is_reported = False
+                    is_reported, failures, peer.address = False, 0, address
                     backoff.reset()
-                    peer.address = address
             await asyncio.sleep(backoff.pause_s())
-            # Alternate between the last working address and the configured one. The member may have moved, or its new
-            # address may have been configured ahead of the move.
-            if address != peer.address:
-                address = peer.address
-            elif self._look_up is not None and not (connection is not None and connection.was_open):
-                address = await self._look_up(peer.member)
+
+    async def _announce(self, peer: _Peer) -> None:
+        """Whenever a member that should dial has no link, connect to it to announce this member's address."""
+        for attempt in itertools.count():
+            await asyncio.sleep(ANNOUNCE_INTERVAL_S)
+            if peer.connection is None:
+                with contextlib.suppress(OSError, TransportError):
+                    connection = await self._dial_once(peer, await self._next_address(peer, attempt))
+                    await asyncio.shield(connection.closed)
+
+    async def _next_address(self, peer: _Peer, failures: int) -> Address:
+        """Try all known addresses in turn: the member may have moved, or the file may have changed ahead of a move."""
+        found = [] if self._lookup is None else await self._lookup.addresses_of(peer.member)
+        addresses = list(dict.fromkeys([*found[:1], peer.address, *found]))
+        return addresses[failures % len(addresses)]
 
     async def _dial_once(self, peer: _Peer, address: Address | None = None) -> PeerConnection:
         """Open a TCP connection. The handshake continues in the background.

@@ -56,6 +56,7 @@ class UnreliableServers:
             self.opened += 1
             writer.write(encode(ClientOpened(message.token, b"client %09d" % self.opened)))
             return
+        assert isinstance(message, Request)
         self._requests += 1
         self._answer(writer, message, self._fault(self._requests, message))
 

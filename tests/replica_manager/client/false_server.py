@@ -7,8 +7,10 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
     ClientOpened,
     FrameSplitter,
+    ListServers,
     OpenClient,
     Reply,
+    ServerList,
     ToServer,
     decode_to_server,
     encode,
@@ -43,6 +45,9 @@ class FalseServer:
         """Behave like this."""
         self.behaviour = behaviour
         self.connections = 0
+        self.questions = 0
+        self.listed: dict[int, Address] | None = None
+        """The reply to `ListServers`. With None the connection is closed, as release 0.1.0 does."""
         self.taken: list[ToServer] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -67,8 +72,15 @@ class FalseServer:
         try:
             while data := await reader.read(65536):
                 for body in splitter.feed(data):
-                    self.taken.append(decode_to_server(body))
-                    await self.behaviour(peer, self.taken[-1])
+                    message = decode_to_server(body)
+                    if isinstance(message, ListServers):
+                        self.questions += 1
+                        if self.listed is None:
+                            return
+                        peer.send(encode(ServerList(self.listed)))
+                        continue
+                    self.taken.append(message)
+                    await self.behaviour(peer, message)
         except ConnectionError:
             pass  # the client hung up, which is what it should do
         finally:

@@ -4,7 +4,7 @@ import asyncio
 import datetime
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys
 from replica_manager.config.key_files import identity_uri, member_files
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.hello import DEFAULT_HELLO, HELLO_SINCE, Hello
 from replica_manager.server.peers.interface import PeerEvent, PeerHandler
 from replica_manager.server.peers.tls import PeerCredentials, PeerTls
@@ -76,7 +77,7 @@ def make_transport(
     queue_bytes_max: int = 8 * 1024 * 1024,
     handshake_timeout_s: float = 30.0,
     hello: Hello = DEFAULT_HELLO,
-    look_up: Callable[[MemberId], Awaitable[tuple[str, int]]] | None = None,
+    lookup: AddressLookup | None = None,
 ) -> TlsPeerTransport:
     """A real transport with the keys of `directory`."""
     return TlsPeerTransport(
@@ -89,7 +90,7 @@ def make_transport(
         queue_bytes_max=queue_bytes_max,
         handshake_timeout_s=handshake_timeout_s,
         hello=lambda: hello,
-        look_up=look_up,
+        lookup=lookup,
     )
 
 

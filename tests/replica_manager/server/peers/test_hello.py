@@ -61,7 +61,7 @@ def test_whoever_has_gone_beyond_version_1_says_nothing_to_an_end_that_knows_no_
 
 def test_fields_that_a_later_version_appends_are_ignored() -> None:
     """So that `Hello` is the one message that never needs a version."""
-    later = b"spare-peer " + msgspec.msgpack.encode([1, 7, "1.0", {"anything": [1]}])
+    later = b"spare-peer " + msgspec.msgpack.encode([1, 7, "1.0", False, {"anything": [1]}])
     assert read_greeting(later, DEFAULT_HELLO, is_hello_known=True) == (Hello(1, 7, "1.0"), DEFAULT_HELLO.newest)
 
 

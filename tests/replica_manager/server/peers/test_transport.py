@@ -410,25 +410,3 @@ def test_all_frames_before_a_flush_leave_in_one_write(tmp_path: Path) -> None:
         await receiver.close()
 
     asyncio.run(scenario())
-
-
-@pytest.mark.parametrize("has_moved", [True, False], ids=["moved", "announced ahead of its move"])
-def test_a_member_is_found_at_its_former_address_and_at_its_new_one(tmp_path: Path, has_moved: bool) -> None:
-    keys, former, new = make_keys(tmp_path), addresses(S0, W0), addresses(S0, W0)
-    asked: list[MemberId] = []
-
-    async def look_up(member: MemberId) -> tuple[str, int]:
-        asked.append(member)
-        return new[member]
-
-    async def scenario() -> None:
-        witness = make_transport(W0, former, keys, Recorder(), look_up=look_up)
-        server = make_transport(S0, new if has_moved else former, keys, Recorder())
-        await witness.open()
-        await until(lambda: S0 in asked)
-        await server.open()
-        await until(lambda: witness.is_up(S0))
-        await witness.close()
-        await server.close()
-
-    asyncio.run(scenario())

@@ -1,0 +1,163 @@
+"""Keeps a proxy's server addresses current, from its configuration file and from the servers themselves.
+
+For each server, the source that changed last decides. A server reports only the servers to which it has a link, so a
+replaced host, which the cell refuses, cannot lead a proxy back to old addresses.
+
+A report is used only if its sender names itself by the address at which the proxy reached it. Otherwise a tunnel or
+address translation lies in between, which the proxy must not bypass.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+import msgspec
+
+from replica_manager.client.failover_client import FailoverClient
+from replica_manager.config.findings import ConfigError
+from replica_manager.config.loader import load
+from replica_manager.config.member_addresses import framed_address
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.protocol.framed_messages import LENGTH_BYTES, ListServers, ServerList, encode
+from replica_manager.system.durable_files import replace_file
+
+LOOK_S = 1.0
+"""The interval between two looks at the file, and between two questions while a server is not connected."""
+ASK_S = 10.0
+"""The interval between two questions otherwise. A replaced host may still accept connections."""
+OLD_RELEASE_PAUSE_S = 300.0
+"""A server of release 0.1.0 logs the question as an error, so it is not asked again until then, or until it
+restarts."""
+ASK_TIMEOUT_S = 2.0
+LIST_BYTES_MAX = 64 * 1024
+
+
+class _Moved(msgspec.Struct, frozen=True):
+    """A learned address, which is valid for as long as the file names `configured`."""
+
+    configured: Address
+    learned: Address
+
+
+class ServerFinder:
+    """The addresses of one cell's servers, as a proxy knows them."""
+
+    def __init__(self, config: Config, memory: Path, tell: Callable[[str], None]) -> None:
+        """Start from `config` and from the learned addresses in the file `memory`. `tell` receives log lines."""
+        self._path, self._cell, self._memory, self._tell = config.path, config.cell.name, memory, tell
+        self._configured = _framed_addresses(config)
+        self._stamp: tuple[int, int, int] | None = None
+        self._paused_until_s: dict[int, float] = {}
+        self._moved: dict[int, _Moved] = {}
+        with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
+            self._moved = msgspec.json.decode(memory.read_bytes(), type=dict[int, _Moved])
+        self._saved = dict(self._moved)
+        self._forget_outdated()
+        for server, moved in self._moved.items():
+            tell(f"server {server}: using {moved.learned.text} from {memory} instead of {moved.configured.text}")
+
+    @property
+    def addresses(self) -> dict[int, Address]:
+        """Server id → framed address, in the order in which the failover client numbers the servers."""
+        return self._configured | {server: moved.learned for server, moved in self._moved.items()}
+
+    async def follow(self, client: FailoverClient) -> None:
+        """Keep the addresses of `client` current, until cancelled."""
+        asked_s = time.monotonic()
+        while True:
+            await asyncio.sleep(LOOK_S)
+            self._take_file(await asyncio.to_thread(self._read_if_changed), client)
+            connected = [server for index, server in enumerate(self._configured) if client.is_connected(index)]
+            self._paused_until_s = {one: at_s for one, at_s in self._paused_until_s.items() if one in connected}
+            if len(connected) < len(self._configured) or time.monotonic() - asked_s >= ASK_S:
+                asked_s = time.monotonic()
+                for server in connected:
+                    self._take_report(server, await self._ask(server), client)
+            if self._moved != self._saved:
+                await self._save()
+
+    def _read_if_changed(self) -> dict[int, Address]:
+        """Return the file's addresses; none if it is unchanged, missing, invalid or for another cell."""
+        try:
+            found = self._path.stat()
+            stamp, self._stamp = self._stamp, (found.st_ino, found.st_mtime_ns, found.st_size)
+            if stamp == self._stamp or not self._path.is_file():
+                return {}
+            config = load(self._path)
+        except (OSError, ConfigError):
+            return {}
+        return _framed_addresses(config) if config.cell.name == self._cell else {}
+
+    def _take_file(self, found: dict[int, Address], client: FailoverClient) -> None:
+        for index, (server, former) in enumerate(self._configured.items()):
+            if (address := found.get(server, former)) != former:
+                self._configured[server] = address
+                self._tell(f"server {server}: {self._path} now names {address.text}")
+                # Keep an open connection: the file may have changed ahead of the move.
+                client.move(index, address, hang_up=False)
+        self._forget_outdated()
+
+    def _forget_outdated(self) -> None:
+        self._moved = {
+            one: moved for one, moved in self._moved.items() if moved.configured == self._configured.get(one)
+        }
+
+    async def _ask(self, server: int) -> dict[int, Address]:
+        if time.monotonic() < self._paused_until_s.get(server, 0):
+            return {}
+        try:
+            async with asyncio.timeout(ASK_TIMEOUT_S):
+                return await list_servers(self.addresses[server])
+        except (ConnectionResetError, EOFError, ValueError):
+            self._paused_until_s[server] = time.monotonic() + OLD_RELEASE_PAUSE_S
+        except OSError:
+            pass  # the failover client reports an unreachable server
+        return {}
+
+    def _take_report(self, sender: int, report: dict[int, Address], client: FailoverClient) -> None:
+        if report.get(sender) != self.addresses[sender]:
+            return
+        for index, (server, configured) in enumerate(self._configured.items()):
+            address = report.get(server)
+            if address is None or address.is_wildcard or address == self.addresses[server]:
+                continue
+            self._moved.pop(server, None)
+            if address != configured:
+                self._moved[server] = _Moved(configured, address)
+            self._tell(f"server {server}: is at {address.text}, according to server {sender}")
+            client.move(index, address, hang_up=True)
+
+    async def _save(self) -> None:
+        self._saved = dict(self._moved)
+        try:
+            self._memory.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            await asyncio.to_thread(replace_file, self._memory, msgspec.json.encode(self._saved))
+        except OSError as error:
+            self._tell(f"{self._memory} cannot be written: {error.strerror}; update {self._path} before a restart")
+
+
+async def list_servers(address: Address) -> dict[int, Address]:
+    """Ask the server at `address` where the servers of its cell are.
+
+    Raises:
+        OSError, EOFError: the connection failed or was closed.
+        ValueError: the reply is not a list of valid addresses.
+    """
+    reader, writer = await asyncio.open_connection(*address)
+    with closing(writer):
+        writer.write(encode(ListServers()))
+        size = int.from_bytes(await reader.readexactly(LENGTH_BYTES))
+        if size > LIST_BYTES_MAX:
+            raise ValueError(f"a list of {size} bytes exceeds the limit of {LIST_BYTES_MAX} bytes")
+        try:
+            found = msgspec.msgpack.decode(await reader.readexactly(size), type=ServerList)
+        except msgspec.DecodeError as error:
+            raise ValueError(str(error)) from error
+    return {server: parse_address(one.text) for server, one in found.addresses.items()}
+
+
+def _framed_addresses(config: Config) -> dict[int, Address]:
+    return {one.id: found for one in config.server if (found := framed_address(config, one.id)) is not None}
