@@ -64,7 +64,7 @@ def test_every_command_is_documented() -> None:
 
 def test_every_metric_is_documented_and_no_other() -> None:
     scrape = render(new_registry(lambda: {**STATUS, "counters": {"log_write_ms_p50": 2.0}})).decode()
-    assert set(re.findall(r"(?m)^- `(\w+)", page("metrics"))) == set(re.findall(r"(?m)^(spare_\w+)", scrape))
+    assert set(re.findall(r"(?m)^- `(\w+)", page("metrics"))) == set(re.findall(r"(?m)^# TYPE (\w+)", scrape))
 
 
 RECORDERS = {

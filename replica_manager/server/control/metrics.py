@@ -1,17 +1,19 @@
-"""The Prometheus metrics of one server, derived from its status at each scrape.
+"""The Prometheus metrics of one member, derived from its status at each scrape.
 
-The request path only increments integers; names, labels and text cost nothing until a scrape. Each server has its own
+The request path only increments integers; names, labels and text cost nothing until a scrape. Each member has its own
 registry, so that several can run in one process.
 
 Source: Prometheus, "Metric and label naming".
 """
 
+import datetime
+import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from replica_manager.protocol.health import Kind
@@ -24,7 +26,7 @@ _MEDIAN = "log_write_ms_p50"
 """This value is listed among the counters in the status, but it is a gauge."""
 
 Snapshot = Callable[[], Mapping[str, Any]]
-"""Returns the server's status, as the control socket's `status` does."""
+"""Returns the member's status, as the control socket's `status` does."""
 Samples = Sequence[tuple[tuple[str, ...], Mapping[str, Any]]]
 """Pairs of label values and the status, or domain row, that contains the value."""
 
@@ -81,6 +83,28 @@ _SERVER_MEASURES = (
     _Measure("spare_state_format", "Format in which domains send their snapshots.", ("state_format",)),
     _Measure("spare_manager_cpu_seconds", "CPU time of the replica manager.", ("cpu_seconds",), True),
     _Measure("spare_manager_resident_bytes", "Resident memory of the replica manager.", ("rss_bytes",)),
+    _Measure("spare_convictions", "Domains proven faulty, drills included.", ("incidents", "convictions"), True),
+    _Measure("spare_suspicions", "Domains agreed to be late or gone.", ("incidents", "suspicions"), True),
+    _Measure("spare_stalls", "Requests that lacked equal votes in time.", ("incidents", "stalls"), True),
+    _Measure("spare_disputed_requests", "Requests on which votes differed.", ("incidents", "disputes"), True),
+    _Measure("spare_repairs", "Repairs finished on this server.", ("incidents", "repairs"), True),
+    _Measure(
+        "spare_last_recovery_duration_seconds",
+        "Duration of the last recovery.",
+        ("recoveries_ended", "last_duration_s"),
+    ),
+    _Measure(
+        "spare_last_recovery_success_timestamp_seconds",
+        "Unix time of the last complete recovery since this server started.",
+        ("recoveries_ended", "last_complete_s"),
+    ),
+    _Measure("spare_last_backup_timestamp_seconds", "Unix time of the last verified backup.", ("last_backup_s",)),
+    _Measure("spare_backup_interval_seconds", "Configured time between backups; 0 if none.", ("backup_interval_s",)),
+)
+_LINK_UP = _Measure("spare_link_up", "Whether the link to another member is open.", ("up",))
+_DISK_MEASURES = (
+    _Measure("spare_disk_free_bytes", "Free space for `state_dir` or a `storage` directory.", ("free_bytes",)),
+    _Measure("spare_disk_size_bytes", "Size of that file system.", ("size_bytes",)),
 )
 _DOMAIN_MEASURES = (
     _Measure("spare_domain_cpu_seconds", "CPU time of the domain's process.", ("cpu_seconds",), True),
@@ -105,9 +129,13 @@ class StatusCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Read the status once and yield its metrics."""
         status = self._snapshot()
+        yield from _of_every_member(status)
+        if "witness" in status:
+            return
         for measure in _SERVER_MEASURES:
             yield _family(measure, (), [((), status)])
         yield _one_of("spare_server_state", "State of the server.", ("state",), SERVER_STATES, [((), status)], "state")
+        yield from _tallies(status)
         yield _conditions(status.get("conditions", ()))
         yield _emulation(status.get("emulation_reason"))
         domains = [
@@ -131,6 +159,55 @@ def new_registry(snapshot: Snapshot) -> CollectorRegistry:
 def render(registry: CollectorRegistry) -> bytes:
     """Return a scrape of `registry` in the text format."""
     return generate_latest(registry)
+
+
+def _of_every_member(status: Mapping[str, Any]) -> Iterator[Metric]:
+    """Yield the metrics that witnesses have too."""
+    member = f"w{status['witness']}" if "witness" in status else f"s{status.get('server', '')}"
+    info = GaugeMetricFamily("spare_member_info", "Always 1; names the member.", labels=("member", "release"))
+    info.add_metric((member, str(status.get("release", ""))), 1)
+    yield info
+    yield _family(_LINK_UP, ("peer",), [((link["member"],), link) for link in status.get("links", ())])
+    for measure in _DISK_MEASURES:
+        yield _family(measure, ("use",), [((disk["use"],), disk) for disk in status.get("disks", ())])
+    expiry = GaugeMetricFamily(
+        "spare_certificate_expiry_timestamp_seconds",
+        "Unix time when the member's or the authority's certificate expires.",
+    )
+    if certificate := status.get("certificate"):
+        expires = datetime.datetime.strptime(certificate["expires"], "%Y-%m-%d %H:%M UTC").replace(tzinfo=datetime.UTC)
+        expiry.add_metric((), expires.timestamp())
+    yield expiry
+    yield _histogram("spare_log_write_duration_seconds", "Time of a log write.", status.get("log_write_latency"))
+
+
+def _tallies(status: Mapping[str, Any]) -> Iterator[Metric]:
+    latency = status.get("latency")
+    yield _histogram("spare_request_duration_seconds", "Time from arrival to reply, of answered requests.", latency)
+    text = "Requests to this server: answered, refused before ordering, or failed."
+    yield _counts("spare_client_requests", text, "outcome", status.get("requests", {}))
+    ended = {key: n for key, n in status.get("recoveries_ended", {}).items() if key in ("complete", "incomplete")}
+    yield _counts("spare_recoveries_ended", "Proactive recoveries, complete or incomplete.", "outcome", ended)
+    text = "Causes of each alarm while this server serves, drills excluded."
+    yield _counts("spare_alarms", text, "alarm", status.get("alarms", {}))
+
+
+def _counts(name: str, text: str, label: str, counts: Mapping[str, int]) -> Metric:
+    family = CounterMetricFamily(name, text, labels=(label,))
+    for value, count in counts.items():
+        family.add_metric((value,), count)
+    return family
+
+
+def _histogram(name: str, text: str, report: Mapping[str, Any] | None) -> Metric:
+    """Convert the result of `DurationHistogram.report`."""
+    family = HistogramMetricFamily(name, text)
+    if report is not None:
+        bounds = [*(str(bound_ms / 1000) for bound_ms in report["bounds_ms"]), "+Inf"]
+        family.add_metric(
+            (), list(zip(bounds, itertools.accumulate(report["counts"]), strict=True)), report["sum_ms"] / 1000
+        )
+    return family
 
 
 def _family(measure: _Measure, labels: tuple[str, ...], samples: Samples) -> Metric:

@@ -28,6 +28,10 @@ STATUS: dict[str, Any] = {
     "rolling": {"begun": 3, "under_way": 1, "goes_back": 0},
     "state_format": 2,
     "counters": {"votes_sent": 240, "Fsyncs-total": 3, "requests_total": 11, "log_write_ms_p50": 2.0},
+    "links": [{"member": "s1", "up": True}, {"member": "w0", "up": False}],
+    "disks": [{"use": "state_dir", "path": "/var/lib/spare/s0", "free_bytes": 10, "size_bytes": 100}],
+    "certificate": {"expires": "2023-11-14 22:13 UTC"},
+    "latency": {"bounds_ms": [1.0, 2.0], "counts": [5, 0, 2], "sum_ms": 1500.0},
     "cpu_seconds": 1.5,
     "rss_bytes": 50_000_000,
     "domains": [
@@ -77,6 +81,26 @@ def test_the_median_is_a_gauge_under_both_names() -> None:
     assert "# TYPE spare_log_write_median_seconds gauge\nspare_log_write_median_seconds 0.002\n" in text
     assert "# TYPE spare_log_write_ms_p50_total gauge\nspare_log_write_ms_p50_total 2.0\n" in text
     assert text.count("\nspare_log_write_ms_p50_total ") == 1
+
+
+def test_histogram_buckets_are_cumulative_and_in_seconds() -> None:
+    samples, name = samples_of(STATUS), "spare_request_duration_seconds"
+    assert [samples[f"{name}_bucket", (("le", bound),)] for bound in ("0.001", "0.002", "+Inf")] == [5, 5, 7]
+    assert (samples[f"{name}_count", ()], samples[f"{name}_sum", ()]) == (7, 1.5)
+
+
+def test_a_witness_has_links_disks_and_a_certificate_but_no_server_state() -> None:
+    samples = samples_of(
+        {"witness": 0, "release": "1.0"} | {key: STATUS[key] for key in ("links", "disks", "certificate")}
+    )
+    assert samples == {
+        ("spare_member_info", (("member", "w0"), ("release", "1.0"))): 1,
+        ("spare_link_up", (("peer", "s1"),)): 1,
+        ("spare_link_up", (("peer", "w0"),)): 0,
+        ("spare_disk_free_bytes", (("use", "state_dir"),)): 10,
+        ("spare_disk_size_bytes", (("use", "state_dir"),)): 100,
+        ("spare_certificate_expiry_timestamp_seconds", ()): 1_699_999_980,
+    }
 
 
 def test_domains_are_labels() -> None:
