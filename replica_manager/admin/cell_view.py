@@ -1,20 +1,40 @@
-"""Queries the status of every server and merges the responses into one view of the cell."""
+"""Queries the status of every member and merges the responses into one view of the cell.
 
-from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+A member on another host that does not answer is `unknown`: the fault may be in the path from this machine, while the
+member serves its clients. It is down only if a server that is part of a quorum says so.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from agreement.identifiers import MemberId
+from replica_manager.admin.connections import connect, is_local, members_of
 from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.members import in_parallel, servers_of, witnesses_of
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable
-from replica_manager.protocol.health import SERVES, Effect
+from replica_manager.protocol.control_errors import (
+    AccessDenied,
+    ControlError,
+    ControlTimeout,
+    ControlUnavailable,
+    Unreachable,
+)
+from replica_manager.protocol.health import SERVES, Effect, Kind
+from replica_manager.protocol.identifiers import member_name
 from replica_manager.records.processes import ProcessRecords, find_supervisor
 
 ASK_TIMEOUT_S = 5.0
 COMING = ("starting", "restarting", "returning", "learning")
 """States of a server that is not serving yet but is expected to."""
+UNKNOWN = "unknown"
+NOT_LIVE = "not live"
+_CUT_OFF = (Kind.LEFT_CELL, Kind.NO_QUORUM, Kind.NO_LEADER)
+"""A server with one of these conditions does not know what the rest of the cell does."""
+
+Status = Mapping[str, Any]
+"""A member's response to `status`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,32 +47,41 @@ class CellView:
     silent: Mapping[int, ControlError]
     """The error for each server that did not respond, by server id."""
     witnesses: Mapping[int, str] = field(default_factory=dict)
-    """By witness id: `running`, `ended`, or `elsewhere` if `spare cell up` did not start it on this machine."""
+    """By witness id: `running`, `ended`, `not live` or `unknown`; `elsewhere` if a one-machine cell has not started
+    it."""
     elsewhere: Sequence[int] = ()
-    """Servers on other hosts. They cannot be queried, so their state comes from the local servers' responses."""
+    """Servers on other hosts that did not respond. Only the other servers can tell whether they are live."""
     keeper: str = "none"
     """State of the supervisor: `running`, or `none`, in which case members that exit are not restarted."""
+    witness_answers: Mapping[int, Status] = field(default_factory=dict)
+    """The response to `status`, by witness id."""
+    witness_errors: Mapping[int, ControlError] = field(default_factory=dict)
+    """The error for each witness that did not respond, by witness id."""
 
     @property
     def state(self) -> str:
-        """The state of the whole cell as a client sees it: `serving`, `degraded`, one of `COMING`, or `not_serving`."""
+        """The cell's state as a client sees it: `serving`, `degraded`, one of `COMING`, `not_serving` or `unknown`."""
         states = [str(answer.get("state")) for answer in self.answers.values()]
-        is_whole = not self.silent and "ended" not in self.witnesses.values() and not self._lost_elsewhere()
+        members = [*(self.state_of(one.id) for one in self.config.server), *self.witnesses.values()]
+        is_whole = not {"no answer", "ended", NOT_LIVE}.intersection(members)
         if states and is_whole and all(state == "serving" for state in states):
             return "serving"
         if any(state in SERVES for state in states):
             return "degraded"
+        if self.elsewhere and not any(map(_is_in_quorum, self.answers.values())):
+            return UNKNOWN
         return next((state for state in COMING if state in states), "not_serving")
 
     @property
     def faults_tolerated_now(self) -> int | None:
         """The lowest fault tolerance that any serving server reports.
 
-        The value is 0 if no server is serving, and None if the serving servers run a release that does not report it.
+        The value is 0 if no server is serving. It is None if the cell's state is unknown, or if the serving servers run
+        a release that does not report it.
         """
         serving = [answer for answer in self.answers.values() if answer.get("state") in SERVES]
         figures: list[int] = [answer["faults_tolerated_now"] for answer in serving if "faults_tolerated_now" in answer]
-        return min(figures, default=None if serving else 0)
+        return min(figures, default=None if serving or self.state == UNKNOWN else 0)
 
     def conditions(self) -> list[Mapping[str, str]]:
         """Return the health conditions that the servers report, without duplicates, most severe first."""
@@ -60,14 +89,47 @@ class CellView:
         return [one for effect in Effect for one in found.values() if one["effect"] == effect]
 
     def state_of(self, server: int) -> str:
-        """Return the state that a server reports, or `no answer`. A remote server is `elsewhere` or `not live`."""
+        """Return the state that a server reports, or `no answer`; on another host, `not live` or `unknown`."""
         if server in self.elsewhere:
-            return "not live" if server in self._lost_elsewhere() else "elsewhere"
+            return _reported_state(MemberId.server(server), self.answers.values())
         return str(self.answers.get(server, {}).get("state", "no answer"))
 
-    def _lost_elsewhere(self) -> Sequence[int]:
-        rows = self.newest.get("servers", ())
-        return [row["server"] for row in rows if row["server"] in self.elsewhere and not row.get("live")]
+    def unreachable(self) -> list[tuple[str, ControlError]]:
+        """Return the members on other hosts that did not respond, such as `s1`, each with its error."""
+        servers = [(f"s{one}", self.silent[one]) for one in self.elsewhere if one in self.silent]
+        remote = [one for one in self.witness_errors if self.witnesses.get(one) in (UNKNOWN, NOT_LIVE)]
+        return servers + [(f"w{one}", self.witness_errors[one]) for one in remote]
+
+    def unreachable_lines(self) -> list[str]:
+        """Return why members are unreachable, followed by the next steps. Members with the same error share a line."""
+        names: dict[str, list[str]] = {}
+        for name, error in self.unreachable():
+            names.setdefault(str(error), []).append(name)
+        hints = dict.fromkeys(error.hint for _, error in self.unreachable() if error.hint)
+        return [*(f"{', '.join(some)}: {text}" for text, some in names.items()), *(f"hint: {one}" for one in hints)]
+
+    def redundancy_gaps(self) -> list[str]:
+        """Return the reasons why it is not safe to take a member or a domain away now; empty if it is safe.
+
+        Every server must answer, because only a server itself knows about its repair. The servers vouch for the
+        witnesses.
+        """
+        states = {one.id: self.state_of(one.id) for one in self.config.server}
+        gaps = [one["text"] for one in self.conditions() if one["effect"] != Effect.WARNING]
+        explained = ("serving", "degraded") if gaps else ("serving",)
+        gaps += [f"server {server}: {state}" for server, state in states.items() if state not in explained]
+        gaps += [f"witness {one}: {state}" for one, state in self.witnesses.items() if state == "ended"]
+        for server, answer in self.answers.items():
+            gaps += _work_in_progress(server, answer)
+        tolerated, f = self.faults_tolerated_now, self.config.cell.f
+        if not gaps and tolerated is not None and tolerated < f:
+            gaps.append(f"the cell tolerates {tolerated} of {f} faults")
+        return list(dict.fromkeys(gaps))
+
+    @property
+    def is_redundancy_whole(self) -> bool:
+        """Whether the cell tolerates `f` faults now, and no domain is being replaced."""
+        return not self.redundancy_gaps()
 
     @property
     def is_timeout(self) -> bool:
@@ -89,57 +151,102 @@ class CellView:
         return [rows[domain] for domain in sorted(rows)]
 
 
-def look(config: Config) -> CellView:
-    """Query the status of all of the cell's servers on this machine, in parallel."""
-    paths = CellPaths.of(config)
-    servers = servers_here(config)
+def _is_in_quorum(answer: Status) -> bool:
+    is_cut_off = any(one["kind"] in _CUT_OFF for one in answer.get("conditions", ()))
+    return answer.get("state") in (*SERVES, "not_serving") and not is_cut_off
 
-    def ask(server: int) -> Mapping[str, Any] | ControlError:
-        try:
-            with ControlClient(paths.control_socket(server), ASK_TIMEOUT_S) as client:
-                answer = client.call("status")
-        except ControlError as error:
-            return error
-        return answer if isinstance(answer, dict) else ControlUnavailable(f"server {server} returned an invalid status")
 
-    with ThreadPoolExecutor(max_workers=max(1, len(servers))) as pool:
-        results = dict(zip(servers, pool.map(ask, servers), strict=True))
+def _reported_state(member: MemberId, answers: Iterable[Status]) -> str:
+    """Return `not live` if a server in a quorum reports that `member` has left or is silent, and else `unknown`."""
+    silence = f"{member_name(member)} does not answer"
+    for answer in filter(_is_in_quorum, answers):
+        left = [MemberId.server(row["server"]) for row in answer.get("servers", ()) if not row.get("live")]
+        if member in left or any(one["text"] == silence for one in answer.get("conditions", ())):
+            return NOT_LIVE
+    return UNKNOWN
+
+
+def _work_in_progress(server: int, answer: Status) -> Iterator[str]:
+    for row in answer.get("suspected", ()):
+        yield f"{row['domain']} is suspected"
+    if answer.get("repair"):
+        yield f"server {server} is replacing a domain"
+    if answer.get("recovery"):
+        yield "a recovery is in progress"
+    if answer.get("roll_out"):
+        yield "a roll-out is in progress"
+
+
+def look(config: Config, timeout_s: float = ASK_TIMEOUT_S) -> CellView:
+    """Query the status of all members, in parallel."""
+    return _look_at(config, members_of(config), timeout_s)
+
+
+def look_at_servers(config: Config, timeout_s: float = ASK_TIMEOUT_S) -> CellView:
+    """Like `look`, for callers that need no answer from the witnesses and should not wait for one that hangs."""
+    return _look_at(config, servers_of(config), timeout_s)
+
+
+def _look_at(config: Config, members: Sequence[MemberId], timeout_s: float) -> CellView:
+    # Connecting and the response each have `timeout_s`. The overall limit also covers the name lookup.
+    return view_of(config, in_parallel(members, lambda member: ask_status(config, member, timeout_s), 2 * timeout_s))
+
+
+def ask_status(config: Config, member: MemberId, timeout_s: float = ASK_TIMEOUT_S) -> Status | ControlError:
+    """Return the status of one member, or the reason why it did not respond."""
+    try:
+        with connect(config, member, timeout_s) as client:
+            answer = client.call("status")
+    except ControlError as error:
+        return error
+    return answer if isinstance(answer, dict) else ControlUnavailable(f"{member_name(member)} sent an invalid status")
+
+
+def view_of(config: Config, results: Mapping[MemberId, Status | ControlError]) -> CellView:
+    """Merge results of `ask_status`. A member without a result counts as one that did not respond."""
+    answers = {member: result for member, result in results.items() if not isinstance(result, ControlError)}
+    errors = {member: result for member, result in results.items() if isinstance(result, ControlError)}
     return CellView(
         config,
-        {server: result for server, result in results.items() if isinstance(result, Mapping)},
-        {server: result for server, result in results.items() if isinstance(result, ControlError)},
-        _witnesses(config, paths),
-        [server.id for server in config.server if server.id not in servers],
-        "running" if find_supervisor(paths) is not None else "none",
+        {member.number: answer for member, answer in answers.items() if member.is_server},
+        {member.number: error for member, error in errors.items() if member.is_server},
+        {member.number: _witness_state(config, member, answers) for member in witnesses_of(config)},
+        [member.number for member in servers_of(config) if member not in answers and not is_local(config, member)],
+        "running" if find_supervisor(CellPaths.of(config)) is not None else "none",
+        {member.number: answer for member, answer in answers.items() if not member.is_server},
+        {member.number: error for member, error in errors.items() if not member.is_server},
     )
+
+
+def _witness_state(config: Config, witness: MemberId, answers: Mapping[MemberId, Status]) -> str:
+    if witness in answers:
+        return "running"
+    # A witness of release 0.1.0 has no control socket, so its silence alone does not show that it has ended.
+    for record in ProcessRecords(CellPaths.of(config).processes).read():
+        if (record.kind, record.member) == ("witness", witness.number):
+            return "running" if record.is_alive else "ended"
+    if config.cell.kind == "one-machine":
+        return "elsewhere"
+    return _reported_state(witness, (answer for member, answer in answers.items() if member.is_server))
 
 
 def servers_here(config: Config) -> Sequence[int]:
     """Return the servers that run or have run on this machine. Only these have a control socket or files here."""
-    paths, known = CellPaths.of(config), [server.id for server in config.server]
-    if config.cell.kind == "one-machine":
-        return known
-    return [one for one in known if paths.state("server", one).exists() or paths.runtime("server", one).exists()]
-
-
-def _witnesses(config: Config, paths: CellPaths) -> Mapping[int, str]:
-    """Return the state of each witness from its process record, because a witness has no control socket."""
-    found = {one.id: "elsewhere" for one in config.witness}
-    for record in ProcessRecords(paths.processes).read():
-        if record.kind == "witness" and record.member in found:
-            found[record.member] = "running" if record.is_alive else "ended"
-    return found
+    return [member.number for member in servers_of(config) if is_local(config, member)]
 
 
 def find_hung(config: Config) -> Mapping[int, ControlError]:
     """Return the servers whose status query times out, each with its error."""
-    return {server: error for server, error in look(config).silent.items() if isinstance(error, ControlTimeout)}
+    silent = look_at_servers(config).silent
+    return {server: error for server, error in silent.items() if isinstance(error, ControlTimeout)}
 
 
 def connect_to_servers(
     config: Config, timeout_s: float, hung: Mapping[int, ControlError] | None = None
 ) -> Iterator[tuple[int, ControlClient]]:
     """Yield a connection to each reachable server in turn. Each connection is closed before the next is opened.
+
+    Servers on this machine come first.
 
     Args:
         config: the complete configuration.
@@ -150,18 +257,28 @@ def connect_to_servers(
     Raises:
         ControlUnavailable: no server accepts a connection.
     """
-    paths = CellPaths.of(config)
-    is_answered = False
+    errors: dict[int, ControlError] = {}
     hung = find_hung(config) if hung is None else hung
-    for server in sorted(config.server, key=lambda one: one.id in hung):
+    for server in sorted(servers_of(config), key=lambda one: (one.number in hung, not is_local(config, one))):
         try:
-            client = ControlClient(paths.control_socket(server.id), timeout_s)
-        except ControlUnavailable:
+            client = connect(config, server, timeout_s)
+        except ControlUnavailable as error:
+            errors[server.number] = error
             continue
         with client:
-            is_answered = True
-            yield server.id, client
-    if not is_answered:
-        raise ControlUnavailable(
-            f"no server of cell {config.cell.name} responds", "start the cell with `spare cell up`"
-        )
+            yield server.number, client
+    if len(errors) == len(config.server):
+        raise no_server_responds(config, errors)
+
+
+def no_server_responds(config: Config, errors: Mapping[int, ControlError]) -> ControlUnavailable:
+    """Return the error for a command that reached no server. `errors` has the reason for each server."""
+    message = f"no server of cell {config.cell.name} responds"
+    if config.cell.kind == "one-machine":
+        return ControlUnavailable(message, "start the cell with `spare cell up`")
+    reasons = dict.fromkeys(map(str, errors.values()))
+    hint = "\n".join(dict.fromkeys(error.hint for error in errors.values() if error.hint))
+    if errors and all(isinstance(error, AccessDenied) for error in errors.values()):
+        return AccessDenied("; ".join(reasons), hint)
+    is_down = all(is_local(config, server) for server in servers_of(config))
+    return (ControlUnavailable if is_down else Unreachable)(f"{message}: {'; '.join(reasons)}", hint)

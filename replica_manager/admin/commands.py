@@ -3,9 +3,9 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import connect_to_servers, find_hung
-from replica_manager.admin.control_client import ControlClient
-from replica_manager.config.paths import CellPaths
+from replica_manager.admin.connections import connect
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 
@@ -80,6 +80,6 @@ def send_command(config: Config, server: int, method: str, **parameters: Any) ->
     Raises:
         RequestRefused, ControlTimeout, ControlUnavailable: as for `order`.
     """
-    with ControlClient(CellPaths.of(config).control_socket(server), TIMEOUT_S) as client:
+    with connect(config, MemberId.server(server), TIMEOUT_S) as client:
         answer: Mapping[str, Any] = client.call(method, **parameters)
         return answer

@@ -24,6 +24,7 @@ from replica_manager.protocol.control_errors import (
     ControlUnavailable,
     NoCertificate,
     RequestRefused,
+    Unreachable,
 )
 from replica_manager.protocol.control_roles import ADMIN, VIA, VIEWER
 from replica_manager.system.tcp import keep_alive
@@ -182,7 +183,7 @@ def _handshake(
         raise AccessDenied(f"the certificate of {place} is not trusted: {error.verify_message}", hint) from error
     except OSError as error:
         hint = "check that it runs and that no firewall blocks the port; release 0.1.0 has no management port"
-        raise ControlUnavailable(f"{place} cannot be reached: {error.strerror or error}", hint) from error
+        raise Unreachable(f"{place} cannot be reached: {error.strerror or error}", hint) from error
 
 
 def _introduce(client: ControlClient) -> ControlClient:

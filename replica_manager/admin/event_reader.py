@@ -1,4 +1,7 @@
-"""Merges the events of several servers by time. Recent events come from running servers, older ones from files."""
+"""Merges the events of several members by time. Recent events come from a member's memory, older ones from its file.
+
+Every event gains the key `member`: `s0`, `w0` or `supervisor`.
+"""
 
 import math
 import queue
@@ -9,16 +12,26 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from replica_manager.admin.cell_view import servers_here
+from agreement.identifiers import MemberId
+from replica_manager.admin.cell_view import no_server_responds
+from replica_manager.admin.connections import connect, is_local
 from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.member_logs import fetch_log, read_local_log
+from replica_manager.admin.members import OnMissing, ignore_missing, in_parallel
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
+from replica_manager.protocol.identifiers import member_name
 
 ANSWER_TIMEOUT_S = 10.0
 FILE_TAIL_BYTES = 4 * 1024 * 1024
 """Only this many bytes at the end of an event file are read."""
 QUEUE_EVENTS_MAX = 10_000
+EVENTS_AT_ONCE_MAX = 1000
+"""A member refuses a query for more events from its memory."""
+RECONNECT_S = 2.0
+
+Event = Mapping[str, Any]
 
 
 class EventQuery(NamedTuple):
@@ -27,97 +40,176 @@ class EventQuery(NamedTuple):
     limit: int
     kinds: Sequence[str] | None
     """`None` selects all kinds."""
+    since_us: int = 0
+    """Leave out the events before this time, in microseconds since 1970-01-01 UTC."""
 
 
-def read_events(config: Config, servers: Sequence[int], query: EventQuery) -> Sequence[Mapping[str, Any]]:
-    """Return the newest events of `servers`, oldest first.
+def read_events(
+    config: Config,
+    servers: Sequence[int],
+    query: EventQuery,
+    witnesses: Sequence[int] = (),
+    on_missing: OnMissing = ignore_missing,
+) -> Sequence[Event]:
+    """Return the newest events of `servers` and `witnesses`, oldest first.
 
-    The supervisor's events are included if `servers` lists every server. In a multi-host cell, only the events of
-    servers on this host are available.
-
-    Raises:
-        ControlUnavailable: a server is not running and has no event file, or all `servers` are on other hosts.
-    """
-    found: list[Mapping[str, Any]] = []
-    here = [server for server in servers if server in servers_here(config)]
-    if not here:
-        names = ", ".join(f"server {server}" for server in servers)
-        raise ControlUnavailable(f"{names}: not on this machine", "run this command on the server's own host")
-    for server in here:
-        found += _from_server(CellPaths.of(config), server, query)
-    supervisor_file = CellPaths.of(config).supervisor_event_file
-    if len(servers) == len(config.server) and supervisor_file.exists():
-        found += _from_file(supervisor_file, query)
-    return sorted(found, key=_sort_key)[-query.limit :]
-
-
-def follow_events(config: Config, servers: Sequence[int], query: EventQuery) -> Iterator[Mapping[str, Any]]:
-    """Yield the newest events, then new events as they occur, until every server has closed its stream.
+    The supervisor's events are included if `servers` lists every server. A member that is down is read from its event
+    file if that is on this machine, and is otherwise passed to `on_missing`.
 
     Raises:
-        ControlUnavailable: no server responds.
+        ControlError: none of the members can be read, or a server on this machine is down and has no event file.
     """
-    paths = CellPaths.of(config)
-    arrived: queue.Queue[Mapping[str, Any] | None] = queue.Queue(QUEUE_EVENTS_MAX)
-    clients = [client for server in servers if (client := _connect(paths.control_socket(server))) is not None]
-    if not clients:
-        raise ControlUnavailable(
-            f"no server of cell {config.cell.name} responds", "start the cell with `spare cell up`"
-        )
-    for client in clients:
-        threading.Thread(target=_pump, args=(client, query, arrived), daemon=True).start()
-    remaining = len(clients)
-    while remaining:
-        event = arrived.get()
-        if event is None:
-            remaining -= 1
+    results = in_parallel(_members(servers, witnesses), lambda member: _from_member(config, member, query))
+    errors = {member: result for member, result in results.items() if isinstance(result, ControlError)}
+    for member, error in errors.items():
+        if member.is_server and is_local(config, member):
+            raise error
+    if errors and len(errors) == len(results):
+        raise _nobody_responds(config, errors)
+    found: list[Event] = []
+    for member, result in results.items():
+        if isinstance(result, ControlError):
+            on_missing(member, result)
         else:
-            yield event
+            found += [{**event, "member": str(member)} for event in result]
+    if len(servers) == len(config.server):
+        content = read_local_log(CellPaths.of(config).supervisor_event_file, FILE_TAIL_BYTES)
+        found += [{**event, "member": "supervisor"} for event in _parse(content, query)]
+    return sorted((event for event in found if event["at_us"] >= query.since_us), key=_sort_key)[-query.limit :]
 
 
-def _connect(socket: Path) -> ControlClient | None:
+def follow_events(
+    config: Config,
+    servers: Sequence[int],
+    query: EventQuery,
+    witnesses: Sequence[int] = (),
+    on_missing: OnMissing = ignore_missing,
+) -> Iterator[Event]:
+    """Yield the newest events, then new events as they occur.
+
+    A member that is or becomes unreachable is passed to `on_missing`. In a cell of hosts, it is followed again when it
+    returns. In a one-machine cell, the iteration ends when every member has closed its stream.
+
+    Raises:
+        ControlUnavailable: no member responds.
+    """
+    results = in_parallel(_members(servers, witnesses), lambda member: connect(config, member, ANSWER_TIMEOUT_S))
+    errors = {member: result for member, result in results.items() if isinstance(result, ControlError)}
+    if len(errors) == len(results):
+        raise _nobody_responds(config, errors)
+    for member, error in errors.items():
+        on_missing(member, error)
+    follower = _Follower(config, query)
+    for member, result in results.items():
+        client = None if isinstance(result, ControlError) else result
+        threading.Thread(target=follower.follow, args=(member, client), daemon=True).start()
     try:
-        return ControlClient(socket, ANSWER_TIMEOUT_S)
-    except ControlUnavailable:
-        return None
-
-
-def _pump(client: ControlClient, query: EventQuery, arrived: "queue.Queue[Mapping[str, Any] | None]") -> None:
-    """Copy one server's event stream into the queue, followed by `None` when the stream ends."""
-    try:
-        for event in client.stream("events", limit=query.limit, kinds=query.kinds, follow=True):
-            arrived.put(event)
-    except ControlError:
-        pass  # This server exited; keep following the others.
+        remaining = len(results)
+        while remaining:
+            member, item = follower.arrived.get()
+            if item is None:
+                remaining -= 1
+            elif isinstance(item, ControlError):
+                on_missing(member, item)
+            elif item["at_us"] >= query.since_us:
+                yield {**item, "member": str(member)}
     finally:
-        client.close()
-        arrived.put(None)
+        follower.stop()
 
 
-def _from_server(paths: CellPaths, server: int, query: EventQuery) -> Sequence[Mapping[str, Any]]:
-    path = paths.event_file(server)
+class _Follower:
+    """Copies the event streams of members into one queue."""
+
+    def __init__(self, config: Config, query: EventQuery) -> None:
+        self._config = config
+        self._query = query
+        self._stopped = threading.Event()
+        self._newest_id: dict[MemberId, int] = {}
+        self.arrived: queue.Queue[tuple[MemberId, Event | ControlError | None]] = queue.Queue(QUEUE_EVENTS_MAX)
+        """Events, the error that broke a member's stream, and `None` when a member is no longer followed."""
+
+    def follow(self, member: MemberId, client: ControlClient | None) -> None:
+        """Follow one member, in a thread of its own."""
+        try:
+            while True:
+                if client is not None:
+                    self._copy(member, client)
+                if self._config.cell.kind == "one-machine" or self._stopped.wait(RECONNECT_S):
+                    return
+                client = self._reconnect(member)
+        finally:
+            self.arrived.put((member, None))
+
+    def stop(self) -> None:
+        """Make each thread end at its next event or attempt to connect."""
+        self._stopped.set()
+        while not self.arrived.empty():
+            self.arrived.get_nowait()
+
+    def _reconnect(self, member: MemberId) -> ControlClient | None:
+        try:
+            return connect(self._config, member, ANSWER_TIMEOUT_S)
+        except ControlError:
+            return None
+
+    def _copy(self, member: MemberId, client: ControlClient) -> None:
+        since_id = self._newest_id.get(member, -1)
+        limit = min(self._query.limit, EVENTS_AT_ONCE_MAX) if since_id < 0 else EVENTS_AT_ONCE_MAX
+        try:
+            with client:
+                for event in client.stream(
+                    "events", since_id=since_id, limit=limit, kinds=self._query.kinds, follow=True
+                ):
+                    if self._stopped.is_set():
+                        return
+                    self._newest_id[member] = event["id"]
+                    self.arrived.put((member, event))
+        except ControlError as error:
+            self.arrived.put((member, error))
+
+
+def _members(servers: Sequence[int], witnesses: Sequence[int]) -> list[MemberId]:
+    return [*map(MemberId.server, servers), *map(MemberId.witness, witnesses)]
+
+
+def _nobody_responds(config: Config, errors: Mapping[MemberId, ControlError]) -> ControlError:
+    of_servers = {member.number: error for member, error in errors.items() if member.is_server}
+    is_all = len(of_servers) == len(config.server) or (of_servers and config.cell.kind == "one-machine")
+    return no_server_responds(config, of_servers) if is_all else next(iter(errors.values()))
+
+
+def _from_member(config: Config, member: MemberId, query: EventQuery) -> Sequence[Event]:
+    path = _local_file(config, member)
     try:
-        with ControlClient(paths.control_socket(server), ANSWER_TIMEOUT_S) as client:
-            events = client.call("events", limit=query.limit, kinds=query.kinds)
+        with connect(config, member, ANSWER_TIMEOUT_S) as client:
+            events = client.call("events", limit=min(query.limit, EVENTS_AT_ONCE_MAX), kinds=query.kinds)
             assert isinstance(events, list), "the `events` method returns a list"
+            if len(events) == query.limit or (events and (events[0]["id"] == 1 or events[0]["at_us"] < query.since_us)):
+                return events
+            content = read_local_log(path, FILE_TAIL_BYTES) if path else fetch_log(client, "events", FILE_TAIL_BYTES)
     except ControlUnavailable as error:
-        if not path.exists():
-            raise ControlUnavailable(f"server {server} does not respond and has no event file", error.hint) from error
-        return _from_file(path, query)
-    if len(events) == query.limit or not path.exists():
-        return events
-    # A server holds only the events of its current process run. Add older ones from the file, because operators often
+        if path is None:
+            raise
+        if (content := read_local_log(path, FILE_TAIL_BYTES)) is None:
+            message = f"{member_name(member)} does not respond and has no event file"
+            raise ControlUnavailable(message, error.hint) from error
+        events = []
+    # A member holds only the events of its current process run. Add older ones from the file, because operators often
     # want to know why the previous process exited.
     first = events[0]["id"] if events else math.inf
-    return [*(event for event in _from_file(path, query) if event["id"] < first), *events][-query.limit :]
+    return [*(event for event in _parse(content, query) if event["id"] < first), *events][-query.limit :]
 
 
-def _from_file(path: Path, query: EventQuery) -> Sequence[Mapping[str, Any]]:
-    with path.open("rb") as file:
-        file.seek(max(0, file.seek(0, 2) - FILE_TAIL_BYTES))
-        lines = file.read(FILE_TAIL_BYTES).splitlines()
+def _local_file(config: Config, member: MemberId) -> Path | None:
+    if not is_local(config, member):
+        return None
+    paths = CellPaths.of(config)
+    return paths.event_file(member.number) if member.is_server else paths.witness_event_file(member.number)
+
+
+def _parse(content: bytes | None, query: EventQuery) -> Sequence[Event]:
     events = []
-    for line in lines:
+    for line in (content or b"").splitlines():
         try:
             event = msgspec.json.decode(line, type=dict[str, Any])
         except (msgspec.DecodeError, UnicodeDecodeError):
@@ -128,5 +220,5 @@ def _from_file(path: Path, query: EventQuery) -> Sequence[Mapping[str, Any]]:
     return wanted[-query.limit :]
 
 
-def _sort_key(event: Mapping[str, Any]) -> tuple[int, int, int]:
+def _sort_key(event: Event) -> tuple[int, int, int]:
     return event["at_us"], event["server"], event["id"]

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from replica_manager.admin.cell_view import CellView, look
+from replica_manager.admin.cell_view import CellView, look_at_servers
 from replica_manager.admin.commands import order
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlTimeout
@@ -30,7 +30,7 @@ def recover_and_wait(
     timer = LoadTimer(limit_s, is_fixed=is_fixed)
     shown = ""
     while timer.left_s():
-        view = look(config)
+        view = look_at_servers(config)
         for answer in view.answers.values():
             last = answer.get("last_recovery")
             if last and int(last["number"]) == number:

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from replica_manager.admin.cell_view import CellView, look
+from replica_manager.admin.cell_view import CellView, look_at_servers
 from replica_manager.admin.commands import order
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import image_name
@@ -73,7 +73,7 @@ def wait_for_end(
     timer = LoadTimer(limit_s, is_fixed=is_fixed)
     shown = ""
     while timer.left_s():
-        view = look(config)
+        view = look_at_servers(config)
         for answer in view.answers.values():
             ended = next((row for row in answer.get("roll_outs", ()) if int(row["number"]) == number), None)
             if ended is not None:
@@ -91,7 +91,7 @@ def wait_for_end(
 
 def roll_outs_of(config: Config) -> Sequence[Mapping[str, Any]] | None:
     """Return the current and past roll-outs, newest first, or None if no server responds."""
-    newest = look(config).newest
+    newest = look_at_servers(config).newest
     if not newest:
         return None
     current = [newest["roll_out"]] if newest.get("roll_out") else []

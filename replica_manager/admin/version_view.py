@@ -25,7 +25,7 @@ def version_lines(view: CellView) -> list[str]:
     if newest <= current:
         return []
     older = {f"s{server}" for server, answer in view.answers.items() if _newest(answer) < newest}
-    unreachable = {f"s{server}" for server in view.silent}
+    unreachable = {f"s{server}" for server in view.silent if server not in view.elsewhere}
     for answer in view.answers.values():
         for row in (answer.get("version") or {}).get("members", ()):
             if row["version"] is None:

@@ -9,11 +9,13 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.system_failures import system_failure
 from replica_manager.config.findings import ConfigError
 from replica_manager.protocol.control_errors import (
+    AccessDenied,
     AlreadyRuns,
     ControlTimeout,
     ControlUnavailable,
     ForeignDirectory,
     RefusedByOperator,
+    Unreachable,
 )
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.system.release import EXTRAS, install_command
@@ -65,8 +67,10 @@ def _is_ours(error: Exception) -> bool:
 
 
 def _code_of(error: Exception) -> ExitCode:
-    if isinstance(error, ControlTimeout):
+    if isinstance(error, ControlTimeout | Unreachable):
         return ExitCode.TIMEOUT
+    if isinstance(error, AccessDenied):
+        return ExitCode.ERROR
     if isinstance(error, ControlUnavailable):
         return ExitCode.NOT_SERVING
     if isinstance(error, ReleaseTooOld):

@@ -30,6 +30,10 @@ class ControlTimeout(ControlUnavailable):
     """
 
 
+class Unreachable(ControlUnavailable):
+    """Raised by the client when it cannot connect to another host. The member there may be running and serving."""
+
+
 class AccessDenied(ControlUnavailable):
     """Raised by the client when it has no operator certificate that the member accepts, or does not trust the member.
 

@@ -1,5 +1,6 @@
 """One view of a cell out of what its servers say."""
 
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -7,11 +8,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from replica_manager.admin.cell_view import CellView, look, servers_here
+from agreement.identifiers import MemberId
+from replica_manager.admin.cell_view import CellView, look, servers_here, view_of
 from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.admin.members import in_parallel
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlUnavailable
+from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, Unreachable
 from tests.replica_manager.conftest import LoopThread
 from tests.replica_manager.fake_cell import FakeCell
 
@@ -36,12 +39,76 @@ def rows(*live: bool) -> list[dict[str, Any]]:
     return [{"server": number, "live": is_live} for number, is_live in enumerate(live)]
 
 
-def test_servers_on_other_hosts_are_not_asked_and_do_not_make_the_cell_degraded(cell: FakeCell) -> None:
+def test_a_server_that_cannot_be_asked_is_unknown_and_does_not_make_the_cell_degraded(cell: FakeCell) -> None:
     config = over_hosts(cell)
     assert servers_here(config) == [0]
     view = look(config)
-    assert (view.state, view.elsewhere, dict(view.silent)) == ("serving", [1], {})
-    assert view.state_of(1) == "elsewhere"
+    assert (view.state, view.elsewhere, view.state_of(1), view.witnesses) == ("serving", [1], "unknown", {0: "unknown"})
+    reason, hint = view.unreachable_lines()
+    assert reason.startswith("s1, w0: there is no operator certificate")
+    assert hint.startswith("hint: ")
+    assert view.redundancy_gaps() == ["server 1: unknown"]
+
+
+def condition(kind: str, text: str, effect: str = "degraded") -> dict[str, str]:
+    return {"effect": effect, "kind": kind, "text": text}
+
+
+NO_QUORUM = condition("no_quorum", "server 0 cannot reach a quorum", "not_serving")
+HELD = condition("request_held", "request 7 is held", "not_serving")
+NO_SERVER = condition("server_missing", "server 1 does not answer")
+NO_WITNESS = condition("witness_missing", "witness 0 does not answer")
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (Unreachable("no route"), ("unknown", "unknown", "unknown")),
+        ({"state": "returning"}, ("unknown", "unknown", "unknown")),
+        ({"state": "not_serving", "conditions": [NO_QUORUM, NO_SERVER, NO_WITNESS]}, ("unknown", "unknown", "unknown")),
+        ({"state": "not_serving", "conditions": [HELD]}, ("not_serving", "unknown", "unknown")),
+        ({"state": "degraded", "conditions": [NO_SERVER]}, ("degraded", "not live", "unknown")),
+        ({"state": "degraded", "conditions": [NO_WITNESS]}, ("degraded", "unknown", "not live")),
+    ],
+)
+def test_only_a_server_in_a_quorum_can_tell_the_state_of_the_cell_and_of_silent_members(
+    cell: FakeCell, answer: Any, expected: tuple[str, str, str]
+) -> None:
+    view = view_of(over_hosts(cell), {MemberId.server(0): answer, MemberId.server(1): Unreachable("no route")})
+    assert (view.state, view.state_of(1), view.witnesses[0]) == expected
+    assert not view.is_redundancy_whole
+
+
+@pytest.mark.parametrize(
+    ("more", "gaps"),
+    [
+        ({}, []),
+        ({"conditions": [condition("emulation", "slow", "warning")]}, []),
+        ({"state": "degraded", "conditions": [NO_WITNESS]}, ["witness 0 does not answer"]),
+        ({"state": "learning"}, ["server 1: learning"]),
+        ({"faults_tolerated_now": 0}, ["the cell tolerates 0 of 1 faults"]),
+        ({"repair": {"domain": "s1.g3"}}, ["server 1 is replacing a domain"]),
+        ({"recovery": {"number": 1}}, ["a recovery is in progress"]),
+        ({"roll_out": {"number": 1}}, ["a roll-out is in progress"]),
+        ({"suspected": [{"domain": "s0.g1"}]}, ["s0.g1 is suspected"]),
+    ],
+)
+def test_redundancy_is_whole_only_if_nothing_is_missing_or_being_replaced(
+    cell: FakeCell, more: dict[str, Any], gaps: list[str]
+) -> None:
+    healthy = {"state": "serving", "faults_tolerated_now": 1}
+    view = CellView(load(cell.file), {0: healthy, 1: healthy | more}, {})
+    assert (view.redundancy_gaps(), view.is_redundancy_whole) == (gaps, not gaps)
+
+
+def test_a_member_that_never_responds_does_not_hold_up_the_others() -> None:
+    release = threading.Event()
+    hung, quick = MemberId.server(0), MemberId.server(1)
+    results = in_parallel([hung], lambda _: release.wait(), limit_s=0.01)
+    assert isinstance(results[hung], ControlTimeout)
+    release.set()
+    both_started = threading.Barrier(2, timeout=60)
+    assert set(in_parallel([hung, quick], lambda _: both_started.wait()).values()) == {0, 1}
 
 
 def test_a_server_on_another_host_counts_as_the_others_see_it(cell: FakeCell) -> None:
@@ -50,9 +117,11 @@ def test_a_server_on_another_host_counts_as_the_others_see_it(cell: FakeCell) ->
     assert (view.state, view.state_of(0), view.state_of(1)) == ("degraded", "serving", "not live")
 
 
-def test_events_are_those_of_this_host(cell: FakeCell) -> None:
-    config, query = over_hosts(cell), EventQuery(10, None)
+def test_events_name_the_members_that_cannot_be_read(cell: FakeCell) -> None:
+    config, query, missing = over_hosts(cell), EventQuery(10, None), list[MemberId]()
     cell.servers[0].log.record("leader_changed", leader="s0")
-    assert {event["server"] for event in read_events(config, [0, 1], query)} == {0}
-    with pytest.raises(ControlUnavailable, match="server 1: not on this machine"):
+    found = read_events(config, [0, 1], query, [0], lambda member, _: missing.append(member))
+    assert ({event["member"] for event in found}, list(map(str, missing))) == ({"s0"}, ["s1", "w0"])
+    assert read_events(config, [0], EventQuery(10, None, found[-1]["at_us"] + 1)) == []
+    with pytest.raises(ControlUnavailable, match="no operator certificate"):
         read_events(config, [1], query)
