@@ -56,11 +56,11 @@ def config_option(function: FunctionT) -> FunctionT:
 
 
 def output_option(function: FunctionT) -> FunctionT:
-    """Add `-o table|json`."""
+    """Add `-o table|wide|json`. `output.table` handles `wide`, so a command tests only for `json`."""
     return click.option(
         "-o",
         "--output",
-        type=click.Choice(["table", "json"]),
+        type=click.Choice(["table", "wide", "json"]),
         default="table",
         help="Output format.  [default: table]",
     )(function)

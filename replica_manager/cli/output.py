@@ -21,34 +21,55 @@ def print_json(document: dict[str, Any], *, indent: int | None = 2) -> None:
 
 
 def console() -> Any:
-    """Return a rich console for standard output. It uses no color without a terminal or if `NO_COLOR` is set."""
+    """Return a rich console for standard output. It uses no color without a terminal or if `NO_COLOR` is set.
+
+    It neither crops lines nor interprets markup, because strings may come from domains and clients.
+    """
     from rich.console import Console
 
-    return Console(
-        file=sys.stdout, width=None if sys.stdout.isatty() else PLAIN_WIDTH, highlight=False, soft_wrap=False
-    )
+    class Uncropped(Console):
+        def print(self, *objects: Any, **options: Any) -> None:
+            super().print(*objects, **{"crop": False, **options})
+
+    width = None if sys.stdout.isatty() else PLAIN_WIDTH
+    return Uncropped(file=sys.stdout, width=width, highlight=False, markup=False, emoji=False, soft_wrap=False)
 
 
-def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], *, title: str = "", right: Sequence[str] = ()) -> Any:
-    """Return a rich table.
+def is_wide() -> bool:
+    """Return whether the running command was given `-o wide`."""
+    context = click.get_current_context(silent=True)
+    return context is not None and context.params.get("output") == "wide"
+
+
+def table(
+    columns: Sequence[str],
+    rows: Iterable[Sequence[Any]],
+    *,
+    title: str = "",
+    right: Sequence[str] = (),
+    wide: Sequence[str] = (),
+) -> Any:
+    """Return a table for `console().print`. It wraps sentences, and never cuts a word.
 
     Args:
         columns: the headings.
-        rows: the values. `None` is shown as `-`.
+        rows: the values. `None` is shown as `-`, and control characters as escapes.
         title: shown above the table.
         right: the headings of right-aligned columns.
+        wide: the headings of minor columns, which only `-o wide` shows.
     """
-    from rich import box
-    from rich.table import Table
-    from rich.text import Text
+    from replica_manager.cli.tables import FittedTable
 
-    shown = Table(title=title or None, title_justify="left", box=box.SIMPLE_HEAD, pad_edge=False, title_style="bold")
-    for column in columns:
-        shown.add_column(column, justify="right" if column in right else "left", no_wrap=True)
-    for row in rows:
-        # Use `Text` so that values, which come from domains and peers, are not interpreted as markup.
-        shown.add_row(*(value if isinstance(value, Text) else Text(_cell(value)) for value in row))
-    return shown
+    shown = [index for index, heading in enumerate(columns) if heading not in wide or is_wide()]
+    cells = [[_cell(row[index] if index < len(row) else "") for index in shown] for row in rows]
+    return FittedTable([columns[index] for index in shown], cells, inert(title), right, is_wide())
+
+
+def inert(text: object, *, multiline: bool = False) -> str:
+    """Return `text` with escapes for control and invisible characters. Use it for all text from domains and clients."""
+    from replica_manager.admin.hostile_text import safe_text
+
+    return safe_text(str(text), multiline=multiline)
 
 
 _COLOURS = {
@@ -56,6 +77,7 @@ _COLOURS = {
     for colour, words in {
         "green": ("serving", "active", "running", "agrees", "stable"),
         "yellow": ("starting", "degraded", "waiting", "open", "returning", "restarting", "learning", "suspected"),
+        "magenta": ("unknown",),
         "cyan": ("passive", "suspended"),
         "red": (
             *("not_serving", "no answer", "ended", "retired", "stopped", "differs", "diverged", "exceeded"),
@@ -71,7 +93,7 @@ def state_text(state: str) -> Any:
     """Return a state or role with its colour."""
     from rich.text import Text
 
-    return Text(state, style=_COLOURS.get(state, ""))
+    return Text(inert(state), style=_COLOURS.get(state, ""))
 
 
 def progress() -> Callable[[str], None]:
@@ -81,7 +103,7 @@ def progress() -> Callable[[str], None]:
     def report(line: str) -> None:
         # Ignore write errors: a full disk must not stop a proxy or interrupt the shutdown of a cell.
         with contextlib.suppress(OSError):
-            click.echo(f"[{time.monotonic() - started_s:6.1f} s] {line}", err=True)
+            click.echo(f"[{time.monotonic() - started_s:6.1f} s] {inert(line, multiline=True)}", err=True)
 
     return report
 
@@ -114,9 +136,13 @@ def time_text(at_us: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(whole)) + f".{rest_us // 1000:03}"
 
 
-def _cell(value: Any) -> str:
+def _cell(value: Any) -> Any:
+    from rich.text import Text
+
+    if isinstance(value, Text):
+        return value if inert(value.plain) == value.plain else Text(inert(value.plain), value.style)
     if value is None:
-        return "-"
+        return Text("-")
     if isinstance(value, bool):
-        return "yes" if value else "no"
-    return f"{value:,}".replace(",", " ") if isinstance(value, int) else str(value)
+        return Text("yes" if value else "no")
+    return Text(f"{value:,}".replace(",", " ") if isinstance(value, int) else inert(value))

@@ -182,6 +182,7 @@ class Components:
         )
         self.retention = Retention(self.cell, self.requests, self.buffer, self.feeds)
         self.laggards = LagMonitor(settings.server, settings.lag, self.cell, self.requests)
+        self.retention.evidence = self.voter.evidence
         self.retention.kept_bytes_max = settings.lag.bytes_max
         self.retention.is_whole_log_needed = lambda: self.membership.is_coming_back
         self.retention.followers_stable = lambda: {

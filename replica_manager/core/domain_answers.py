@@ -148,6 +148,8 @@ class DomainAnswers:
             if byte_count > ANSWER_BYTES_FREE and not record.is_complete:
                 feed.answers.keep(sequence, byte_count)
         self._voter.record_vote(feed.domain, sequence, digest)
+        if record.is_contested:
+            self._voter.evidence.add(record, digest, reply, update)
         if not record.is_complete and record.stable_digest is not None:
             self._voter.on_value_missing(record)
         batch = self._votes.get(feed.domain)

@@ -37,6 +37,8 @@ RULES: Final = {
     "events": Rule(VIEWER, audit="remote"),
     "set_aside": Rule(VIEWER, audit="remote"),
     "explain": Rule(VIEWER, ("sequence",), "hourly"),
+    "disputes": Rule(VIEWER, audit="hourly"),
+    "dispute": Rule(VIEWER, ("sequence",), "hourly"),
     "activate": Rule(ADMIN, ("domain",)),
     "checkpoint": Rule(ADMIN),
     "export": Rule(LOCAL, ("path",)),

@@ -234,7 +234,7 @@ class RequestLog:
     def _forget_bytes(self, record: RequestRecord) -> None:
         """Release the payload and the values, but keep the votes."""
         record.payload = b""
-        record.values.clear()
+        record.values = {}  # `Evidence` may share the former dictionary
         if record.kept_bytes:
             self.kept_count -= 1
             self.kept_bytes -= record.kept_bytes

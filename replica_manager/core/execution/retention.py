@@ -10,6 +10,7 @@ from replica_manager.core.cell.effects import ProgressMade
 from replica_manager.core.cell.entries import DIGEST_INTERVAL, Progress
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import REPAIR
+from replica_manager.core.execution.evidence import Evidence
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import UpdateBuffer
@@ -59,6 +60,8 @@ class Retention:
         """Above this many retained bytes, nothing more is kept for a server outside `stable_all`. `Components`
         sets it.
         """
+        self.evidence = Evidence()
+        """`Components` sets it to the voter's."""
         self._digests: dict[int, bytes] = {}
         self._last_request = 0
         self._reported: tuple[int, int, int] = (0, 0, 0)
@@ -124,6 +127,9 @@ class Retention:
         stable_all = min(self._cell.stable_all, self._buffer.prefix, *self._held_for_followers())
         needed_from = self._needed_from()
         replayed = [feed.executes_from for feed in self._present() if feed.executes_from is not None]
+        overdue = [sequence for feed in self._feeds.values() for sequence in feed.executing if sequence <= stable_all]
+        self.evidence.hold(filter(None, map(self._requests.get, overdue)))
+        self.evidence.trim()
         self._requests.forget_values_through(min([stable_all, *(first - 1 for first in replayed)]))
         self._requests.drop_through(min(stable_all, needed_from - 1))
         self._buffer.drop_below(needed_from)

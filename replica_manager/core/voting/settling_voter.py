@@ -142,6 +142,9 @@ class SettlingVoter(Voter):
         elif domain not in record.votes:
             if record.votes:
                 self._note_lag(domain, record)
+                for other in record.votes:
+                    if record.votes[other] != digest:
+                        self.evidence.keep(record)
             else:
                 record.first_vote_ms = self.now_ms
             record.votes[domain] = digest
@@ -208,6 +211,8 @@ class SettlingVoter(Voter):
             return
         self.record_value(record, digest, reply, update)
         self.record_vote(domain, record.sequence, digest)
+        if record.is_contested:
+            self.evidence.add(record, digest, reply, update)
         output.broadcasts.append(Votes(domain, [record.sequence], digest))
 
     def _writers(self, record: RequestRecord) -> set[int]:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.state import CellState, is_reviving
+from replica_manager.core.execution.evidence import Evidence
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable, VoteOutcome, count_votes, vote_digest
@@ -80,6 +81,7 @@ class Voter:
         self._early_count = 0
         self.early_votes_dropped = 0
         self._set_aside: set[DomainId] = set()
+        self.evidence = Evidence()
         self.on_prefix: Callable[[RequestRecord], None] | None = None
         """Called once per request, in order, when the stable prefix reaches it and its value is still available."""
         self.on_value_missing: Callable[[RequestRecord], None] = lambda _record: None
@@ -178,6 +180,7 @@ class Voter:
         # A vote on a request that was skipped afterwards is no evidence of a fault.
         if record.stable_digest != digest and not record.is_skipped:
             record.is_contested = True
+            self.evidence.keep(record)
             self._on_finding(Contradiction(domain, record.sequence, "differs"))
 
     def _agree(self, votes: dict[DomainId, bytes], digest: bytes) -> bool:
@@ -209,6 +212,8 @@ class Voter:
         return count_votes(counted, self._cell.threshold, self._cell.f_prime, active, passive)
 
     def _count(self, record: RequestRecord) -> None:
+        if len(set(record.votes.values())) > 1:  # includes the votes of domains that no longer count
+            self.evidence.keep(record)
         if record.is_frozen or record.sequence > self._requests.frozen_from:
             return
         outcome = self.outcome_of(record)
@@ -240,6 +245,7 @@ class Voter:
         record.stable_digest = digest
         for domain in dissenters:
             record.is_contested = True
+            self.evidence.keep(record)
             self._on_finding(Contradiction(domain, record.sequence, "differs"))
         if digest in record.values:
             self._complete(record)

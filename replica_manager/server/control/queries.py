@@ -55,6 +55,8 @@ class ServerHandlers:
         return {
             "status": lambda _: self.status(),
             "explain": self.explain,
+            "disputes": lambda _: self.disputes(None),
+            "dispute": self.disputes,
             "checkpoint": self.checkpoint,
             "export": self._server.exports.export,
             "note_backup": self.note_backup,
@@ -172,6 +174,13 @@ class ServerHandlers:
             kept = f"this server has {oldest} to {newest}" if newest >= oldest else "nothing has been ordered yet"
             raise RequestRefused("unknown_sequence", f"sequence {sequence} {known}; {kept}")
         return found
+
+    async def disputes(self, parameters: dict[str, Any] | None) -> Any:
+        """List the disputes, or with `parameters` return one. The code that parses their bytes is loaded on demand."""
+        from replica_manager.server.control.evidence import list_disputes, show_dispute
+
+        core = self._server.core
+        return await (list_disputes(core) if parameters is None else show_dispute(core, parameters))
 
     async def checkpoint(self, _parameters: dict[str, Any]) -> dict[str, Any]:
         """Order a checkpoint, and wait until every domain has sent its snapshot."""

@@ -199,7 +199,8 @@ def _local_row(feed: Feed, seen: DomainObservation | None, suspended_s: float) -
 
 def explanation(core: ManagerCore, sequence: int) -> dict[str, Any] | None:
     """Return the votes and the outcome for a sequence number; None if this server has no record of it."""
-    record = core.requests.explain(sequence)
+    kept = core.voter.evidence.kept.get(sequence)
+    record = core.requests.explain(sequence) or (kept.record if kept else None)
     if record is None:
         return None
     if not isinstance(record, RequestRecord):
@@ -211,7 +212,7 @@ def explanation(core: ManagerCore, sequence: int) -> dict[str, Any] | None:
         "number": record.number,
         "timestamp_us": record.timestamp_us,
         "payload_bytes": record.payload_bytes,
-        "outcome": _outcome(core, record),
+        "outcome": outcome_of(core, record),
         "stable_digest": None if record.stable_digest is None else record.stable_digest.hex(),
         "votes": _votes(core, record),
         "contradictions": sorted(
@@ -222,7 +223,8 @@ def explanation(core: ManagerCore, sequence: int) -> dict[str, Any] | None:
     }
 
 
-def _outcome(core: ManagerCore, record: RequestRecord) -> str:
+def outcome_of(core: ManagerCore, record: RequestRecord) -> str:
+    """Return the state of the vote on a request, in one word."""
     if record.stable_digest == VOID:
         return "void"
     if record.stable_digest is not None:

@@ -1,0 +1,223 @@
+"""Condenses the events of all members into a timeline with one entry for each thing that happened to the cell.
+
+Every server logs each agreed change, and logs it again when it replays its log after a restart. Servers also notice
+the same conditions independently. The first report makes an entry, and later ones only add their member to it.
+"""
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.admin.hostile_text import safe_text
+from replica_manager.admin.members import OnMissing, ignore_missing
+from replica_manager.config.schema import Config
+from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reason
+from replica_manager.records.events.catalog import EVENT_KINDS
+from replica_manager.records.events.severity import STEP_KINDS, Severity, is_at_least, severity_of
+
+Event = Mapping[str, Any]
+
+EVENTS_READ_MAX = 50_000
+REMEMBERED_MAX = 50_000
+SAME_CONDITION_US = 30_000_000
+"""Reports of one condition by different servers are at most this far apart."""
+
+_AGREED = frozenset(
+    """
+    role_changed membership_changed configuration_changed version_raised domain_suspected round_opened request_resolved
+    request_skipped repair_ordered recovery_ordered checkpoint_ordered export_ordered checkpoint_complete recovery_began
+    recovery_refused recovery_complete recovery_incomplete roll_out_began roll_out_refused roll_out_step_began
+    roll_out_step_complete roll_out_step_failed image_proved image_settled roll_out_halted rolled_back roll_out_complete
+    roll_out_incomplete state_format_raised cell_restarted drill_began
+    """.split()  # noqa: SIM905
+)
+"""Kinds whose data is the same on every server and identifies the change."""
+_CONDITIONS = {
+    "leader_changed": ("leader",),
+    "state_changed": ("state",),
+    "degraded": ("faults_tolerated_now",),
+    "server_suspected": ("suspect",),
+    "witness_used": ("silent",),
+    "state_vote_exceeded": ("point",),
+    **dict.fromkeys(("below_threshold", "not_serving", "restart_began", "cell_reboots"), ()),
+    **dict.fromkeys(("vote_exceeded", "request_disputed", "request_held", "request_released"), ("sequence",)),
+    **dict.fromkeys(("stall_began", "stall_ended"), ("sequence",)),
+}
+"""Kinds that each server logs when it notices a condition of the cell, with the fields that identify it."""
+_DISPUTES = ("vote_diverged", "vote_contradicts")
+_ABOUT_A_REQUEST = (*_DISPUTES, "vote_exceeded", "request_disputed", "request_held", "request_skipped")
+_DISPUTED = "request {sequence} is disputed (spare explain {sequence})"
+_TEXTS = {
+    **dict.fromkeys(_DISPUTES, _DISPUTED),
+    "vote_exceeded": "too many votes on request {sequence} differ (spare explain {sequence})",
+    "request_disputed": "results differ for request {sequence}, {request}: {case} (spare explain {sequence})",
+    "request_held": "request {sequence} is quarantined (spare explain {sequence})",
+    "repair_began": "replacement {domain} is booting",
+    "domain_suspected": "{domain} is suspected: {reason}",
+    "domain_gone": "{domain} stopped: {reason}",
+    "domain_misbehaved": "{domain} misbehaved: {reason}",
+    "leader_changed": "the leader is {leader}",
+    "version_raised": "the cell uses protocol version {version}",
+    "manager_started": "server started",
+    "manager_stopping": "server stopping: {reason}",
+    "witness_started": "witness started",
+    "keeper_started": "started",
+    "keeper_stopping": "stopping",
+    "peer_down": "the link to {member} closed",
+    "server_suspected": "server {suspect} is silent",
+    "recovery_began": "{recovery} recovery {number} started",
+    "recovery_complete": "{recovery} recovery {number} finished",
+    "checkpoint_complete": "checkpoint at position {point} finished",
+    "drill_began": "{fault} on {domain} started",
+    "drill_ended": "{fault} on {domain} ended: {outcome}",
+}
+
+
+@dataclass(slots=True)
+class Entry:
+    """One line of the timeline."""
+
+    key: str
+    """Identifies the event that made the entry; the same in later queries."""
+    at_us: int
+    severity: Severity
+    kind: str
+    text: str
+    """One line of safe text. It begins with `drill: ` if a drill caused the event."""
+    members: list[str]
+    """Who reported it: `s0`, `w0` or `supervisor`."""
+    is_of_cell: bool
+    """Whether it concerns the cell, rather than only the member that reported it."""
+    sequence: int | None
+    """The disputed or quarantined request, for `admin.disputes`."""
+    is_drill: bool
+
+
+def read_timeline(
+    config: Config,
+    since_us: int = 0,
+    limit: int = 200,
+    severity: Severity = "info",
+    on_missing: OnMissing = ignore_missing,
+) -> list[Entry]:
+    """Return the newest `limit` entries of at least `severity`, oldest first.
+
+    Raises:
+        ControlUnavailable: no member's events can be read. Single members are reported to `on_missing`.
+    """
+    kinds = None if severity == "debug" else sorted(EVENT_KINDS - STEP_KINDS)
+    servers, witnesses = [one.id for one in config.server], [one.id for one in config.witness]
+    # Older events are read too: without the original, a replayed change would appear to be new.
+    events = read_events(config, servers, EventQuery(EVENTS_READ_MAX, kinds), witnesses, on_missing)
+    return [one for one in condense(events) if one.at_us >= since_us and is_at_least(one.severity, severity)][-limit:]
+
+
+def condense(events: Iterable[Event]) -> list[Entry]:
+    """Return the entries for `events`, which are in the order of time."""
+    return list(filter(None, map(Timeline().add, events)))
+
+
+def member_of(event: Event) -> str:
+    """Return who logged an event."""
+    return str(event.get("member") or (f"s{event['server']}" if event["server"] >= 0 else "supervisor"))
+
+
+class Timeline:
+    """Turns a stream of events into entries. No I/O."""
+
+    def __init__(self) -> None:
+        """Start without knowledge of earlier events."""
+        self._entries: dict[str, Entry] = {}
+        """The newest entry for each agreed change and each condition."""
+        self._dispute: Entry | None = None
+        self._convicted_at = 0
+        """The position of the latest conviction. It settles the disputes on all earlier requests."""
+        self._is_replacing = False
+        """Whether a domain was proven faulty and redundancy is not restored yet."""
+
+    def add(self, event: Event) -> Entry | None:
+        """Return the entry for `event`; None if an earlier entry covers it."""
+        kind, data, member = event["kind"], event.get("data") or {}, member_of(event)
+        if kind == "manager_started" and data.get("standing") == "serving":
+            self._forget()  # a new cell uses the same positions and names again
+        identity = _identity(kind, data)
+        earlier = self._dispute if kind in _DISPUTES else self._entries.get(identity)
+        if earlier is not None and self._covers(earlier, event, data):
+            earlier.members = sorted({*earlier.members, member})
+            return None
+        entry = _entry(event, data, is_of_cell=bool(identity) or kind in (*_DISPUTES, "repair_began"))
+        self._follow_incident(entry, data)
+        if identity:
+            self._entries[identity] = entry
+            if len(self._entries) > REMEMBERED_MAX:
+                del self._entries[next(iter(self._entries))]
+        return entry
+
+    def _forget(self) -> None:
+        self._entries.clear()
+        self._dispute, self._convicted_at, self._is_replacing = None, 0, False
+
+    def _covers(self, earlier: Entry, event: Event, data: Mapping[str, Any]) -> bool:
+        is_recent = abs(int(event["at_us"]) - earlier.at_us) < SAME_CONDITION_US
+        if event["kind"] in _DISPUTES:
+            # A faulty domain answers many requests before it is retired.
+            is_open = (earlier.sequence or 0) > self._convicted_at
+            return int(data.get("sequence", 0)) < self._convicted_at or (is_open and is_recent)
+        return event["kind"] in _AGREED or (is_recent and member_of(event) not in earlier.members)
+
+    def _follow_incident(self, entry: Entry, data: Mapping[str, Any]) -> None:
+        """Track disputes and convictions, and demote the entries that only restate a conviction."""
+        reason = str(data.get("reason"))
+        if entry.kind in _DISPUTES:
+            self._dispute = entry
+        elif entry.kind == "role_changed" and reason.startswith(PROVEN_FAULTY_PREFIX):
+            self._convicted_at, self._is_replacing = int(data.get("sequence", 0)), True
+        elif entry.kind == "state_changed" and data.get("state") == "serving":
+            self._is_replacing = False
+        elif self._is_replacing:
+            is_short = entry.kind == "degraded" and set(data.get("conditions", ())) == {"replica_missing"}
+            if is_short or entry.kind == "set_aside" or (entry.kind, reason) == ("role_changed", "promoted"):
+                entry.severity = "debug"
+
+
+def _identity(kind: str, data: Mapping[str, Any]) -> str:
+    """Return what reports of the same change or condition have in common; empty for an event of one member."""
+    if kind in _AGREED:
+        return json.dumps(
+            [kind, {key: value for key, value in data.items() if key != "drill" or kind == "drill_began"}]
+        )
+    return json.dumps([kind, *(data.get(key) for key in _CONDITIONS[kind])]) if kind in _CONDITIONS else ""
+
+
+def _entry(event: Event, data: Mapping[str, Any], *, is_of_cell: bool) -> Entry:
+    kind, member, is_drill = event["kind"], member_of(event), "drill" in data
+    fields = {**data, "reason": display_reason(str(data["reason"]))} if "reason" in data else data
+    try:
+        text = ("drill: " if is_drill else "") + _template(kind, data).format_map(fields)
+    except KeyError:
+        text = str(event["text"])
+    sequence = data.get("sequence") if kind in _ABOUT_A_REQUEST else None
+    key, severity = f"{member}-{event['id']}-{event['at_us']}", severity_of(kind, data)
+    return Entry(key, event["at_us"], severity, kind, safe_text(text), [member], is_of_cell, sequence, is_drill)
+
+
+def _template(kind: str, data: Mapping[str, Any]) -> str:
+    """Return the sentence for an event. Raise `KeyError` if the event's own text has to do."""
+    reason = str(data.get("reason"))
+    match kind, data:
+        case "role_changed", {"role": "active"} if reason.startswith(("offered", "promoted")):
+            return "passive replica {domain} was activated"
+        case "role_changed", _:
+            return (
+                "{domain} was {reason}" if reason.startswith(PROVEN_FAULTY_PREFIX) else "{domain} is {role}: {reason}"
+            )
+        case "state_changed", {"state": "serving"}:
+            return "redundancy is restored" if data["was"] == "degraded" else "serving with full redundancy"
+        case "state_changed", _:
+            return "the state is {state} (was {was})"
+        case "membership_changed", _:
+            change = "a server joined" if data["left_server"] is None else "server {left_server} left"
+            return change + "; live servers: {live_servers}, votes needed: {threshold}"
+    return _TEXTS[kind]
