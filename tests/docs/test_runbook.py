@@ -28,7 +28,7 @@ def test_every_exit_code_has_an_entry() -> None:
     assert set(entries("Exit codes")) == {str(int(code)) for code in ExitCode}
 
 
-@pytest.mark.parametrize("heading", ["Alarms", "Exit codes"])
+@pytest.mark.parametrize("heading", ["Alarms", "Other Prometheus alerts", "Exit codes"])
 def test_every_entry_says_what_it_means_where_to_look_and_what_to_do(heading: str) -> None:
     """In this order."""
     for name, text in entries(heading).items():

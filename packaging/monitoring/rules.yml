@@ -1,0 +1,148 @@
+# Prometheus alert rules for SPARE. They need the job name and the label `cell` that prometheus.yml sets.
+# To link to a copy of the runbook on the web, set the external label `spare_runbook` to its URL.
+groups:
+  - name: spare
+    rules:
+      - alert: SpareCellNotServing
+        expr: |
+          count by (cell) (up{job="spare"})
+            unless on (cell) spare_server_state{state=~"serving|degraded"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'No server of cell {{ $labels.cell }} is known to answer clients.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#below_threshold'
+
+      # A server needs minutes to rejoin if its domains boot slowly.
+      - alert: SpareServerNotServing
+        expr: sum without (state) (spare_server_state{state=~"serving|degraded"}) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Server {{ $labels.instance }} runs but answers no clients.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#not_serving'
+
+      - alert: SpareMemberDown
+        expr: up{job="spare"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Member {{ $labels.instance }} of cell {{ $labels.cell }} cannot be scraped.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
+
+      # Repairs and rolling restarts normally end sooner.
+      - alert: SpareRedundancyReduced
+        expr: max by (cell) (spare_faults_tolerated_now) < max by (cell) (spare_faults_tolerated)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Cell {{ $labels.cell }} tolerates {{ $value }} further faults, fewer than configured.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
+
+      - alert: SpareWitnessMissing
+        expr: max by (cell) (spare_conditions{kind="witness_missing"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A witness of cell {{ $labels.cell }} does not answer or cannot vote.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
+
+      - alert: SpareLinkMissing
+        expr: max by (cell) (spare_conditions{kind="link_missing"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Two running members of cell {{ $labels.cell }} cannot reach each other.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
+
+      # Drills raise no alarms.
+      - alert: SpareDomainConvicted
+        expr: max by (cell) (increase(spare_alarms_total{alarm="domain_convicted"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'A domain of cell {{ $labels.cell }} was proven faulty.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#domain_convicted'
+
+      - alert: SpareCriticalAlarm
+        expr: |
+          max by (cell, alarm) (increase(spare_alarms_total{
+            alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error"
+          }[15m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'Cell {{ $labels.cell }} raised the alarm {{ $labels.alarm }}.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#{{ $labels.alarm }}'
+
+      # Every alarm that no other rule covers.
+      - alert: SpareAlarm
+        expr: |
+          max by (cell, alarm) (increase(spare_alarms_total{
+            alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
+            alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted"
+          }[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'Cell {{ $labels.cell }} raised the alarm {{ $labels.alarm }}.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#{{ $labels.alarm }}'
+
+      - alert: SpareRequestsRejected
+        expr: |
+          sum by (cell) (rate(spare_client_requests_total{outcome!="answered"}[5m]))
+            > 0.05 * sum by (cell) (rate(spare_client_requests_total[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Cell {{ $labels.cell }} refuses or fails more than 5% of its requests.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#not_serving'
+
+      - alert: SpareFrequentStalls
+        expr: max by (cell) (increase(spare_stalls_total[15m])) > 20
+        labels: {severity: warning}
+        annotations:
+          summary: 'Requests in cell {{ $labels.cell }} keep waiting for votes.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#slow_requests'
+
+      - alert: SpareSlowLogWrites
+        expr: histogram_quantile(0.99, rate(spare_log_write_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'More than 1% of the log writes on {{ $labels.instance }} take over 250 ms.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#slow_requests'
+
+      - alert: SpareRecoveriesFailing
+        expr: max by (cell) (spare_recoveries_incomplete_in_a_row) >= 3
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The last {{ $value }} recoveries of cell {{ $labels.cell }} were incomplete.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#recovery_incomplete'
+
+      # Certificates are renewed 30 days ahead.
+      - alert: SpareCertificateExpires
+        expr: spare_certificate_expiry_timestamp_seconds - time() < 21 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: 'A certificate of {{ $labels.instance }} expires within three weeks.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#certificate_expires'
+
+      - alert: SpareDiskLow
+        expr: spare_disk_free_bytes < 0.1 * spare_disk_size_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Less than 10% is free for {{ $labels.use }} on {{ $labels.instance }}.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#disk_low'
+
+      # Also fires if there has never been a backup. The timer checks once an hour.
+      - alert: SpareBackupOverdue
+        expr: |
+          max by (cell) (spare_backup_interval_seconds) > 0
+            unless time() - max by (cell) (spare_last_backup_timestamp_seconds)
+              < max by (cell) (spare_backup_interval_seconds)
+        for: 3h
+        labels: {severity: warning}
+        annotations:
+          summary: 'Cell {{ $labels.cell }} has no backup within its interval.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#backup_overdue'

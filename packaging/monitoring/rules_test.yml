@@ -1,0 +1,245 @@
+# Run with `promtool test rules rules_test.yml`. Each case lists all alerts that fire, so that any other one fails it.
+rule_files: [rules.yml]
+evaluation_interval: 1m
+tests:
+  - name: a restart of one server, a drill and a punctual backup fire nothing
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="a", job="spare"}', values: '1x240'}
+      - {series: 'up{cell="shop", instance="b", job="spare"}', values: '1x9 0 1x229'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="serving"}', values: '1x9 0x3 1x226'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="degraded"}', values: '0x9 1x3 0x226'}
+      - {series: 'spare_server_state{cell="shop", instance="b", state="serving"}', values: '1x9 stale 0x2 1x226'}
+      - {series: 'spare_faults_tolerated{cell="shop", instance="a"}', values: '1x240'}
+      - {series: 'spare_faults_tolerated_now{cell="shop", instance="a"}', values: '1x9 0x3 1x226'}
+      - {series: 'spare_alarms_total{cell="shop", instance="a", alarm="server_left"}', values: '0x9 1x230'}
+      - {series: 'spare_alarms_total{cell="shop", instance="a", alarm="degraded"}', values: '0x9 1x230'}
+      - {series: 'spare_convictions_total{cell="shop", instance="a"}', values: '0x59 1x180'}
+      - {series: 'spare_stalls_total{cell="shop", instance="a"}', values: '0x59 1x180'}
+      - {series: 'spare_backup_interval_seconds{cell="shop", instance="a"}', values: '3600x240'}
+      - {series: 'spare_last_backup_timestamp_seconds{cell="shop", instance="a"}', values: '0x119 7200x120'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[4h])', eval_time: 4h}
+      - {expr: &firing 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 4h}
+
+  - name: no server serves
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="a", job="spare"}', values: '1x9'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="serving"}', values: '1x4 0x4'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m}
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="SpareCellNotServing"}', value: 1}
+
+  - name: no member can be scraped
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="a", job="spare"}', values: '0x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="SpareCellNotServing"}', value: 1}
+          - {labels: '{alertname="SpareMemberDown"}', value: 1}
+
+  - name: one of two servers is dead
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="a", job="spare"}', values: '1x9'}
+      - {series: 'up{cell="shop", instance="b", job="spare"}', values: '0x9'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="degraded"}', values: '1x9'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m}
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="SpareMemberDown"}', value: 1}
+
+  - name: a server does not finish joining
+    interval: 1m
+    input_series:
+      - {series: 'spare_server_state{cell="shop", instance="a", state="serving"}', values: '0x15'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="learning"}', values: '1x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m}
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="SpareServerNotServing"}', value: 1}
+
+  - name: a repair does not finish
+    interval: 1m
+    input_series:
+      - {series: 'spare_faults_tolerated{cell="shop", instance="a"}', values: '1x9'}
+      - {series: 'spare_faults_tolerated_now{cell="shop", instance="a"}', values: '0x9'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="SpareRedundancyReduced"}', value: 1}
+
+  - name: a witness is missing
+    interval: 1m
+    input_series:
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="witness_missing"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m}
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="SpareWitnessMissing"}', value: 1}
+
+  - name: a link is missing
+    interval: 1m
+    input_series:
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="link_missing"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m}
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="SpareLinkMissing"}', value: 1}
+
+  - name: a domain is convicted
+    interval: 1m
+    input_series:
+      - {series: 'spare_alarms_total{cell="shop", instance="a", alarm="domain_convicted"}', values: '0x4 1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="SpareDomainConvicted"}', value: 1}
+
+  - name: too many votes differ
+    interval: 1m
+    input_series:
+      - {series: 'spare_alarms_total{cell="shop", instance="a", alarm="vote_exceeded"}', values: '0x4 1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 25m}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="SpareCriticalAlarm"}', value: 1}
+
+  - name: a roll-out halts
+    interval: 1m
+    input_series:
+      - {series: 'spare_alarms_total{cell="shop", instance="a", alarm="roll_out_halted"}', values: '0x4 1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 25m}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="SpareAlarm"}', value: 1}
+
+  - name: a tenth of the requests is refused
+    interval: 1m
+    input_series:
+      - {series: 'spare_client_requests_total{cell="shop", instance="a", outcome="answered"}', values: '0+900x15'}
+      - {series: 'spare_client_requests_total{cell="shop", instance="a", outcome="refused"}', values: '0+100x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="SpareRequestsRejected"}', value: 1}
+
+  - name: requests keep stalling
+    interval: 1m
+    input_series:
+      - {series: 'spare_stalls_total{cell="shop", instance="a"}', values: '0+2x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="SpareFrequentStalls"}', value: 1}
+
+  - name: a twentieth of the log writes is slow
+    interval: 1m
+    input_series:
+      - {series: 'spare_log_write_duration_seconds_bucket{cell="shop", instance="a", le="0.256"}', values: '0+95x15'}
+      - {series: 'spare_log_write_duration_seconds_bucket{cell="shop", instance="a", le="0.512"}', values: '0+100x15'}
+      - {series: 'spare_log_write_duration_seconds_bucket{cell="shop", instance="a", le="+Inf"}', values: '0+100x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="SpareSlowLogWrites"}', value: 1}
+
+  - name: recoveries keep failing
+    interval: 1m
+    input_series:
+      - {series: 'spare_recoveries_incomplete_in_a_row{cell="shop", instance="a"}', values: '2x9 3x9'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="SpareRecoveriesFailing"}', value: 1}
+
+  - name: a certificate has 20 days left
+    interval: 1m
+    input_series:
+      - {series: 'spare_certificate_expiry_timestamp_seconds{cell="shop", instance="a"}', values: '1728000x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 59m}
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="SpareCertificateExpires"}', value: 1}
+
+  - name: a disk fills
+    interval: 1m
+    input_series:
+      - {series: 'spare_disk_free_bytes{cell="shop", instance="a", use="state_dir"}', values: '11x14 9x14'}
+      - {series: 'spare_disk_size_bytes{cell="shop", instance="a", use="state_dir"}', values: '100x29'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m}
+      - expr: *firing
+        eval_time: 26m
+        exp_samples:
+          - {labels: '{alertname="SpareDiskLow"}', value: 1}
+
+  - name: backups have stopped
+    interval: 1m
+    input_series:
+      - {series: 'spare_backup_interval_seconds{cell="shop", instance="a"}', values: '3600x300'}
+      - {series: 'spare_last_backup_timestamp_seconds{cell="shop", instance="a"}', values: '0x300'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 235m}
+      - expr: *firing
+        eval_time: 245m
+        exp_samples:
+          - {labels: '{alertname="SpareBackupOverdue"}', value: 1}
+
+  - name: there has never been a backup
+    interval: 1m
+    input_series:
+      - {series: 'spare_backup_interval_seconds{cell="shop", instance="a"}', values: '3600x300'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 175m}
+      - expr: *firing
+        eval_time: 185m
+        exp_samples:
+          - {labels: '{alertname="SpareBackupOverdue"}', value: 1}
+
+  - name: an alarm links to its own entry in the configured runbook
+    external_labels: {spare_runbook: 'https://wiki.example/spare'}
+    interval: 1m
+    input_series:
+      - {series: 'spare_alarms_total{cell="shop", instance="a", alarm="repair_failing"}', values: '0x4 1x30'}
+    alert_rule_test:
+      - alertname: SpareAlarm
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {cell: shop, alarm: repair_failing, severity: warning}
+            exp_annotations:
+              summary: Cell shop raised the alarm repair_failing.
+              runbook_url: https://wiki.example/spare#repair_failing
