@@ -33,13 +33,17 @@ def read_ledger(catalog: Catalog, service: str, key: str) -> Ledger:
     Raises:
         ImageNotApproved: the directory or one of its files cannot be read. It might contain a revocation.
     """
+    return ledger_of(service, key, read_files(catalog))
+
+
+def read_files(catalog: Catalog) -> list[tuple[str, bytes]]:
+    """Return the name and content of each approval file. Raises like `read_ledger`."""
     directory = catalog.directory / APPROVALS
     try:
         paths = sorted(directory.glob(f"*{SUFFIX}"))
-        files = [(path.name, _content(path)) for path in paths if not path.name.startswith(".")]
+        return [(path.name, _content(path)) for path in paths if not path.name.startswith(".")]
     except OSError as error:
         raise ImageNotApproved(f"{error.filename} cannot be read: {error.strerror}.") from error
-    return ledger_of(service, key, files)
 
 
 def add_statement(
@@ -66,6 +70,20 @@ def add_statement(
         ImageNotApproved: a statement is missing or invalid, so the next serial number might already be in use.
         OSError: the file cannot be written.
     """
+    statement, content = sign_statement(ledger, key, action, image, servers, at_us)
+    store_signed(catalog, ledger.service, key.public, content)
+    return statement
+
+
+def sign_statement(
+    ledger: Ledger,
+    key: ApprovalKey,
+    action: Literal["approve", "revoke"],
+    image: tuple[str, str],
+    servers: Sequence[int],
+    at_us: int,
+) -> tuple[Statement, bytes]:
+    """Like `add_statement`, but return the content of the file instead of writing it."""
     require_complete(ledger)
     name, digest = image
     chosen = tuple(sorted(set(servers))) or None
@@ -73,9 +91,22 @@ def add_statement(
         STATEMENT_FORMAT, action, ledger.service, ledger.next_serial, name, digest, chosen, at_us, key.public
     )
     encoded = encode_statement(statement)
-    content = encode_approval(encoded, key.sign(encoded))
-    write_whole(catalog.directory / APPROVALS / file_name_of(statement), content, 0o644)
-    return statement
+    return statement, encode_approval(encoded, key.sign(encoded))
+
+
+def store_signed(catalog: Catalog, service: str, key: str, content: bytes) -> str:
+    """Write the approval file `content` to the catalog, and return its name.
+
+    Raises:
+        ImageNotApproved: it is not a statement about `service` that was signed with the public key `key`.
+        OSError: the file cannot be written.
+    """
+    statements = ledger_of(service, key, [("", content)]).statements
+    if not statements:
+        raise ImageNotApproved(f"The statement is not signed with the approval key of {service}.")
+    name = file_name_of(statements[0])
+    write_whole(catalog.directory / APPROVALS / name, content, 0o644)
+    return name
 
 
 def approved_image(

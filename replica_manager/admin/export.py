@@ -1,20 +1,30 @@
-"""Asks a server to export the agreed state to a file, and reports the progress."""
+"""Exports the agreed state to a file on this machine, and reports the progress."""
 
-from collections.abc import Mapping
+import base64
+import contextlib
+import time
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from replica_manager.admin.cell_view import look
-from replica_manager.admin.control_client import ControlClient
-from replica_manager.config.paths import CellPaths
+import msgspec
+
+from agreement.identifiers import MemberId
+from replica_manager.admin.cell_view import UNKNOWN, look_at_servers, no_server_responds
+from replica_manager.admin.connections import connect, is_local
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES as SERVES
 from replica_manager.protocol.health import takes_commands
 from replica_manager.records.processes import Reporter
+from replica_manager.records.state_files.errors import StateFileDamaged
+from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
+from replica_manager.records.state_files.state_file import StateHead
 
 TIMEOUT_S = 30.0
-"""The timeout for sending the command. Only the cell's own timeouts limit the export itself."""
+"""The timeout for sending the command. The cell's own timeouts limit the export itself."""
+REPORT_S = 2.0
+"""The interval between progress lines while a state is received."""
 
 
 def export_state(
@@ -24,31 +34,112 @@ def export_state(
 
     Args:
         config: the cell's configuration.
-        path: an absolute path on the host of the exporting server.
+        path: an absolute path on this machine.
         report: receives progress lines.
-        server: the exporting server; None selects the first serving server on this machine.
+        server: the exporting server; None selects a serving one, preferably on this machine.
         may_overwrite: whether an existing file may be replaced.
 
     Raises:
         RequestRefused: the file was not written; the error has the reason.
         ControlUnavailable: no server is serving, or the server exited during the export.
     """
-    number = _first_serving(config) if server is None else server
-    with ControlClient(CellPaths.of(config).control_socket(number), TIMEOUT_S) as client:
-        report(f"server {number} is writing {path}")
+    if config.cell.kind != "one-machine":
+        return fetch_state(config, path, report, server=server, may_overwrite=may_overwrite)
+    return _export_on_server(config, serving_server(config) if server is None else server, path, report, may_overwrite)
+
+
+def fetch_state(
+    config: Config, path: Path, report: Reporter, *, server: int | None = None, may_overwrite: bool = False
+) -> Mapping[str, Any]:
+    """Like `export_state`, but this process writes the file, one part at a time, and verifies it.
+
+    Raises:
+        RequestRefused, ControlUnavailable: as for `export_state`.
+        StateFileError: `path` exists, or the file does not read back as the server sent it.
+        OSError: the file cannot be written.
+    """
+    member = MemberId.server(serving_server(config) if server is None else server)
+    try:
+        with (
+            contextlib.closing(StateFileWriter(path, may_overwrite=may_overwrite)) as writer,
+            connect(config, member, TIMEOUT_S) as client,
+        ):
+            # The server makes two attempts, and ends each after `state_ms` without progress.
+            client.stream_timeout_s = 2 * config.timeouts.state_ms / 1000 + TIMEOUT_S
+            report(f"server {member.number} is sending the state")
+            done = _receive(client.stream("send_state"), writer, report)
+            writer.finish(lambda written: _require_intact(written, done["digest"]))
+            return {**done, "file": str(path)}
+    except RequestRefused as error:
+        if error.code != "not_found":
+            raise
+        if not is_local(config, member):
+            message = f"server {member.number} runs a release that cannot send its state"
+            raise RequestRefused(error.code, message, "run this command on its host") from error
+    done = _export_on_server(config, member.number, path, report, may_overwrite)  # release 0.1.0
+    _require_intact(path, done["digest"])
+    return done
+
+
+def _receive(items: Iterable[Mapping[str, Any]], writer: StateFileWriter, report: Reporter) -> Mapping[str, Any]:
+    """Write the items of `send_state`, and return the server's result."""
+    part, reported_s = bytearray(), time.monotonic()
+    for item in items:
+        if "head" in item:
+            writer.begin(msgspec.convert(item["head"], StateHead))
+        elif "data" in item:
+            part += base64.b64decode(item["data"])
+            if not item["more"]:
+                writer.add(bytes(part), is_last=item["is_last"])
+                part.clear()
+        elif "done" in item:
+            return dict(item["done"])
+        elif time.monotonic() - reported_s >= REPORT_S:
+            reported_s = time.monotonic()
+            report(_progress_text(item))
+    raise _no_result()
+
+
+def _require_intact(path: Path, digest: str) -> None:
+    with OpenStateFile(path) as file:
+        found = file.verify().content_digest.hex()
+    if found != digest:
+        raise StateFileDamaged(str(path), f"its digest is {found}, but the server exported {digest}")
+
+
+def _export_on_server(
+    config: Config, server: int, path: Path, report: Reporter, may_overwrite: bool
+) -> Mapping[str, Any]:
+    """Make a server on this machine write the file."""
+    with connect(config, MemberId.server(server), TIMEOUT_S) as client:
+        report(f"server {server} is writing {path}")
         for item in client.stream("export", path=str(path), overwrite=may_overwrite):
             if "done" in item:
-                done: Mapping[str, Any] = item["done"]
-                return done
-            report(f"{item['parts']} of {item['parts_agreed']} agreed parts written, {item['bytes']} bytes")
-    raise RequestRefused(
-        "export_failed", "the server ended the export without reporting a result", "see `spare events`"
-    )
+                return dict(item["done"])
+            report(_progress_text(item))
+    raise _no_result()
 
 
-def _first_serving(config: Config) -> int:
-    view = look(config)
-    serving = [server for server, answer in sorted(view.answers.items()) if takes_commands(answer)]
-    if not serving:
-        raise ControlUnavailable(f"no server of cell {config.cell.name} is serving", "see `spare status`")
-    return serving[0]
+def _progress_text(item: Mapping[str, Any]) -> str:
+    return f"{item['parts']} of {item['parts_agreed']} agreed parts written, {item['bytes']} bytes"
+
+
+def _no_result() -> RequestRefused:
+    message = "the server ended the export without reporting a result"
+    return RequestRefused("export_failed", message, "see `spare events`")
+
+
+def serving_server(config: Config) -> int:
+    """Return a server that can export, preferably one on this machine.
+
+    Raises:
+        ControlUnavailable: there is none.
+    """
+    view = look_at_servers(config)
+    serving = [server for server, answer in view.answers.items() if takes_commands(answer)]
+    if serving:
+        return min(serving, key=lambda server: (not is_local(config, MemberId.server(server)), server))
+    if view.state == UNKNOWN and not view.answers:
+        raise no_server_responds(config, view.silent)
+    reachable = "reachable " if view.elsewhere else ""
+    raise ControlUnavailable(f"no {reachable}server of cell {config.cell.name} is serving", "see `spare status`")

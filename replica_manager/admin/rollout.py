@@ -4,11 +4,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from agreement.identifiers import MemberId
+from images.errors import ImageError
 from replica_manager.admin.cell_view import CellView, look_at_servers
-from replica_manager.admin.commands import order
+from replica_manager.admin.commands import TIMEOUT_S, order
+from replica_manager.admin.connections import connect, is_local
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import image_name
-from replica_manager.protocol.control_errors import ControlTimeout
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, RequestRefused
 from replica_manager.protocol.reasons import display_reason
 from replica_manager.system.host_load import LoadTimer
 
@@ -16,7 +19,7 @@ POLL_S = 0.3
 
 
 def images_to_roll(config: Config, wanted: str, servers: Sequence[int]) -> Mapping[int, str]:
-    """Return the target image for each server, using this machine's image catalog and approvals.
+    """Return the target image for each server, according to that server's catalog and approvals.
 
     Args:
         config: the cell's configuration.
@@ -26,9 +29,35 @@ def images_to_roll(config: Config, wanted: str, servers: Sequence[int]) -> Mappi
 
     Raises:
         ImageError: the image does not exist, or is not approved for one of the servers.
+        ControlError: the same, on another host; or such a server cannot be asked.
     """
     chosen = [one for one in config.server if not servers or one.id in servers]
-    return {one.id: image_name(config, one.id, wanted or one.image) for one in chosen}
+    return {one.id: _image_for(config, MemberId.server(one.id), wanted or one.image) for one in chosen}
+
+
+def _image_for(config: Config, server: MemberId, wanted: str) -> str:
+    if is_local(config, server):
+        return image_name(config, server.number, wanted)
+    try:
+        with connect(config, server, TIMEOUT_S) as client:
+            # The operator expects a name to mean the image just built here, so do not quietly roll out an older one.
+            if not config.approval.public_key and (built := _image_here(config, server, wanted)):
+                client.call("image", wanted=built)
+            return str(client.call("image", wanted=wanted))
+    except ControlError as error:
+        if isinstance(error, RequestRefused) and error.code == "image_error":
+            hint = f"`spare deploy` copies images from this machine. {error.hint}".rstrip()
+            raise RequestRefused(error.code, f"server {server.number}: {error}", hint) from error
+        if built := _image_here(config, server, wanted):
+            return built  # the server is down or runs release 0.1.0
+        raise
+
+
+def _image_here(config: Config, server: MemberId, wanted: str) -> str:
+    try:
+        return image_name(config, server.number, wanted)
+    except ImageError:
+        return ""
 
 
 def roll_and_wait(

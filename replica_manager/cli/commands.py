@@ -141,12 +141,17 @@ def leave_command(settings: Settings, server_id: int, output: str, yes: bool, dr
     ]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
+    from replica_manager.admin.cell_view import servers_here
+    from replica_manager.admin.maintenance import leave_from_afar
     from replica_manager.lab.directories import require_own
     from replica_manager.lab.membership import leave
 
-    if config.cell.kind == "one-machine":  # cells of hosts have no owner markers
-        require_own(config)
-    leave(config, server_id, progress())
+    if server_id not in servers_here(config):
+        leave_from_afar(config, server_id, progress())
+    else:
+        if config.cell.kind == "one-machine":  # cells of hosts have no owner markers
+            require_own(config)
+        leave(config, server_id, progress())
     _print_result(output, f"server {server_id} has left", {"server": server_id, "state": "left"})
     return ExitCode.OK
 

@@ -29,18 +29,15 @@ def disks() -> None:
 @output_option
 @click.pass_obj
 def list_command(settings: Settings, output: str) -> int:
-    """List set-aside disks and logs, and why they are kept.
-
-    Covers the servers on this machine.
-    """
-    found = _find(settings.load())
+    """List set-aside disks and logs, and why they are kept."""
+    found, unknown = _find(settings.load())
     if output == "json":
-        print_json({"set_aside": found})
+        print_json({"set_aside": found, "unknown": unknown})
     elif found:
         rows = [(one["server"], one["path"], bytes_text(one["bytes"]), one["kept_because"] or "-") for one in found]
         console().print(table(("SERVER", "PATH", "SIZE", "KEPT BECAUSE"), rows))
     else:
-        click.echo("nothing is set aside")
+        click.echo(_nothing(unknown))
     return ExitCode.OK
 
 
@@ -62,9 +59,10 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
     if force and not paths:
         raise click.UsageError("--force needs the paths to delete; `spare disks list` shows them")
     config = settings.load()
-    found = [one for one in _find(config) if not paths or one["path"] in paths]
-    for unknown in sorted(set(paths) - {one["path"] for one in found}):
-        raise click.BadParameter(f"{unknown} is not set aside; see `spare disks list`", param_hint="PATH")
+    listed, unknown = _find(config)
+    found = [one for one in listed if not paths or one["path"] in paths]
+    for path in sorted(set(paths) - {one["path"] for one in found}):
+        raise click.BadParameter(f"{path} is not set aside; see `spare disks list`", param_hint="PATH")
     chosen = [one for one in found if not one["kept_because"] or (force and one["kept_because"] != NOT_RUNNING)]
     if chosen and not confirm_plan([_step(one) for one in chosen], yes=yes, dry_run=dry_run):
         return ExitCode.OK
@@ -73,10 +71,10 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
         kept |= send_command(config, one["server"], "prune", paths=[one["path"]], force=force)["kept"]
     deleted = [one["path"] for one in chosen if one["path"] not in kept]
     if output == "json":
-        print_json({"deleted": deleted, "kept": kept})
+        print_json({"deleted": deleted, "kept": kept, "unknown": unknown})
     else:
         lines = [*(f"deleted {path}" for path in deleted), *(f"kept {path}: {why}" for path, why in kept.items())]
-        click.echo("\n".join(lines) or "nothing is set aside")
+        click.echo("\n".join(lines) or _nothing(unknown))
     return ExitCode.ERROR if paths and kept else ExitCode.OK
 
 
@@ -85,23 +83,40 @@ def _step(one: dict[str, Any]) -> str:
     return f"delete {one['path']} ({bytes_text(one['bytes'])}); {risk}"
 
 
-def _find(config: "Config") -> list[dict[str, Any]]:
-    """Ask each local server what it has set aside.
+def _nothing(unknown: list[int]) -> str:
+    return "nothing is set aside" + (" on the servers that respond" if unknown else "")
 
-    For a stopped server, list all its disks, because only the running server knows which are in use.
+
+def _find(config: "Config") -> tuple[list[dict[str, Any]], list[int]]:
+    """Ask each server what it has set aside. Also return the servers on other hosts that do not respond.
+
+    For a stopped server on this machine, list all its disks, because only the running server knows which are in use.
     """
-    from replica_manager.admin.cell_view import servers_here
-    from replica_manager.admin.commands import send_command
-    from replica_manager.protocol.control_errors import ControlUnavailable
+    from replica_manager.admin.cell_view import no_server_responds
+    from replica_manager.admin.commands import TIMEOUT_S
+    from replica_manager.admin.connections import is_local
+    from replica_manager.admin.members import ask_members, servers_of
+    from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
     from replica_manager.server.domains.set_aside import bytes_of, find_unused
 
     found: list[dict[str, Any]] = []
-    for server in servers_here(config):
-        try:
-            found += send_command(config, server, "set_aside")["set_aside"]
-        except ControlUnavailable:
+    unknown: dict[int, ControlError] = {}
+    results = ask_members(config, servers_of(config), lambda _, client: client.call("set_aside"), TIMEOUT_S)
+    for server, result in results.items():
+        if not isinstance(result, ControlError):
+            found += result["set_aside"]
+        elif not isinstance(result, ControlUnavailable):
+            raise result
+        elif is_local(config, server):
             found += [
-                {"server": server, "path": str(one.path), "bytes": bytes_of(one.path), "kept_because": NOT_RUNNING}
-                for one in find_unused(config, server)
+                {"server": server.number, "path": str(one.path), "bytes": bytes_of(one.path)}
+                | {"kept_because": NOT_RUNNING}
+                for one in find_unused(config, server.number)
             ]
-    return found
+        else:
+            unknown[server.number] = result
+    if len(unknown) == len(results):
+        raise no_server_responds(config, unknown)
+    for number, error in unknown.items():
+        click.echo(f"s{number}: unknown: {error}", err=True)
+    return found, list(unknown)

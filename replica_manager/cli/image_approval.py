@@ -1,7 +1,7 @@
 """`spare image keygen|approve|revoke|history`."""
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -15,6 +15,7 @@ from replica_manager.cli.output import console, print_json, state_text, table, t
 if TYPE_CHECKING:
     from images.approvals import Ledger, Statement
     from images.catalog import Catalog
+    from replica_manager.admin.approvals import Copies
     from replica_manager.config.schema import Config
 
 DEFAULT_KEY = "approval.key"
@@ -67,12 +68,18 @@ def approve(settings: Settings, image: str, servers: tuple[int, ...], key_file: 
 
     IMAGE is a name (meaning its newest image in the catalog), NAME-DIGEST or a digest. Its files are verified first.
     `spare image roll` deploys the most recently approved image, so approve an older image again to return to it.
+    Running servers on other hosts receive the approval at once.
     """
     config = settings.load()
     catalog = _catalog(config)
+    if config.cell.kind == "hosts" and not catalog.directory.is_dir():
+        raise click.UsageError(
+            f"there is no catalog {catalog.directory}, and an approval vouches for files that were verified on this "
+            "machine: build the image here, or run this command where it was built"
+        )
     chosen = catalog.resolve(image, is_fault_injection_allowed=config.fault_injection)
     catalog.verify(chosen)
-    return _sign_statement(settings, "approve", (chosen.name, chosen.digest), servers, key_file, output)
+    return _sign_statement(settings, "approve", lambda _: (chosen.name, chosen.digest), servers, key_file, output)
 
 
 @click.command()
@@ -84,10 +91,9 @@ def revoke(settings: Settings, image: str, servers: tuple[int, ...], key_file: P
 
     IMAGE is NAME-DIGEST or a digest, and need not be in the catalog. Running domains are unaffected, but the servers no
     longer boot this image. A domain that fails cannot be replaced then, which also blocks a roll-out, so deploy another
-    image with `spare image roll` first.
+    image with `spare image roll` first. The exit code is 3 if a server on another host did not receive the revocation.
     """
-    _, ledger = _ledger(settings.load())
-    return _sign_statement(settings, "revoke", _approved_before(ledger, image), servers, key_file, output)
+    return _sign_statement(settings, "revoke", lambda known: _approved_before(known, image), servers, key_file, output)
 
 
 @click.command()
@@ -100,21 +106,28 @@ def history(settings: Settings, output: str) -> int:
     Lists the newest approvals first and marks the image that each server would roll out. The exit code is 1 if an
     approval record is missing or was tampered with; no image boots in that case.
     """
+    from replica_manager.admin.cell_view import look_at_servers, no_server_responds
     from replica_manager.admin.rollout import roll_outs_of
     from replica_manager.protocol.control_errors import ControlUnavailable
 
     config = settings.load()
     roll_outs = roll_outs_of(config)
     if not config.approval.public_key:
+        if roll_outs is None and config.cell.kind == "hosts":
+            raise no_server_responds(config, look_at_servers(config).silent)
         if roll_outs is None:
             name = config.cell.name
             message = f"no server of cell {name} answers, and image approval is not configured"
             raise ControlUnavailable(message, "spare cell up")
         return _show_history(output, {"service": config.cell.name, "approvals": [], "problems": []}, roll_outs)
-    _, ledger = _ledger(config)
+    copies = _copies(config)
+    ledger = copies.ledger
+    for server, error in copies.unknown.items():
+        click.echo(f"the approvals on server {server} are unknown: {error}", err=True)
     rows = [_row(config, ledger, statement) for statement in reversed(ledger.statements)]
     problems = [f"{one.file_name}: {one.reason}" for one in ledger.rejected]
     problems += [f"approval {serial} is missing; it may be a revocation" for serial in ledger.missing]
+    problems += copies.differences()
     return _show_history(output, {"service": ledger.service, "approvals": rows, "problems": problems}, roll_outs)
 
 
@@ -147,30 +160,45 @@ def _show_history(output: str, document: dict[str, Any], roll_outs: Sequence[Map
 def _sign_statement(
     settings: Settings,
     action: Literal["approve", "revoke"],
-    image: tuple[str, str],
+    find_image: "Callable[[Ledger], tuple[str, str]]",
     servers: tuple[int, ...],
     key_file: Path | None,
     output: str,
 ) -> int:
     """Sign and store one approval or revocation, and print it."""
-    from images.approval_files import add_statement
+    from images.approval_files import sign_statement
     from images.approval_key import read_key
 
     config = settings.load()
     _require_servers(config, servers)
-    catalog, ledger = _ledger(config)
+    copies = _copies(config)
+    ledger = copies.ledger
+    image = find_image(ledger)
     path = _key_path(settings, key_file)
     key = read_key(path)
     if key.public != config.approval.public_key:
         hint = f"its public key is {key.public}, but the configuration has {config.approval.public_key}"
         raise click.UsageError(f"{path} is not the key of this cell: {hint}")
-    made = add_statement(catalog, ledger, key, action, image, servers, time.time_ns() // 1000)
+    made, content = sign_statement(ledger, key, action, image, servers, time.time_ns() // 1000)
+    missed = copies.spread(content)
     if output == "json":
-        print_json({"approval": _document(made)})
+        print_json({"approval": _document(made), "not_sent_to": sorted(missed)})
     else:
         verb = "approved" if action == "approve" else "revoked"
         click.echo(f"{made.image_id} {verb} for {_servers_text(made.servers)} of {made.service}, serial {made.serial}")
-    return ExitCode.OK
+    return _report_missed(missed, is_urgent=action == "revoke" or bool(copies.remote))
+
+
+def _report_missed(missed: Mapping[int, Exception], *, is_urgent: bool) -> int:
+    """Name the servers that lack the statement. That is normal before a cell is deployed, and without a certificate."""
+    from replica_manager.protocol.control_errors import NoCertificate
+
+    for server, error in missed.items():
+        click.echo(f"warning: not sent to server {server}: {error}", err=True)
+    if missed:
+        click.echo("hint: run this command again when it responds, or run `spare deploy`", err=True)
+    has_failed = any(not isinstance(error, NoCertificate) for error in missed.values())
+    return ExitCode.DEGRADED if is_urgent and has_failed else ExitCode.OK
 
 
 def _approved_before(ledger: "Ledger", image: str) -> tuple[str, str]:
@@ -244,16 +272,15 @@ def _servers_text(servers: Any) -> str:
     return ("server " if len(servers) == 1 else "servers ") + ", ".join(map(str, servers))
 
 
-def _ledger(config: "Config") -> "tuple[Catalog, Ledger]":
-    from images.approval_files import read_ledger
+def _copies(config: "Config") -> "Copies":
+    from replica_manager.admin.approvals import gather_approvals
 
     if not config.approval.public_key:
         raise click.UsageError(
             "this cell boots images without approval: run spare image keygen and add the public key to "
             "[approval] in the configuration"
         )
-    catalog = _catalog(config)
-    return catalog, read_ledger(catalog, config.cell.name, config.approval.public_key)
+    return gather_approvals(config)
 
 
 def _catalog(config: "Config") -> "Catalog":

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 @config_option
 @click.pass_obj
 def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
-    """Delete older images from the cell's catalog.
+    """Delete older images from the cell's catalog on this machine.
 
     An image is kept if the configuration names it or a disk of this cell is based on it. Other cells are not checked,
     so do not prune a catalog that is shared with them.
@@ -50,13 +50,23 @@ def unused_images(config: "Config", kept_count: int) -> list["Image"]:
     from images.errors import ImageError
     from replica_manager.hypervisor.boot_image import boot_image, open_catalog
 
-    needed = set()
+    needed = _images_on_hosts(config)
     for server in config.server:
         with contextlib.suppress(ImageError):
             needed.add(boot_image(config, server.id, server.image).image_id)
         for directory in filter(Path.exists, map(Path, server.storage)):
             needed.update(map(_image_of, directory.iterdir()))
     return [image for image in open_catalog(config).superseded(kept_count) if image.image_id not in needed]
+
+
+def _images_on_hosts(config: "Config") -> set[str]:
+    """Return the images that a cell of hosts runs. A replacement host gets them from this catalog."""
+    from replica_manager.admin.cell_view import look_at_servers
+
+    if config.cell.kind != "hosts":
+        return set()
+    view = look_at_servers(config)
+    return {*view.newest.get("images", {}).values(), *(row.get("image", "") for row in view.domains())}
 
 
 def _image_of(disk: Path) -> str:

@@ -25,7 +25,7 @@ def state() -> None:
     "server_id",
     type=int,
     metavar="N",
-    help="Server that writes the file.  [default: the first on this machine]",
+    help="Server that exports the state.  [default: any that serves]",
 )
 @click.option("--overwrite", is_flag=True, help="Replace an existing FILE once the new one is complete.")
 @config_option
@@ -34,8 +34,8 @@ def state() -> None:
 def export_command(settings: Settings, file: Path, server_id: int | None, overwrite: bool, output: str) -> int:
     """Write a snapshot of the agreed state to FILE.
 
-    The cell keeps serving. FILE is written by a server, on its machine and as its user, with mode 0600. It appears only
-    when it is complete, so Ctrl-C leaves no partial file.
+    The cell keeps serving. FILE is on this machine and has mode 0600. It appears only when it is complete, so Ctrl-C
+    leaves no partial file.
 
     Note the printed digest and pass it to `spare state import`. `spare checkpoint` prints the same digest for the same
     state.

@@ -4,9 +4,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from replica_manager.admin.cell_view import CellView, look
+from replica_manager.admin.cell_view import CellView, look_at_servers
 from replica_manager.admin.commands import send_command
 from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.maintenance import LEAVE_S
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.lock import at_work
@@ -18,8 +19,6 @@ from replica_manager.records.processes import ProcessRecord, ProcessRecords, Rep
 from replica_manager.system.processes import end_all, reap
 
 POLL_S = 0.2
-LEAVE_S = 60.0
-"""Time for the departure to be agreed and for the process to exit."""
 TIMEOUT_S = 30.0
 
 
@@ -41,7 +40,7 @@ def leave(config: Config, server: int, report: Reporter) -> None:
         report(f"server {server} is leaving")
         if _await(lambda: not _runs(config, server, record), LEAVE_S):
             return
-        view = look(config)
+        view = look_at_servers(config)
         if view.answers and not set(_live_servers(view)) - {server}:
             # The other servers left or crashed after this one was asked to leave.
             records.release("server", server)
@@ -72,7 +71,7 @@ def _ask_to_leave(config: Config, server: int) -> None:
     except ControlTimeout:
         raise
     except ControlUnavailable:
-        view = look(config)
+        view = look_at_servers(config)
         if not view.answers or server in _live_servers(view):
             raise  # the cell is down, or the others have not yet noticed that this server is
 
@@ -114,7 +113,7 @@ def _await_service(config: Config, record: ProcessRecord, report: Reporter, limi
         if not record.is_alive:
             how = ending(reap(record.identity.pid))
             raise ProcessError(f"{record.name} exited{how}", tail_of(record.log_path, record.log_offset))
-        view = look(config)
+        view = look_at_servers(config)
         progress = progress_of(record.member, view.answers.get(record.member, {}))
         if progress != shown:
             report(f"{record.name}: {progress}")

@@ -1,13 +1,23 @@
-"""Verifies the audit logs on this machine."""
+"""Reads and verifies the audit logs of a cell: from the disk if they are on this machine, and else from the members."""
 
+import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 
+from agreement.identifiers import MemberId
 from replica_manager.admin.audit.comparison import compare
+from replica_manager.admin.cell_view import no_server_responds
+from replica_manager.admin.connections import connect, is_local
+from replica_manager.admin.member_logs import fetch_log, read_local_log
+from replica_manager.admin.members import OnMissing, ignore_missing, in_parallel, servers_of
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, NoCertificate
 from replica_manager.records.audit.chain import Chain, check_head, decode_head, read_chain
+
+FETCH_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,15 +34,24 @@ class VerifiedLog:
     """
     problems: Sequence[str]
     notes: Sequence[str]
+    host: str = ""
+    """The host that the log was fetched from; empty for a file on this machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verification:
-    """The result of verifying all audit logs on this machine."""
+    """The result of verifying all audit logs."""
 
     logs: Sequence[VerifiedLog]
     contradictions: Sequence[str] = field(default=())
     """Disagreements between the logs of different servers."""
+    unknown: Mapping[int, ControlError] = field(default_factory=dict)
+    """By server id, why its log could not be fetched."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every log was read. A host without an operator's certificate can be expected to read only its own."""
+        return all(isinstance(error, NoCertificate) for error in self.unknown.values())
 
     @property
     def is_intact(self) -> bool:
@@ -40,41 +59,79 @@ class Verification:
         return not self.contradictions and not any(log.problems for log in self.logs)
 
 
-def read_chains(config: Config) -> Mapping[int, Chain]:
-    """Return the audit logs on this machine, by server id.
+class _Files(NamedTuple):
+    """The content of a member's audit files; None for one that does not exist."""
+
+    head: bytes | None
+    log: bytes | None
+    is_fetched: bool = False
+
+
+def read_chains(config: Config, on_missing: OnMissing = ignore_missing) -> Mapping[int, Chain]:
+    """Return the audit logs by server id. A server whose log cannot be fetched is passed to `on_missing`.
 
     Raises:
+        ControlUnavailable: no log is on this machine, and no server responds.
         OSError: a log exists but cannot be read.
     """
-    paths = CellPaths.of(config)
-    files = {server.id: paths.audit_log(server.id) for server in config.server}
-    return {server: read_chain(file.read_bytes(), server) for server, file in files.items() if file.exists()}
+    files, unknown = _read_all(config)
+    for server, error in unknown.items():
+        on_missing(MemberId.server(server), error)
+    return _chains(files)
 
 
 def verify(config: Config, now_us: int) -> Verification:
-    """Verify each audit log on this machine, and compare the logs with each other.
+    """Verify each audit log, and compare the logs with each other.
 
     Args:
         config: the complete configuration.
         now_us: the wall-clock time, in microseconds since 1970.
 
     Raises:
+        ControlUnavailable: no log is on this machine, and no server responds.
         OSError: a file cannot be read.
     """
     paths = CellPaths.of(config)
-    # Read the heads before the logs. A running server advances its head only after it has written the log, so a head
-    # that was read earlier cannot be ahead of an intact log.
-    heads = {server.id: _read(paths.audit_head(server.id)) for server in config.server}
-    chains = read_chains(config)
+    files, unknown = _read_all(config)
+    chains = _chains(files)
     is_expected = config.cell.kind == "one-machine" and bool(chains)
     logs = []
-    for server, head in heads.items():
-        file, chain = paths.audit_log(server), chains.get(server)
+    for server in (one for one in config.server if one.id in files):
+        file, chain, found = paths.audit_log(server.id), chains.get(server.id), files[server.id]
+        host = server.host if found.is_fetched else ""
         if chain is not None:
-            logs.append(_verified(server, file, chain, head))
-        elif head is not None or is_expected:
-            logs.append(VerifiedLog(server, file, 0, "", ["the log file is missing"], ()))
-    return Verification(logs, compare(chains, now_us))
+            logs.append(replace(_verified(server.id, file, chain, found.head), host=host))
+        elif found.head is not None or found.is_fetched or is_expected:
+            logs.append(VerifiedLog(server.id, file, 0, "", ["the log file is missing"], (), host))
+    return Verification(logs, compare(chains, now_us), unknown)
+
+
+def _chains(files: Mapping[int, _Files]) -> Mapping[int, Chain]:
+    return {server: read_chain(one.log, server) for server, one in files.items() if one.log is not None}
+
+
+def _read_all(config: Config) -> tuple[dict[int, _Files], dict[int, ControlError]]:
+    results = in_parallel(servers_of(config), lambda member: _read(config, member))
+    unknown = {member.number: one for member, one in results.items() if isinstance(one, ControlError)}
+    if len(unknown) == len(results):
+        raise no_server_responds(config, unknown)
+    return {member.number: one for member, one in results.items() if isinstance(one, _Files)}, unknown
+
+
+def _read(config: Config, member: MemberId) -> _Files:
+    """Return a member's files. For one that does not respond, use copies that the operator has put on this machine."""
+    # Read the head before the log. A running member advances its head only after it has written the log, so a head
+    # that was read earlier cannot be ahead of an intact log.
+    paths = CellPaths.of(config)
+    head_file, log_file = paths.audit_head(member.number), paths.audit_log(member.number)
+    if not is_local(config, member):
+        try:
+            with connect(config, member, FETCH_TIMEOUT_S) as client:
+                return _Files(fetch_log(client, "audit_head"), fetch_log(client, "audit"), is_fetched=True)
+        except ControlError:
+            if not (os.path.exists(head_file) or os.path.exists(log_file)):
+                raise
+    return _Files(read_local_log(head_file), read_local_log(log_file))
 
 
 def _verified(server: int, file: Path, chain: Chain, head: bytes | None) -> VerifiedLog:
@@ -84,10 +141,3 @@ def _verified(server: int, file: Path, chain: Chain, head: bytes | None) -> Veri
     problems = [*breaks, *([against_head] if against_head else []), *chain.losses]
     end = f"{chain.end.number} {chain.end.stated.hex()}" if chain.end.number else ""
     return VerifiedLog(server, file, len(chain.records), end, problems, tuple(chain.notes))
-
-
-def _read(path: Path) -> bytes | None:
-    try:
-        return path.read_bytes()
-    except FileNotFoundError:
-        return None

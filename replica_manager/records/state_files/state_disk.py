@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import glob
 import os
+from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 
@@ -84,8 +85,8 @@ class StateFileWriter:
         self._reader.take(StatePart(IMPORT_POINT, index, is_last, data))
         self.byte_count += len(data)
 
-    def finish(self) -> None:
-        """Append the end record, sync the file, and rename it to its final name.
+    def finish(self, check: Callable[[Path], None] = lambda _written: None) -> None:
+        """Append the end record, sync the file, and rename it to its final name unless `check` raises an error.
 
         Raises:
             StateFileExists: another process has created a file with that name meanwhile.
@@ -93,6 +94,8 @@ class StateFileWriter:
         """
         self._write(encode_end(self.part_count, self.content_digest))
         os.fsync(self._descriptor)
+        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # so that `check` reads the disk
+        check(self._partial)
         self._refuse_existing()
         self._partial.rename(self.path)
         sync_directory(self.path.parent)

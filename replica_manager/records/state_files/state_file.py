@@ -146,6 +146,11 @@ def read_state_file(source: ByteSource, name: str) -> StateFile:
     return _Reading(source, name).read()
 
 
+def read_summary(source: ByteSource, name: str) -> tuple[StateHead, bytes]:
+    """Return the header and the stated content digest, without reading the parts. Raises like `read_state_file`."""
+    return _Reading(source, name).read_summary()
+
+
 class _Reading:
     """One verification pass over a file."""
 
@@ -166,6 +171,12 @@ class _Reading:
             return None
         _, part_count, content_digest, check = _END.unpack(record)
         return _End(part_count, content_digest) if check == _end_check(part_count, content_digest) else None
+
+    def read_summary(self) -> tuple[StateHead, bytes]:
+        head, _ = self._read_head()
+        if self._end is None:
+            raise StateFileDamaged(self._name, "the end record is missing or damaged")
+        return head, self._end.content_digest
 
     def read(self) -> StateFile:
         head, offset = self._read_head()

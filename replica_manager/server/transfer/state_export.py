@@ -1,5 +1,6 @@
 """The I/O of exports: writes the agreed snapshot to a file, part by part, in a thread.
 
+The file is on the server (`export`), or the operator's command writes it from the parts that it is sent (`send_state`).
 The core treats the file like a fresh domain, and sends it the same frames.
 """
 
@@ -7,26 +8,29 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from exec_wrapper.protocol.wire import Ping, Pong, SetPart, SetState, StateSet, ToWrapper
+from exec_wrapper.protocol.wire import Ping, Pong, SetPart, SetState, StatePart, StateSet, ToWrapper
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import ExportFailed
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.state_digest import StateReader
 from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.state_disk import StateFileWriter
-from replica_manager.records.state_files.state_file import StateHead
+from replica_manager.records.state_files.state_file import IMPORT_POINT, StateHead
 
 TURN_S = 0.1
 PROGRESS_S = 0.2
 """The interval between progress reports. A large state has hundreds of thousands of parts."""
 TOKEN_BYTES = 7
+PIECE_BYTES = 256 * 1024
+"""A part is sent in pieces of this size, because it may be larger than a response."""
 
 
 async def until_no_transfer(cell: CellState) -> None:
@@ -43,6 +47,39 @@ class StateSource(NamedTuple):
     service: Callable[[], str]
     """Returns the service name that the local domains report; empty if they disagree."""
     wall_us: Callable[[], int]
+
+
+class _Sender:
+    """Takes the place of a `StateFileWriter`, and turns what it is given into items for the operator's command."""
+
+    path = "the operator's machine"
+
+    def __init__(self) -> None:
+        self.items: Iterator[dict[str, Any]] = iter(())
+        """The items of the latest step. They are sent before the next step, so a slow client holds up the export."""
+        self._reader = StateReader(IMPORT_POINT)
+        self.part_count, self.byte_count, self.content_digest = 0, 0, b""
+
+    def begin(self, head: StateHead) -> None:
+        self._reader, self.part_count, self.byte_count = StateReader(IMPORT_POINT), 0, 0
+        self.items = iter([{"head": head}])
+
+    def add(self, data: bytes, *, is_last: bool) -> None:
+        self._reader.take(StatePart(IMPORT_POINT, self.part_count, is_last, data))
+        self.part_count, self.byte_count = self.part_count + 1, self.byte_count + len(data)
+        self.items = (
+            {"data": data[at : at + PIECE_BYTES], "more": at + PIECE_BYTES < len(data), "is_last": is_last}
+            for at in range(0, len(data) or 1, PIECE_BYTES)
+        )
+
+    def finish(self) -> None:
+        self.content_digest = self._reader.content_digest
+
+    def close(self) -> None:
+        pass
+
+
+_Writer = StateFileWriter | _Sender
 
 
 class StateExport:
@@ -71,7 +108,7 @@ class StateExport:
         self._touch = touch
         self._record = record
         self._steps: asyncio.Queue[ToWrapper | ExportFailed] = asyncio.Queue()
-        self._writer: StateFileWriter | None = None
+        self._writer: _Writer | None = None
         self._token = 0
         self._is_whole = False
         """Whether the file is complete and has its final name."""
@@ -98,7 +135,7 @@ class StateExport:
             "bytes": writer.byte_count,
         }
 
-    async def export(self, parameters: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    def export(self, parameters: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
         """Write the agreed state to the file `path`. Yield progress reports, and finally the result as `done`.
 
         If the caller disconnects, the export is aborted and leaves no file.
@@ -107,6 +144,13 @@ class StateExport:
             RequestRefused: the export is impossible or has failed; no file was written.
         """
         path = self._path(parameters)
+        return self._run(path, partial(StateFileWriter, path, may_overwrite=bool(parameters.get("overwrite"))))
+
+    def send(self, _parameters: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+        """Like `export`, but yield the state: `head`, and then each part as `data`. A new `head` starts it again."""
+        return self._run(_Sender.path, _Sender)
+
+    async def _run(self, path: Path | str, open_writer: Callable[[], _Writer]) -> AsyncIterator[dict[str, Any]]:
         if self._core.standing is not MemberState.SERVING:
             raise RequestRefused("not_ready", f"this server is {self._core.standing.value}", "wait until it serves")
         if self._writer is not None:
@@ -114,7 +158,7 @@ class StateExport:
                 "under_way", f"this server is already exporting to {self._writer.path}", "see spare status"
             )
         try:
-            self._writer = StateFileWriter(path, may_overwrite=bool(parameters.get("overwrite")))
+            self._writer = open_writer()
         except (OSError, StateFileError) as error:
             raise self._failure(path, error) from error
         # A single thread, so that closing or removing the file never overlaps with a write.
@@ -151,7 +195,7 @@ class StateExport:
             raise RequestRefused("bad_request", "export needs the absolute path of a file on the server's machine")
         return Path(name)
 
-    async def _write(self, writer: StateFileWriter, executor: ThreadPoolExecutor) -> AsyncGenerator[dict[str, Any]]:
+    async def _write(self, writer: _Writer, executor: ThreadPoolExecutor) -> AsyncGenerator[dict[str, Any]]:
         """Carry out the core's steps until the file is complete, and yield progress reports."""
         loop, told_s, point = asyncio.get_running_loop(), time.monotonic(), 0
         while True:
@@ -169,13 +213,15 @@ class StateExport:
                     await loop.run_in_executor(executor, writer.begin, self._head(point, state_format))
                 case SetPart(is_last=is_last, data=data):
                     await loop.run_in_executor(executor, partial(writer.add, data, is_last=is_last))
-                    if is_last:
-                        await loop.run_in_executor(executor, writer.finish)
-                        yield self._done(writer, point)
-                        return
                 case Ping(token=token):
                     self._core.on_export_frame(Pong(token))
                     self._touch()
+            for item in writer.items if isinstance(writer, _Sender) else ():
+                yield item
+            if isinstance(step, SetPart) and step.is_last:
+                await loop.run_in_executor(executor, writer.finish)
+                yield self._done(writer, point)
+                return
             if time.monotonic() - told_s >= self._progress_s:
                 told_s = time.monotonic()
                 yield self.report() or {}
@@ -185,7 +231,7 @@ class StateExport:
         time_us = self._core.export.service_time_us
         return StateHead(cell, service(), state_format, part_bytes_max, point, wall_us(), time_us)
 
-    def _done(self, writer: StateFileWriter, point: int) -> dict[str, Any]:
+    def _done(self, writer: _Writer, point: int) -> dict[str, Any]:
         """Report to the core and the event log that the file is complete and synced, and return the result."""
         self._is_whole = True
         self._core.on_export_frame(StateSet(point))
@@ -200,7 +246,7 @@ class StateExport:
         self._record("state_exported", done)
         return {"done": done}
 
-    def _failure(self, path: Path, error: OSError | StateFileError) -> RequestRefused:
+    def _failure(self, path: Path | str, error: OSError | StateFileError) -> RequestRefused:
         reason = str(error) if isinstance(error, StateFileError) else f"{path}: {error.strerror or error}"
         self._record("export_failed", {"file": str(path), "reason": reason})
         hint = (

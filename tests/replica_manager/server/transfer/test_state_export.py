@@ -17,6 +17,7 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.records.state_files.state_file import StateHead
+from replica_manager.server.transfer import state_export
 from replica_manager.server.transfer.state_export import StateExport, StateSource
 from tests.replica_manager.core.lockstep_cell import LockstepCell
 from tests.scenarios.test_exports import ACTIVE_0, PASSIVE_1, Liar
@@ -271,3 +272,21 @@ def test_parts_may_be_empty(tmp_path: Path) -> None:
     with OpenStateFile(tmp_path / "f") as file:
         assert file.verify().part_count == 1
     assert next(cell.domains[ACTIVE_0]._state(1)) == StatePart(1, 0, True, b"")
+
+
+def test_a_state_that_is_sent_in_pieces_equals_the_exported_file(
+    cell: CellWithDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_export, "PIECE_BYTES", 3)
+
+    async def scenario() -> list[dict[str, Any]]:
+        return [item async for item in cell.open().send({})]
+
+    items = asyncio.run(scenario())
+    done = run(cell, tmp_path / "state")[-1]["done"]
+    pieces = [item for item in items if "data" in item]
+    with OpenStateFile(tmp_path / "state") as file:
+        state = file.verify()
+        assert b"".join(one["data"] for one in pieces) == b"".join(map(state.part, range(state.part_count)))
+    assert sum(not one["more"] for one in pieces) == state.part_count < len(pieces)
+    assert (items[0]["head"].cell, items[-1]["done"]["digest"]) == ("shop", done["digest"])

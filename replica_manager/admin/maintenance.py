@@ -1,0 +1,57 @@
+"""Makes a server on another host leave the cell, and waits for one to come back. See also `lab.membership`."""
+
+import time
+
+from replica_manager.admin.cell_view import CellView, look_at_servers
+from replica_manager.admin.commands import send_command
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable
+from replica_manager.protocol.health import SERVES
+from replica_manager.records.processes import Reporter
+
+POLL_S = 0.3
+LEAVE_S = 60.0
+"""Time for the departure to be agreed and for the process to exit."""
+
+
+def leave_from_afar(config: Config, server: int, report: Reporter, limit_s: float = LEAVE_S) -> None:
+    """Make `server` leave the cell, and wait until another server confirms it and `server` no longer responds.
+
+    Raises:
+        ControlError: the server cannot be reached, or cannot leave now.
+        ControlTimeout: the departure was not confirmed in time.
+    """
+    try:
+        send_command(config, server, "leave")
+    except ControlUnavailable:
+        if not _has_left(look_at_servers(config), server):
+            raise
+        return
+    report(f"server {server} is leaving")
+    deadline_s = time.monotonic() + limit_s
+    while not _has_left(look_at_servers(config), server):
+        if time.monotonic() > deadline_s:
+            message = f"no other server has confirmed within {limit_s:g} s that server {server} has left"
+            raise ControlTimeout(message, "see `spare status`")
+        time.sleep(POLL_S)
+
+
+def wait_until_joined(config: Config, server: int, report: Reporter, limit_s: float) -> None:
+    """Wait until `server` serves.
+
+    Raises:
+        ControlTimeout: it does not serve in time.
+    """
+    deadline_s, shown = time.monotonic() + limit_s, ""
+    while (state := look_at_servers(config).state_of(server)) not in SERVES:
+        if state != shown:
+            report(f"server {server}: {state}")
+            shown = state
+        if time.monotonic() > deadline_s:
+            raise ControlTimeout(f"server {server} is not serving after {limit_s:g} s: {state}", "see `spare events`")
+        time.sleep(POLL_S)
+
+
+def _has_left(view: CellView, server: int) -> bool:
+    rows = view.newest.get("servers", ())
+    return server not in view.answers and any(row["server"] == server and not row["live"] for row in rows)
