@@ -47,6 +47,7 @@ def complete(config: Config, path: Path) -> Config:
         http=http,
         hypervisor=hypervisor,
         alarm=msgspec.structs.replace(config.alarm, command=_complete_command(config.alarm.command, directory)),
+        backup=msgspec.structs.replace(config.backup, directory=_absolute(config.backup.directory, directory)),
         server=[_complete_server(server, config, cell, directory) for server in _servers(config)],
         witness=_witnesses(config, cell),
         path=path.resolve(),

@@ -73,6 +73,7 @@ def _paths(config: Config) -> Iterator[tuple[KeyPath, str]]:
     yield ("cell", "runtime_dir"), config.cell.runtime_dir
     yield ("service", "record"), config.service.record
     yield ("hypervisor", "image_dir"), config.hypervisor.image_dir
+    yield ("backup", "directory"), config.backup.directory
     yield ("http", "tls_certificate"), config.http.tls_certificate
     yield ("http", "tls_key"), config.http.tls_key
     for index, server in enumerate(config.server):

@@ -219,6 +219,21 @@ class DrillsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """With `listen = "http"`, a drill on an idle cell requests this path with `GET`. Empty: it waits for clients."""
 
 
+class BackupSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[backup]`: defaults of `spare backup`."""
+
+    directory: str = ""
+    """Where backups are written, on the machine that runs the command. If set, the timer of each server's host does."""
+    interval_s: Count = 86_400
+    """Time between scheduled backups. The packaged timer checks once an hour."""
+    keep_last: Count = 3
+    """Keep this many newest backups."""
+    keep_daily: Span = 7
+    """Also keep the last backup of this many days (UTC). Days without a backup do not count."""
+    keep_weekly: Span = 4
+    """The same for weeks."""
+
+
 class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
     """`[[server]]`: one section per server, `f + 1` in total. A one-machine cell may omit all of them."""
 
@@ -306,3 +321,5 @@ class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """How HTTP clients are accepted."""
     drills: DrillsSection = DrillsSection()
     """Whether drills are allowed."""
+    backup: BackupSection = BackupSection()
+    """Where and when backups are written."""

@@ -1,0 +1,94 @@
+"""Takes one backup: exports the state, verifies the file, and only then deletes the backups that have expired."""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from replica_manager.admin.backups.directory import Backup, backup_name, list_backups, locked
+from replica_manager.admin.backups.retention import is_due, reasons_to_keep
+from replica_manager.admin.export import fetch_state, serving_server
+from replica_manager.admin.members import ask_members, servers_of
+from replica_manager.config.schema import BackupSection, Config
+from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
+from replica_manager.records.processes import Reporter
+from replica_manager.system.durable_files import sync_directory
+
+RETRY_DELAYS_S = (2.0, 10.0, 30.0, 60.0)
+"""Pauses before further attempts. They outlast the eviction of a crashed server and an ordinary repair."""
+TRANSIENT_CODES = ("export_failed", "not_ready", "under_way")
+NOTE_TIMEOUT_S = 10.0
+
+
+class Outcome(NamedTuple):
+    """The result of a backup."""
+
+    path: Path
+    exported: Mapping[str, Any]
+    """The result of the export, with `point`, `parts`, `bytes` and `digest`."""
+    deleted: Sequence[Path]
+    undeletable: Mapping[Path, str]
+    """Expired backups that could not be deleted, with the reason."""
+
+
+def take_backup(
+    config: Config,
+    rules: BackupSection,
+    report: Reporter,
+    *,
+    only_if_due: bool = False,
+    now: Callable[[], datetime] = lambda: datetime.now(UTC),
+    retry_delays_s: Sequence[float] = RETRY_DELAYS_S,
+) -> Outcome | None:
+    """Write a verified backup to `rules.directory` and apply the retention. Return None if no backup was due.
+
+    After any error, the directory holds the same backups as before.
+
+    Raises:
+        BackupError: the directory is not writable, or another backup is running.
+        ControlUnavailable, RequestRefused: the cell does not serve, or every attempt to export failed.
+        StateFileError, OSError: the file cannot be written, or does not read back intact.
+    """
+    directory, cell = Path(rules.directory), config.cell.name
+    with locked(directory, cell):
+        earlier, taken = list_backups(directory, cell), now()
+        if only_if_due and not is_due(earlier, rules.interval_s, taken):
+            return None
+        # The name is fixed, so that the next export removes what a killed one has left.
+        incoming = directory / f".{cell}.incoming"
+        exported = _export(config, incoming, report, retry_delays_s)
+        path = directory / backup_name(cell, max((one.number for one in earlier), default=0) + 1, taken)
+        incoming.rename(path)
+        sync_directory(directory)
+        # The servers keep the time for the alert on stale backups. One that misses this is covered by the others.
+        ask_members(config, servers_of(config), lambda _, client: client.call("note_backup"), NOTE_TIMEOUT_S)
+        return Outcome(path, exported, *_expire(list_backups(directory, cell), path, rules))
+
+
+def _export(config: Config, path: Path, report: Reporter, retry_delays_s: Sequence[float]) -> Mapping[str, Any]:
+    """Export and verify the state. A cell that does not serve at the start is an error at once."""
+    server: int | None = serving_server(config)
+    for delay_s in retry_delays_s:
+        try:
+            return fetch_state(config, path, report, server=server, may_overwrite=True)
+        except (ControlUnavailable, RequestRefused) as error:
+            if isinstance(error, RequestRefused) and error.code not in TRANSIENT_CODES:
+                raise
+            report(f"{error}; trying again in {delay_s:g} s")
+        time.sleep(delay_s)
+        server = None
+    return fetch_state(config, path, report, server=server, may_overwrite=True)
+
+
+def _expire(backups: Sequence[Backup], verified: Path, rules: BackupSection) -> tuple[list[Path], dict[Path, str]]:
+    deleted: list[Path] = []
+    undeletable: dict[Path, str] = {}
+    for backup, reasons in reasons_to_keep(backups, rules).items():
+        if not reasons and backup.path != verified:
+            try:
+                backup.path.unlink()
+                deleted.append(backup.path)
+            except OSError as error:
+                undeletable[backup.path] = str(error.strerror)
+    return deleted, undeletable
