@@ -72,7 +72,7 @@ _SERVER = (
     *(f"images.{name}" for name in ("catalog", "container_root")),
     *_of_manager("core", "hypervisor", "intake", "records", "server"),
 )
-_NEVER_IN_A_SERVER = _of_manager("server.control.fault_commands", "server.witness")
+_NEVER_IN_A_SERVER = _of_manager("server.control.fault_commands", "server.control.drills", "server.witness")
 _QEMU = _of_manager("hypervisor.qemu")
 _CONTAINERS = _of_manager("hypervisor.lxc.containers", "hypervisor.lxc.container_daemon")
 """The other drivers share the modules of `lxc` that read cgroups and create overlay disks."""

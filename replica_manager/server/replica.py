@@ -119,6 +119,8 @@ class ReplicaServer:
         """Returns the progress of a state import, for the status. Set by the assembly."""
         self.outage: Callable[[], dict[str, Any] | None] = lambda: None
         """Returns why this server cannot serve and which command helps, for the status. Set by the assembly."""
+        self.drills: Callable[[], dict[str, Any] | None] = lambda: None
+        """Returns the latest drill, for the status. Set only if drills are enabled."""
         self.pause = IntakePause(lambda: core.admission.waiting_count, events.record)
         self.monitor = HealthMonitor(core)
         self.tally = Tally(lambda: core.standing is MemberState.SERVING)
@@ -293,14 +295,14 @@ class ReplicaServer:
             self._before_first_answer()
             self._before_first_answer = None
         for opening in output.openings:
+            self.tally.outcomes[Outcome.UNAVAILABLE] += opening.client is None
             opening.sink.client_opened(opening.token, opening.client)
         if output.replies:
             self.tally.on_replies(output.replies)
         for reply in output.replies:
             reply.sink.replied(reply.client, reply.number, reply.outcome, reply.reply)
         for event in output.events:
-            if self._audit is not None:
-                self._audit.note(event.kind, event.data)
+            self.audit(event.kind, event.data)
             self._record(event.kind, event.data)
         for point in output.points:
             self._checkpoints.finish(point, self.recorder)
@@ -310,6 +312,11 @@ class ReplicaServer:
         for resolved in output.resolved:
             self._finish_resolution(resolved)
         self._arm()
+
+    def audit(self, kind: str, data: Mapping[str, Any]) -> None:
+        """Record an event in the audit log, if it is of a kind that the log keeps."""
+        if self._audit is not None:
+            self._audit.note(kind, data)
 
     def _move(self, output: CoreOutput) -> None:
         """Carry out the output that concerns membership: join, leave, restart or rejoin."""

@@ -34,6 +34,8 @@ class Tally:
         """Client id and request number → `time.perf_counter()` at arrival, for requests that await their outcome."""
         self.outcomes = [0] * len(Outcome)
         self._latency = DurationHistogram()
+        self.slowest_ms = 0.0
+        """The longest response time since a drill last reset this."""
         self._alarms = dict.fromkeys(sorted(ALARM_KINDS), 0)
         self._incidents = dict.fromkeys(("disputes", *_INCIDENTS.values()), 0)
         self._disputed: deque[object] = deque(maxlen=_DISPUTES_REMEMBERED)
@@ -48,7 +50,9 @@ class Tally:
             self.outcomes[reply.outcome] += 1
             arrived_s = self.arrivals.pop((reply.client, reply.number), None)
             if arrived_s is not None and reply.outcome is Outcome.ANSWERED:
-                self._latency.observe((now_s - arrived_s) * 1000)
+                self._latency.observe(waited_ms := (now_s - arrived_s) * 1000)
+                if waited_ms > self.slowest_ms:  # `max` would cost a call per request
+                    self.slowest_ms = waited_ms
 
     def on_event(self, kind: str, data: Mapping[str, Any]) -> None:
         """Count an event, whether or not the rate limit suppresses it. A drill's faults are incidents, not alarms."""

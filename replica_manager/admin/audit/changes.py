@@ -126,6 +126,10 @@ def _change(record: AuditRecord) -> Change:
             evidence = str(data.get("objection") or "done")
         case "cell_restarted":
             subject, what, evidence = "cell", "restarted", f"settled through {data.get('settled_through')}"
+        case "drill_began" | "drill_ended":
+            what = record.kind.replace("_", " ")
+            result = data.get("outcome") or f"an operator makes it {data.get('fault')}"
+            evidence = ": ".join(filter(None, (f"drill {data.get('drill')}", str(result), evidence)))
         case kind if kind in ROLL_OUT_KINDS:
             subject, what, evidence = _image_change(kind, data)
         case _:

@@ -110,6 +110,10 @@ class Disputes:
 
     # -- replacing ---------------------------------------------------------------------------------------------
 
+    def replace_wait_ms(self, now_ms: int) -> int:
+        """Return for how long the rate limit still keeps a dissenter from being replaced."""
+        return max(0, self._replace_due_ms - now_ms)
+
     def _maybe_replace(self, now_ms: int, output: CoreOutput, *, is_serving: bool) -> None:
         cell = self._cell
         for domain in list(self.dissents):

@@ -136,6 +136,10 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("recording_began recording_full recording_failed", "A recording started, is full, or failed."),
         Entry("limit_reached", "A limit was reached.", "limit detail"),
         Entry("clock_stepped domain_struck boot_image_changed", "A fault was injected."),
+        Entry(
+            "drill_began drill_injected drill_ended",
+            "A drill started, caused its fault, or ended. Events that it causes also have the field `drill`.",
+        ),
     ),
 }
 """The entries by topic."""

@@ -69,6 +69,8 @@ class EventLog:
         self._watchers: list[Callable[[], None]] = []
         self.count: Callable[[str, dict[str, Any]], None] = lambda _kind, _data: None
         """Receives the kind and data of every event, including those that the rate limit suppresses."""
+        self.mark: Callable[[str, dict[str, Any]], str] | None = None
+        """During a drill: returns its id for an event that it has caused, and otherwise an empty string."""
 
     @property
     def newest_id(self) -> int:
@@ -82,6 +84,8 @@ class EventLog:
             kind: the name of the event, in snake case, from a fixed set.
             data: the event's values. The optional `text` replaces the generated description.
         """
+        if self.mark is not None and (drill := self.mark(kind, data)):
+            data = {**data, "drill": drill, "text": f"drill: {data.get('text') or _describe(kind, plain(data))}"}
         self.count(kind, data)
         now_us = self._clock_us()
         if self._rate.admits(kind, now_us):

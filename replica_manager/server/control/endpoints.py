@@ -48,6 +48,7 @@ async def open_endpoints(
         CellPaths.of(config).control_socket(server_id),
         handlers.by_name()
         | OperatorCommands(server, leave).by_name()
+        | _drill_handlers(config, server, lifecycle)
         | {"run_command": service.run_command}
         | {
             "inject": _inject_handler(config, server, clock, specs),
@@ -63,6 +64,17 @@ async def open_endpoints(
         admin = AdminServer(parse_address(address), handlers.status, on_event=record)
         await admin.open()
         stack.push_async_callback(admin.close)
+
+
+def _drill_handlers(config: Config, server: ReplicaServer, lifecycle: Lifecycle) -> dict[str, Handler]:
+    """Load the code for drills only if the configuration enables them."""
+    if not config.drills.enabled:
+        return {}
+    from replica_manager.server.control.drills.commands import DrillCommands
+
+    commands = DrillCommands(config, server, lifecycle)
+    server.drills = commands.report
+    return commands.by_name()
 
 
 def _inject_handler(config: Config, server: ReplicaServer, clock: OffsetClock, specs: DomainSpecs) -> Handler:

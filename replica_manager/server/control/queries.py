@@ -85,6 +85,7 @@ class ServerHandlers:
             "export": server.exports.report(),
             "import": server.importing(),
             "outage": server.outage(),
+            "drills": server.drills(),
             "silent_servers": self._silent_servers(),
             "domains": domain_reports(core, server.domains.observed, suspended_s),
             "last_refresh": server.last_refresh,

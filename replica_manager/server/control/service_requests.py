@@ -155,7 +155,7 @@ async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
     Raises:
         RequestRefused: there is no reply, or the adapter returned an error instead of the service's reply.
     """
-    client = _OneRequest()
+    client = OneRequest()
     port.open_client(client, 0)
     await asyncio.wait([client.opened], timeout=OPEN_TIMEOUT_S)
     client_id = client.opened.result() if client.opened.done() else None
@@ -175,18 +175,21 @@ async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
     return ServiceReply(int(status_line.split()[1]), int(header_value(lines, EXIT_STATUS_HEADER.lower()) or 0), body)
 
 
-class _OneRequest:
+class OneRequest:
     """A `ReplySink` for one client registration and one request."""
 
     def __init__(self) -> None:
+        """Create the futures in the running event loop."""
         loop = asyncio.get_running_loop()
         self.opened: asyncio.Future[ClientId | None] = loop.create_future()
         self.answered: asyncio.Future[tuple[Outcome, bytes]] = loop.create_future()
 
     def client_opened(self, token: int, client: ClientId | None) -> None:
+        """See `ReplySink`."""
         if not self.opened.done():
             self.opened.set_result(client)
 
     def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
+        """See `ReplySink`."""
         if not self.answered.done():
             self.answered.set_result((outcome, reply))

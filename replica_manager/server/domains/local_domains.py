@@ -132,6 +132,8 @@ class LocalDomains:
         self._hypervisor = hypervisor
         self._connect = connect
         self._handler = handler
+        self.on_frames: Callable[[DomainId, Sequence[FromWrapper]], None] = handler.on_domain_frames
+        """Receives every domain's frames. A drill replaces it to falsify a reply."""
         self._domains: dict[DomainId, _Domain] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._starvation = Starvation()
@@ -231,7 +233,7 @@ class LocalDomains:
         record.connecting = asyncio.ensure_future(
             self._connect(
                 record.spec,
-                lambda frames: self._handler.on_domain_frames(domain, frames),
+                lambda frames: self.on_frames(domain, frames),
                 lambda reason: self._on_closed(domain, reason),
             )
         )
@@ -345,8 +347,8 @@ class LocalDomains:
         task.add_done_callback(raise_failure)
         return task
 
-    async def strike(self, domain: DomainId, how: Literal["destroy", "suspend"]) -> None:
-        """Inject a fault: destroy or suspend a domain without the core's knowledge.
+    async def strike(self, domain: DomainId, how: Literal["destroy", "suspend", "resume"]) -> None:
+        """Inject or withdraw a fault: destroy, suspend or resume a domain without the core's knowledge.
 
         Raises:
             HypervisorError: there is no such domain, or the hypervisor refused.
@@ -356,7 +358,7 @@ class LocalDomains:
         if how == "destroy":
             await self._hypervisor.destroy(domain, keep_disk=True)
         else:
-            await self._hypervisor.suspend(domain)
+            await (self._hypervisor.suspend if how == "suspend" else self._hypervisor.resume)(domain)
 
     # -- events of domains; the reasons go into the agreed log -------------------------------------------------
 

@@ -1,0 +1,225 @@
+"""One drill on one server, from the reservation until the cell has its full redundancy again."""
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from replica_manager.config.schema import Config
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT
+from replica_manager.hypervisor.interface import HypervisorError
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.drills import ClientFigures, DrillOrder, DrillOutcome, DrillState
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.reasons import DISSENT
+from replica_manager.protocol.roles import Role
+from replica_manager.server.control.drills.clients import ClientMeter, probe_while_idle
+from replica_manager.server.control.drills.conditions import is_dissenter, other_fault, redundancy_gap
+from replica_manager.server.control.drills.fault import Fault
+from replica_manager.server.replica import ReplicaServer
+from replica_manager.system.clock import monotonic_ms
+from replica_manager.system.host_load import LoadTimer
+
+TICK_S = 0.02
+SETTLE_S = 3.0
+"""How long a drill goes on watching a cell that looks whole, for consequences that are still on their way."""
+BEGIN_MARGIN_S = 60.0
+"""A reservation expires if the drill has not begun this long after its `wait_s`."""
+
+_DETECTIONS = {
+    "lie": ("vote_diverged", "vote_contradicts", "request_disputed"),
+    "hang": ("stall_began", "round_opened", "domain_suspected"),
+    "crash": ("domain_gone",),
+}
+_CONSEQUENCES = frozenset((
+    "vote_diverged", "vote_stalled", "stall_began", "stall_ended", "round_opened", "offer_ordered", "sleeper_alerted",
+    "sleeper_awake", "caught_up", "stalled_voted", "role_planned", "role_changed", "state_changed", "degraded",
+    "repair_began", "repair_ordered", "repair_state_agreed", "repaired", "domain_booted", "domain_ready",
+))  # fmt: skip
+"""The events that any masked fault causes. Those that mean it was not masked, such as `not_serving`, are not listed."""
+
+
+class Drill:
+    """Follows a drill. On the server that hosts the domain, it also causes the fault."""
+
+    def __init__(self, config: Config, server: ReplicaServer, order: DrillOrder) -> None:
+        """Start measuring the clients. Nothing fails before `begin`."""
+        self.order = order
+        self.state = DrillState(order.id, order.kind, order.domain, ClientFigures(), ClientFigures())
+        self.has_begun = False
+        self._config, self._server, self._core = config, server, server.core
+        self._domain = DomainId(order.domain)
+        self._others = {name for name in self._core.cell.domains if self._core.cell.is_present(name)} - {self._domain}
+        is_host = server_of(self._domain) == self._core.settings.server
+        self._fault = Fault(server, self.state, self._gap) if is_host else None
+        self._meter = ClientMeter(server.tally, self.state.before)
+        self._wait_timer = LoadTimer(order.wait_s + BEGIN_MARGIN_S, is_fixed=True)
+        self._repair_timer = LoadTimer(order.wait_s + _repair_limit_s(config))
+        self._has_other_fault = False
+        self._whole_since_s: float | None = None
+
+    async def begin(self) -> None:
+        """Record the drill and, on the hosting server, cause the fault.
+
+        Raises:
+            RequestRefused: the hypervisor refused.
+        """
+        self.has_begun = True
+        self._meter.update()
+        self._meter = ClientMeter(self._server.tally, self.state.during)
+        self._wait_timer = LoadTimer(self.order.wait_s, is_fixed=True)
+        self._repair_timer.restart()
+        self._record("drill_began", f"an operator makes {self._domain} {self.order.kind}")
+        self._server.events.mark = self._mark
+        if self._fault is not None:
+            try:
+                await self._fault.start()
+            except HypervisorError as error:
+                self.abandon(f"the hypervisor refused: {error}")
+                raise RequestRefused("failed", self.state.disturbance, "see `spare events`") from error
+
+    def abandon(self, reason: str) -> None:
+        """Withdraw the fault as far as possible. The drill lasts until the cell has recovered from the rest."""
+        if self.state.outcome:
+            return
+        self.state.disturbance = self.state.disturbance or reason
+        if self._fault is not None:
+            self._fault.disarm()
+        if not self.has_begun:
+            self._end("cancelled")
+
+    async def run(self) -> None:
+        """Follow the drill until it has an outcome."""
+        path = self._config.drills.probe_path if self._config.service.listen == "http" else ""
+        async with asyncio.TaskGroup() as tasks:
+            is_probing = self._fault is not None and path
+            probing = tasks.create_task(probe_while_idle(self._server, path, self._on_probe)) if is_probing else None
+            while not self.state.outcome:
+                outcome = self._look()
+                if self._fault is not None and (outcome or self.state.disturbance):
+                    await self._fault.withdraw()
+                if outcome:
+                    self._end(outcome)
+                await asyncio.sleep(TICK_S)
+            if probing is not None:
+                probing.cancel()
+
+    # -- progress ----------------------------------------------------------------------------------------------
+
+    @property
+    def _is_armed(self) -> bool:
+        """Whether this server is about to falsify a reply."""
+        return self._fault is not None and self.order.kind == "lie" and not self.state.is_injected
+
+    @property
+    def _no_request(self) -> str:
+        return f"no suitable request came within {self.order.wait_s:g} s"
+
+    def _gap(self) -> str:
+        return redundancy_gap(self._core, self._server.health)
+
+    def _look(self) -> DrillOutcome:
+        self._meter.update()
+        state = self.state
+        if not self.has_begun or self._is_armed:
+            expired = "" if self._wait_timer.left_s() else self._no_request
+            state.disturbance = state.disturbance or self._gap() or expired
+            return "cancelled" if state.disturbance else ""
+        self._note_other_fault()
+        if self._fault is not None:
+            self._follow(self._fault)
+        if self._repair_timer.left_s():
+            return self._outcome()
+        state.disturbance = state.disturbance or self._gap() or f"{self._domain} was not replaced"
+        return "timed_out"
+
+    def _note_other_fault(self) -> None:
+        if not self._has_other_fault and (fault := other_fault(self._core, self._server.health, self._others)):
+            self.state.disturbance, self._has_other_fault = fault, True
+
+    def _outcome(self) -> DrillOutcome:
+        cell, state, now_s = self._core.cell, self.state, time.monotonic()
+        is_replaced = not cell.is_present(self._domain)
+        is_withdrawn = bool(state.disturbance) and not (self._fault is not None and self._fault.is_undecided)
+        if self._gap() or not (is_replaced or is_withdrawn):
+            self._whole_since_s = None
+            return ""
+        if self._whole_since_s is None:
+            self._whole_since_s = now_s
+            state.restored_ms = self._fault.age_ms if self._fault is not None and is_replaced else None
+        has_usual_roles = len(cell.domains_in(Role.ACTIVE)) <= cell.threshold + self._config.cell.extra_active
+        if not (is_replaced and has_usual_roles) and now_s < self._whole_since_s + SETTLE_S:
+            return ""
+        return "restored" if is_replaced else "cancelled"
+
+    def _follow(self, fault: Fault) -> None:
+        """Note when the cell has identified the domain. This reads the cell state, since events may be suppressed."""
+        state, record = self.state, self._core.cell.domains.get(self._domain)
+        state.is_outvoted = fault.is_outvoted
+        is_idle = self._core.faults.lowest_open() is None
+        if self.order.kind == "hang" and state.detected_ms is None and is_idle and not self._wait_timer.left_s():
+            self.abandon(self._no_request)
+        if record is None or state.verdict:
+            return
+        state.verdict = record.suspicion or (record.reason if record.role is Role.RETIRED else "")
+        settling = self._core.settling
+        if settling is not None and is_dissenter(self._core, self._domain) and not state.verdict:
+            wait_s = settling.disputes.replace_wait_ms(monotonic_ms()) / 1000
+            if wait_s > SETTLE_S:
+                state.verdict = DISSENT
+                state.assistance = f"retired it, as dissent_interval_s would have kept it for another {wait_s:.0f} s"
+                self._server.order_retirement(self._domain, f"it lied in drill {state.id}")
+        if state.verdict:
+            state.isolated_ms = fault.age_ms
+            state.detected_ms = state.isolated_ms if state.detected_ms is None else state.detected_ms
+            self._maybe_recover()
+
+    def _maybe_recover(self) -> None:
+        if self._config.cell.repair == "next-recovery":
+            self.state.assistance = 'started a recovery, since repair = "next-recovery"'
+            del self._core.recovery.asked[self._server.order_recovery(LIGHTWEIGHT)]
+
+    def _on_probe(self) -> None:
+        self.state.probes += self.has_begun
+
+    def _end(self, outcome: DrillOutcome) -> None:
+        if self.state.outcome:
+            return
+        self.state.outcome = outcome
+        self._server.events.mark = None
+        if self.has_begun and self._fault is not None:
+            reason = self.state.disturbance
+            text = f"{self._domain} is replaced" if outcome == "restored" else f"{outcome.replace('_', ' ')}: {reason}"
+            self._record("drill_ended", text, outcome=outcome, reason=reason)
+
+    # -- events ------------------------------------------------------------------------------------------------
+
+    def _record(self, kind: str, text: str, **more: str) -> None:
+        data = {"drill": self.order.id, "fault": self.order.kind, "domain": self.order.domain, **more}
+        self._server.audit(kind, data)
+        self._server.events.record(kind, text=f"drill: {text}", **data)
+
+    def _mark(self, kind: str, data: Mapping[str, Any]) -> str:
+        """Return the drill's id if the drill has caused this event, else an empty string.
+
+        In doubt an event stays unmarked, so that a drill never hides a real fault. Only the hosting server knows
+        whether the lie has been told yet, so its events and alarms are the ones to rely on.
+        """
+        if self._is_armed or "drill" in data:
+            return ""
+        if self._fault is not None and self.state.detected_ms is None and kind in _DETECTIONS[self.order.kind]:
+            self.state.detected_ms = self._fault.age_ms
+        if data.get("domain") == self._domain or data.get("dissenters") == [self._domain]:
+            return self.order.id
+        if kind not in _CONSEQUENCES:
+            return ""
+        self._note_other_fault()
+        return "" if self._has_other_fault else self.order.id
+
+
+def _repair_limit_s(config: Config) -> float:
+    """Return the longest time that a working cell needs to detect a fault and replace the domain."""
+    timeouts = config.timeouts
+    boots = 1 if config.cell.repair == "immediate" else len(config.server)
+    detection_ms = timeouts.stall_max_ms + config.updates.applied_timeout_ms
+    return (detection_ms + boots * timeouts.boot_ms + timeouts.state_ms) / 1000
