@@ -4,8 +4,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from replica_manager.admin.cell_view import connect_to_servers
+from replica_manager.admin.disputes import list_disputes
+from replica_manager.admin.event_reader import EVENTS_AT_ONCE_MAX, EventQuery, read_events
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 
 
 def explain_sequence(config: Config, sequence: int, timeout_s: float) -> dict[str, Any]:
@@ -31,6 +33,29 @@ def explain_sequence(config: Config, sequence: int, timeout_s: float) -> dict[st
         return found
     assert refusal is not None, "connect_to_servers raises if no server is reachable"
     raise refusal
+
+
+def has_differing_votes(found: Mapping[str, Any]) -> bool:
+    """Return whether a result of `explain_sequence` describes a dispute."""
+    return len({vote.get("digest") for vote in found.get("votes", ())} - {None}) > 1
+
+
+def latest_dispute(config: Config, timeout_s: float) -> int:
+    """Return the highest sequence number that a running server knows to be disputed.
+
+    Raises:
+        ControlError: there is none, or no server responds.
+    """
+    if listed := list_disputes(config, 1, timeout_s):
+        return listed[0].sequence
+    # Servers of release 0.1.0 keep no evidence, but log disputes.
+    query = EventQuery(EVENTS_AT_ONCE_MAX, ["manager_started", "vote_diverged", "vote_contradicts", "request_disputed"])
+    latest: dict[int, int] = {}
+    for event in read_events(config, [server.id for server in config.server], query):
+        latest[event["server"]] = 0 if event["kind"] == "manager_started" else event["data"]["sequence"]
+    if not any(latest.values()):
+        raise ControlError("no vote was disputed since the servers started", "give a sequence number to see its votes")
+    return max(latest.values())
 
 
 def _merge(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:

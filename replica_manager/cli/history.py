@@ -1,14 +1,14 @@
 """`spare events`, `spare history`, `spare explain`."""
 
-import json
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+import contextlib
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import console, print_json, state_text, table, time_text
+from replica_manager.cli.output import console, inert, is_wide, print_json, state_text, table, time_text
 from replica_manager.cli.streams import end_with_reader
 from replica_manager.protocol.reasons import display_reason
 
@@ -16,8 +16,10 @@ if TYPE_CHECKING:
     from replica_manager.admin.audit.verification import Verification
     from replica_manager.config.schema import Config
     from replica_manager.records.audit.chain import Chain
+    from replica_manager.records.events.severity import Severity
 
 ANSWER_TIMEOUT_S = 10.0
+EVENTS_SHOWN = 50
 
 
 @click.command()
@@ -28,36 +30,60 @@ ANSWER_TIMEOUT_S = 10.0
     "-n",
     "--limit",
     type=click.IntRange(1, 1000),
-    default=50,
-    show_default=True,
-    help="Number of recent events to show.",
+    help=f"Number of recent events to show.  [default: {EVENTS_SHOWN}, or all with --since]",
 )
 @click.option("-k", "--kind", "kinds", multiple=True, help="Show only events of this kind. May be repeated.")
 @click.option(
     "-s", "--server", "servers", type=int, multiple=True, help="Show only events of this server. May be repeated."
 )
+@click.option("--since", metavar="WHEN", help="Start at a time (14:30, 2025-03-01T14:30), or that long ago (15m).")
+@click.option(
+    "--severity", type=click.Choice(["debug", "info", "warning", "error"]), help="Show only this severity and above."
+)
+@click.option("-a", "--all", "is_all", is_flag=True, help="Show every event as each member logged it.")
 @click.pass_obj
 def events(
-    settings: Settings, output: str, follow: bool, limit: int, kinds: tuple[str, ...], servers: tuple[int, ...]
+    settings: Settings,
+    output: str,
+    follow: bool,
+    limit: int | None,
+    kinds: tuple[str, ...],
+    servers: tuple[int, ...],
+    since: str | None = None,
+    severity: "Severity | None" = None,
+    is_all: bool = False,
 ) -> int:
-    """Show the events of all servers, oldest first.
+    """Show what happened to the cell, oldest first.
 
-    For a server that is down, events are read from its event file.
+    Each change is one line, and its steps have the severity debug. --all, --kind and -o json show each member's own
+    events of any severity; JSON includes witnesses only with --all. For a member on this machine that is down, events
+    are read from its event file.
     """
-    from replica_manager.admin.event_reader import EventQuery, follow_events, read_events
+    from datetime import datetime
 
+    from replica_manager.cli.event_view import EVENTS_READ_MAX, EventListing, parse_since
+
+    since_us = 0 if since is None else parse_since(since, datetime.now().astimezone())
     config = settings.load()
-    wanted = _wanted_servers(config, servers)
-    query = EventQuery(limit, list(kinds) or None)
+    is_condensed = not (is_all or kinds or output == "json")
+    has_witnesses = not servers and (is_all or output != "json")
+    listing = EventListing(
+        config,
+        servers=_wanted_servers(config, servers),
+        witnesses=[one.id for one in config.witness] if has_witnesses else [],
+        kinds=list(kinds) or None,
+        severity=severity or ("info" if is_condensed else "debug"),
+        since_us=since_us,
+        limit=limit or (EVENTS_SHOWN if since is None else EVENTS_READ_MAX),
+        output=output,
+        is_condensed=is_condensed,
+    )
     if not follow:
-        _show_events(read_events(config, wanted, query), output)
+        listing.show()
         return ExitCode.OK
     end_with_reader()
-    try:
-        for event in follow_events(config, wanted, query):
-            click.echo(json.dumps(event) if output == "json" else _event_line(event))
-    except KeyboardInterrupt:
-        pass  # the normal way to stop --follow
+    with contextlib.suppress(KeyboardInterrupt):  # the normal way to stop --follow
+        listing.follow()
     return ExitCode.OK
 
 
@@ -101,19 +127,31 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool) -> i
 
 
 @click.command()
-@click.argument("sequence", type=click.IntRange(min=1))
+@click.argument("sequence", type=click.IntRange(min=1), required=False)
 @config_option
 @output_option
 @click.pass_obj
-def explain(settings: Settings, sequence: int, output: str) -> int:
-    """Show the votes and the outcome for a sequence number."""
-    from replica_manager.admin.explanation import explain_sequence
+def explain(settings: Settings, sequence: int | None, output: str) -> int:
+    """Show the votes on a sequence number, by default the latest dispute.
 
-    found = explain_sequence(settings.load(), sequence, ANSWER_TIMEOUT_S)
+    If the votes differ, it also shows the request line and the first differing bytes, with credentials masked. -o wide
+    shows more of both.
+    """
+    from dataclasses import asdict
+
+    from replica_manager.admin.disputes import read_dispute
+    from replica_manager.admin.explanation import explain_sequence, has_differing_votes, latest_dispute
+    from replica_manager.cli.explain_view import print_explanation
+
+    config = settings.load()
+    sequence = sequence or latest_dispute(config, ANSWER_TIMEOUT_S)
+    found = explain_sequence(config, sequence, ANSWER_TIMEOUT_S)
+    is_disputed = has_differing_votes(found)
+    dispute = read_dispute(config, sequence) if is_disputed else None
     if output == "json":
-        print_json(found)
+        print_json({**found, "dispute": asdict(dispute) if dispute else None})
     else:
-        _show_explanation(found)
+        print_explanation(found, dispute, is_disputed=is_disputed)
     return ExitCode.OK
 
 
@@ -132,18 +170,18 @@ def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:
 
     rows = [
         [
-            time_text(change.at_us),
+            time_text(change.at_us)[: None if is_wide() else -len(".000")],
             change.position or None,
             change.subject,
             state_text(change.what),
-            _printable(display_reason(change.evidence)),
+            display_reason(change.evidence),
             " ".join(f"s{server}" for server in change.servers),
         ]
         for change in changes_of(chains)[-limit:]
     ]
     columns = ("TIME", "POSITION", "SUBJECT", "CHANGE", "EVIDENCE", "LOGGED BY")
     out = console()
-    out.print(table(columns, rows, right=("POSITION",)))
+    out.print(table(columns, rows, right=("POSITION",), wide=("POSITION", "LOGGED BY")))
     present = [
         [
             f"s{server}",
@@ -153,6 +191,7 @@ def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:
         for server, domains in generations_of(chains).items()
     ]
     if present:
+        out.print()
         out.print(table(("SERVER", "GENERATIONS", "NOW"), present))
 
 
@@ -185,11 +224,11 @@ def _show_verification(found: "Verification") -> None:
         state = "BROKEN" if log.problems else "intact"
         click.echo(f"server {log.server}: {state}: {log.record_count} records in {log.file}; head {log.head or 'none'}")
         for line in log.problems:
-            click.echo(f"  {_printable(line)}")
+            click.echo(f"  {inert(line)}")
         for line in log.notes:
-            click.echo(f"  note: {_printable(line)}")
+            click.echo(f"  note: {inert(line)}")
     for line in found.contradictions:
-        click.echo(f"CONTRADICTION: {_printable(line)}")
+        click.echo(f"CONTRADICTION: {inert(line)}")
     if not found.logs:
         click.echo("no audit logs on this machine", err=True)
 
@@ -200,57 +239,3 @@ def _wanted_servers(config: "Config", servers: tuple[int, ...]) -> list[int]:
         if server not in known:
             raise click.BadParameter(f"the cell has no server {server}", param_hint="--server")
     return sorted(set(servers)) or known
-
-
-def _show_events(found: Iterable[Mapping[str, Any]], output: str) -> None:
-    if output == "json":
-        print_json({"events": list(found)})
-        return
-    for event in found:
-        click.echo(_event_line(event))
-
-
-def _event_line(event: Mapping[str, Any]) -> str:
-    """Format an event as one line. Control characters are escaped, because the text may come from a domain or
-    client.
-    """
-    text = _printable(str(event["text"]))
-    source = f"s{event['server']}" if event["server"] >= 0 else "supervisor"
-    return f"{time_text(event['at_us'])}  {source:<2}  {event['kind']:<24}  {text}"
-
-
-def _printable(text: str) -> str:
-    return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
-
-
-def _show_explanation(found: Mapping[str, Any]) -> None:
-    from rich.text import Text
-
-    out = console()
-    out.print(Text.assemble((f"sequence {found['sequence']}", "bold"), "  ", state_text(str(found.get("outcome")))))
-    facts = {
-        "kind": found.get("kind"),
-        "command": found.get("command"),
-        "client": found.get("client"),
-        "number": found.get("number"),
-        "agreed time": time_text(found["timestamp_us"]) if found.get("timestamp_us") else None,
-        "request": f"{found['payload_bytes']} bytes" if found.get("payload_bytes") is not None else None,
-        "stable digest": found.get("stable_digest"),
-    }
-    for name, value in facts.items():
-        if value is not None:
-            out.print(Text(f"  {name:<14} {value}"))
-    rows = [
-        [
-            vote["domain"],
-            f"s{vote.get('server')}",
-            state_text(str(vote.get("verdict"))),
-            vote.get("reply_bytes"),
-            vote.get("update_bytes"),
-            vote.get("digest"),
-        ]
-        for vote in found.get("votes", ())
-    ]
-    if rows:
-        columns = ("DOMAIN", "SERVER", "VOTE", "REPLY BYTES", "UPDATE BYTES", "DIGEST")
-        out.print(table(columns, rows, right=("REPLY BYTES", "UPDATE BYTES")))

@@ -66,6 +66,11 @@ def output_option(function: FunctionT) -> FunctionT:
     )(function)
 
 
+def all_option(function: FunctionT) -> FunctionT:
+    """Add `--all` to a command that lists domains."""
+    return click.option("-a", "--all", "is_all", is_flag=True, help="Include retired domains.")(function)
+
+
 def plan_options(function: FunctionT) -> FunctionT:
     """Add `--yes` and `--dry-run` to a command that changes the cell."""
     function = click.option("--dry-run", is_flag=True, help="Show the plan without executing it.")(function)

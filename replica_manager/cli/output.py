@@ -48,6 +48,7 @@ def table(
     title: str = "",
     right: Sequence[str] = (),
     wide: Sequence[str] = (),
+    optional: Sequence[str] = (),
 ) -> Any:
     """Return a table for `console().print`. It wraps sentences, and never cuts a word.
 
@@ -57,12 +58,25 @@ def table(
         title: shown above the table.
         right: the headings of right-aligned columns.
         wide: the headings of minor columns, which only `-o wide` shows.
+        optional: the headings of columns to leave out, the last one first, if the table is too wide.
     """
     from replica_manager.cli.tables import FittedTable
 
     shown = [index for index, heading in enumerate(columns) if heading not in wide or is_wide()]
     cells = [[_cell(row[index] if index < len(row) else "") for index in shown] for row in rows]
-    return FittedTable([columns[index] for index in shown], cells, inert(title), right, is_wide())
+    return FittedTable([columns[index] for index in shown], cells, inert(title), right, is_wide(), optional)
+
+
+def paragraph(text: Any, prefix: Any = "") -> Any:
+    """Return a string or `Text` for `console().print`, escaped, and wrapped at spaces below the end of `prefix`."""
+    from replica_manager.cli.tables import Paragraph
+
+    return Paragraph(_cell(text), _cell(prefix))
+
+
+def report_missing(member: object, error: Exception) -> None:
+    """Tell on standard error that the output lacks a member."""
+    click.echo(inert(f"{member}: unknown: {error}"), err=True)
 
 
 def inert(text: object, *, multiline: bool = False) -> str:
@@ -78,6 +92,8 @@ _COLOURS = {
         "green": ("serving", "active", "running", "agrees", "stable"),
         "yellow": ("starting", "degraded", "waiting", "open", "returning", "restarting", "learning", "suspected"),
         "magenta": ("unknown",),
+        "bold yellow": ("warning",),
+        "bold red": ("error",),
         "cyan": ("passive", "suspended"),
         "red": (
             *("not_serving", "no answer", "ended", "retired", "stopped", "differs", "diverged", "exceeded"),

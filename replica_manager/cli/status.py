@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import console, print_json
+from replica_manager.cli.options import Settings, all_option, config_option, output_option
+from replica_manager.cli.output import console, inert, print_json
 from replica_manager.cli.streams import end_with_reader
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ INTERVAL = click.FloatRange(min=0.1)
 @click.command()
 @config_option
 @output_option
+@all_option
 @click.option(
     "-w",
     "--watch",
@@ -31,28 +32,29 @@ INTERVAL = click.FloatRange(min=0.1)
     help=f"Refresh the display at this interval in seconds ({REDRAW_S:g} if no value is given).",
 )
 @click.pass_obj
-def status(settings: Settings, output: str, watch: float | None) -> int:
-    """Show the health of the cell, its servers and domains.
+def status(settings: Settings, output: str, watch: float | None, is_all: bool = False) -> int:
+    """Show the health of the cell, its members and domains.
 
-    Exit codes: 0 serving, 3 degraded but serving, 4 not serving, 5 no answer in time.
+    Exit codes: 0 serving, 3 degraded but serving, 4 not serving, 5 unknown or no answer in time.
     """
     from replica_manager.admin.cell_view import look
 
     config = settings.load()
     if watch is None:
         view = look(config)
-        _show_status(view, output, indent=2)
+        _show_status(view, output, is_all, indent=2)
         return _exit_code(view)
     with contextlib.suppress(KeyboardInterrupt):  # the normal way to stop --watch
-        _redraw(lambda: look(config), output, watch)
+        _redraw(lambda: look(config), output, watch, is_all)
     return ExitCode.OK
 
 
 @click.command()
 @config_option
 @output_option
+@all_option
 @click.pass_obj
-def topology(settings: Settings, output: str) -> int:
+def topology(settings: Settings, output: str, is_all: bool = False) -> int:
     """Show servers, addresses, storage, domains and witnesses."""
     from replica_manager.admin.cell_view import look
     from replica_manager.cli.views import topology_document, topology_tree
@@ -61,15 +63,16 @@ def topology(settings: Settings, output: str) -> int:
     if output == "json":
         print_json(topology_document(view))
     else:
-        console().print(topology_tree(view))
+        console().print(topology_tree(view, is_all=is_all))
     return ExitCode.OK
 
 
 @click.command()
 @config_option
 @output_option
+@all_option
 @click.pass_obj
-def replicas(settings: Settings, output: str) -> int:
+def replicas(settings: Settings, output: str, is_all: bool = False) -> int:
     """Show the role, progress and resource use of each domain."""
     from replica_manager.admin.cell_view import look
     from replica_manager.cli.views import domain_table
@@ -78,40 +81,41 @@ def replicas(settings: Settings, output: str) -> int:
     if output == "json":
         print_json({"domains": view.domains()})
     elif view.answers:
-        console().print(domain_table(view))
+        console().print(domain_table(view, is_all=is_all))
     if not view.answers:
-        click.echo(f"no server of cell {view.config.cell.name} answers", err=True)
+        for line in (f"no server of cell {view.config.cell.name} answers", *view.unreachable_lines()):
+            click.echo(inert(line), err=True)
     return _exit_code(view)
 
 
-def _show_status(view: "CellView", output: str, *, indent: int | None) -> None:
+def _show_status(view: "CellView", output: str, is_all: bool, *, indent: int | None) -> None:
     from replica_manager.cli.views import status_document, status_tables
 
     if output == "json":
         print_json(status_document(view), indent=indent)
     else:
-        console().print(status_tables(view))
+        console().print(status_tables(view, is_all=is_all))
 
 
-def _redraw(take: Any, output: str, interval_s: float) -> None:
+def _redraw(take: Any, output: str, interval_s: float, is_all: bool) -> None:
     """Show the status repeatedly. On a terminal, redraw it in place; otherwise append each report."""
     if output == "json" or not sys.stdout.isatty():
         end_with_reader()
         while True:
-            _show_status(take(), output, indent=None)
+            _show_status(take(), output, is_all, indent=None)
             sys.stdout.flush()
             time.sleep(interval_s)
     from rich.live import Live
 
     from replica_manager.cli.views import status_tables
 
-    with Live(status_tables(take()), console=console(), auto_refresh=False, screen=True) as live:
+    with Live(status_tables(take(), is_all=is_all), console=console(), auto_refresh=False, screen=True) as live:
         while True:
-            live.update(status_tables(take()), refresh=True)
+            live.update(status_tables(take(), is_all=is_all), refresh=True)
             time.sleep(interval_s)
 
 
 def _exit_code(view: "CellView") -> ExitCode:
-    if view.is_timeout:
+    if view.is_timeout or view.state == "unknown":
         return ExitCode.TIMEOUT
     return {"serving": ExitCode.OK, "degraded": ExitCode.DEGRADED}.get(view.state, ExitCode.NOT_SERVING)

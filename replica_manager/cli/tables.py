@@ -1,7 +1,7 @@
-"""Lays out a table for the width of the terminal without ever cutting a word."""
+"""Lays out tables and paragraphs for the width of the terminal without ever cutting a word."""
 
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions
@@ -23,14 +23,21 @@ class FittedTable:
     right: Collection[str]
     is_unlimited: bool
     """Whether to keep each row on one line, however long."""
+    optional: Sequence[str] = ()
+    """Columns to leave out, the last one first, before rows become blocks."""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Segment]:
-        widths = self._widths(options.max_width)
+        shown = self
+        while (widths := shown._widths(options.max_width)) is None and shown.optional:
+            shown = shown._narrower()
         lines = [Text(self.title, "bold")] if self.title else []
-        lines += self._blocks(options.max_width) if widths is None else self._grid(widths)
-        for line in lines:
-            line.rstrip()
-            yield from Text.assemble(line).render(console, end="\n")
+        lines += self._blocks(options.max_width) if widths is None else shown._grid(widths)
+        yield from _render(lines, console)
+
+    def _narrower(self) -> "FittedTable":
+        kept = [index for index, heading in enumerate(self.columns) if heading != self.optional[-1]]
+        columns, rows = [self.columns[index] for index in kept], [[row[index] for index in kept] for row in self.rows]
+        return replace(self, columns=columns, rows=rows, optional=self.optional[:-1])
 
     def _widths(self, width_max: int) -> list[int] | None:
         """Return the width of each column; None if they cannot fit."""
@@ -65,6 +72,25 @@ class FittedTable:
                     yield Text.assemble((f"{'' if index else heading:<{indent}}", "bold"), line)
 
 
+@dataclass(frozen=True, slots=True)
+class Paragraph:
+    """A rich renderable: text after a prefix, with further lines indented by the width of the prefix."""
+
+    text: Text
+    prefix: Text
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Segment]:
+        first, *rest = wrap(self.text, options.max_width - self.prefix.cell_len)
+        indent = " " * self.prefix.cell_len
+        yield from _render([Text.assemble(self.prefix, first), *(Text.assemble(indent, one) for one in rest)], console)
+
+
+def _render(lines: Sequence[Text], console: Console) -> Iterator[Segment]:
+    for line in lines:
+        line.rstrip()
+        yield from Text.assemble(line).render(console, end="\n")
+
+
 def wrap(text: Text, width: int) -> list[Text]:
     """Break `text` at spaces. A word that is wider than `width` gets a line of its own."""
     if text.cell_len <= width:
@@ -73,9 +99,9 @@ def wrap(text: Text, width: int) -> list[Text]:
     for word in text.split(" "):
         if lines and lines[-1].cell_len + 1 + word.cell_len <= width:
             lines[-1] = Text.assemble(lines[-1], " ", word)
-        else:
+        elif word:
             lines.append(word)
-    return lines
+    return lines or [Text()]
 
 
 def _narrowest(value: str) -> int:

@@ -1,5 +1,6 @@
 """Renders the status of a cell as tables, trees and JSON documents."""
 
+import re
 import time
 from typing import Any
 
@@ -7,17 +8,19 @@ from replica_manager.admin.cell_view import CellView
 from replica_manager.admin.recovery import merged_recovery, recovery_text
 from replica_manager.admin.rollout import roll_out_text
 from replica_manager.admin.version_view import version_lines, version_of
-from replica_manager.cli.output import bytes_text, seconds_text, state_text, table
+from replica_manager.cli.output import bytes_text, paragraph, seconds_text, state_text, table
 from replica_manager.config.schema import Config
 from replica_manager.protocol.health import Kind
 from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.reasons import display_reason
 
 SERVER_COLUMNS = (
-    *("SERVER", "STATE", "LEADER", "DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "LAST REFRESH"),
+    *("MEMBER", "HOST", "STATE", "LEADER", "DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "LAST REFRESH"),
     *("CLIENTS", "CPU", "MEMORY", "RELEASE"),
 )
-DOMAIN_COLUMNS = ("DOMAIN", "SERVER", "ROLE", "POWER", "CURSOR", "WAITING", "CPU", "MEMORY", "SUSPENDED")
+DOMAIN_COLUMNS = ("DOMAIN", "SERVER", "ROLE", "POWER", "CURSOR", "WAITING", "CPU", "MEMORY", "SUSPENDED", "IMAGE")
+CONVICTIONS_SHOWN = 3
+"""`--all` shows the others."""
 NUMBERS = frozenset(
     ("DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "CLIENTS", "CPU", "MEMORY", "CURSOR", "WAITING", "SUSPENDED")
 )
@@ -51,28 +54,28 @@ def _server_document(view: CellView, server: int) -> dict[str, Any]:
     return {"server": server, "state": view.state_of(server), **reason}
 
 
-def status_tables(view: CellView) -> Any:
-    """Return the status as rich tables."""
+def status_tables(view: CellView, *, is_all: bool = False) -> Any:
+    """Return the status as rich tables; with `is_all`, including retired domains."""
     from rich.console import Group
     from rich.text import Text
 
     newest = view.newest
     head = Text.assemble((f"cell {view.config.cell.name}", "bold"), "  ", state_text(view.state))
-    head.append(f"   {_kind_text(view.config)}")
+    head.append(f"  {_kind_text(view.config)}")
     if view.answers and view.faults_tolerated_now is not None:
         head.append(f" (now {view.faults_tolerated_now})")
+    parts = [paragraph(head.append(f"  {time.strftime('%H:%M:%S')}"))]
     if newest:
-        head.append(f"   votes needed {newest.get('threshold')}   leader {newest.get('leader') or 'none'}")
-        head.append(f"   configuration {newest.get('configuration')}   version {version_of(newest)}")
-        head.append(f"   {time.strftime('%H:%M:%S')}")
-    parts = [head, Text(), server_table(view)]
-    if view.witnesses:
-        parts += [Text(), Text("   ").join(_witness_text(*item) for item in view.witnesses.items())]
+        agreed = f"votes needed {newest.get('threshold')}  leader {newest.get('leader') or 'none'}"
+        parts.append(paragraph(f"{agreed}  configuration {newest.get('configuration')}  version {version_of(newest)}"))
+    parts += [Text(), server_table(view)]
     if view.answers:
-        parts += [Text(), domain_table(view)]
-    notes = [Text(f"  {line}") for line in trouble_lines(view)]
+        parts += [Text(), domain_table(view, is_all=is_all)]
+    older = [] if is_all else _conviction_lines(view)[:-CONVICTIONS_SHOWN]
+    notes = [line for line in trouble_lines(view) if line not in older]
+    notes += [f"{len(older)} more were proven faulty (spare status --all)"] if older else []
     if notes:
-        parts += [Text(), *notes]
+        parts += [Text(), *(paragraph(line, "- ") for line in notes)]
     return Group(*parts)
 
 
@@ -89,7 +92,7 @@ def trouble_lines(view: CellView) -> list[str]:
     shown = [one for one in view.conditions() if not (versions and one["kind"] == Kind.VERSION_HELD_BACK)]
     lines = [f"{one['effect'].replace('_', ' ')}: {one['text']}" for one in shown]
     lines += [f"{row['domain']} is suspected: {display_reason(row['reason'])}" for row in newest.get("suspected", ())]
-    lines += [f"{row['domain']} was {display_reason(row['reason'])}" for row in newest.get("convicted", ())]
+    lines += _conviction_lines(view)
     for server, answer in sorted(view.answers.items()):
         if answer.get("waits_for"):
             missed = ", ".join(f"server {number}" for number in answer["waits_for"])
@@ -113,7 +116,27 @@ def trouble_lines(view: CellView) -> list[str]:
         lines.append(f"roll-out {newest['roll_out']['number'] if newest.get('roll_out') else ''} {rolling}")
     if newest.get("stuck_request"):
         lines += _stuck_lines(newest["stuck_request"])
-    return lines
+    return lines + view.unreachable_lines()
+
+
+def _conviction_lines(view: CellView) -> list[str]:
+    """Return a line for each domain that was proven faulty, oldest generation first."""
+    drilled = {one for answer in view.answers.values() for one in (answer.get("drills") or {}).get("domains", ())}
+    rows = sorted(view.newest.get("convicted", ()), key=lambda row: _place(row["domain"])[::-1])
+    return [
+        f"{row['domain']} was {display_reason(row['reason'])}{' (drill)' if row['domain'] in drilled else ''}"
+        for row in rows
+    ]
+
+
+def _place(domain: str) -> list[int]:
+    """Return the server and the generation of a domain."""
+    return [int(number) for number in re.findall(r"\d+", domain)]
+
+
+def _domains(view: CellView, is_all: bool) -> list[Any]:
+    rows = [row for row in view.domains() if is_all or row.get("role") != "retired"]
+    return sorted(rows, key=lambda row: _place(row["domain"]))
 
 
 def repair_text(repair: Any) -> str:
@@ -148,35 +171,43 @@ def _stuck_lines(stuck: Any) -> list[str]:
 
 
 def server_table(view: CellView) -> Any:
-    """Return one row per server."""
-    rows = []
-    for server in view.config.server:
-        answer = view.answers.get(server.id)
-        if answer is None:
-            rows.append([f"s{server.id}", state_text(view.state_of(server.id)), *[None] * (len(SERVER_COLUMNS) - 2)])
-            continue
-        buffered = answer.get("buffer") or {}
-        rows.append(
-            [
-                f"s{server.id}",
-                state_text(str(answer.get("state"))),
-                "leader" if answer.get("is_leader") else "",
-                answer.get("delivered"),
-                answer.get("stable"),
-                f"{buffered.get('updates', 0)} / {bytes_text(buffered.get('bytes', 0))}",
-                answer.get("refreshes"),
-                _refresh(answer.get("last_refresh")),
-                answer.get("clients"),
-                seconds_text(answer.get("cpu_seconds")),
-                bytes_text(answer.get("rss_bytes")),
-                answer.get("release") or "older",
-            ]
-        )
-    return table(SERVER_COLUMNS, rows, right=sorted(NUMBERS))
+    """Return one row per server and witness."""
+    rows = [
+        _member_row(f"s{one.id}", one.host, view.state_of(one.id), view.answers.get(one.id))
+        for one in view.config.server
+    ]
+    rows += [
+        _member_row(f"w{one.id}", one.host, view.witnesses.get(one.id, "unknown"), view.witness_answers.get(one.id))
+        for one in view.config.witness
+    ]
+    wide = ["LEADER", "REFRESHES", "LAST REFRESH", "CLIENTS", "CPU", "MEMORY"]
+    wide += [] if any(one.host for one in (*view.config.server, *view.config.witness)) else ["HOST"]
+    optional = ("DELIVERED", "STABLE", "RELEASE", "BUFFERED")
+    return table(SERVER_COLUMNS, rows, right=sorted(NUMBERS), wide=wide, optional=optional)
 
 
-def domain_table(view: CellView) -> Any:
-    """Return one row per domain."""
+def _member_row(name: str, host: str, state: str, answer: Any) -> list[Any]:
+    known = [name, host or None, state_text(state)]
+    if answer is None:
+        return [*known, *[None] * (len(SERVER_COLUMNS) - len(known))]
+    buffered = answer.get("buffer")
+    return [
+        *known,
+        "leader" if answer.get("is_leader") else "",
+        answer.get("delivered"),
+        answer.get("stable"),
+        f"{buffered.get('updates', 0)} / {bytes_text(buffered.get('bytes', 0))}" if buffered else None,
+        answer.get("refreshes"),
+        _refresh(answer.get("last_refresh")),
+        answer.get("clients"),
+        seconds_text(answer.get("cpu_seconds")),
+        bytes_text(answer.get("rss_bytes")),
+        answer.get("release") or "older",
+    ]
+
+
+def domain_table(view: CellView, *, is_all: bool = False) -> Any:
+    """Return one row per domain; with `is_all`, also per retired domain."""
     rows = [
         [
             row["domain"],
@@ -188,10 +219,12 @@ def domain_table(view: CellView) -> Any:
             seconds_text(row.get("cpu_seconds")),
             bytes_text(row.get("memory_bytes")),
             seconds_text(row.get("suspended_seconds")),
+            row.get("image") or None,
         ]
-        for row in view.domains()
+        for row in _domains(view, is_all)
     ]
-    return table(DOMAIN_COLUMNS, rows, right=sorted(NUMBERS))
+    wide, optional = ("SERVER", "SUSPENDED", "IMAGE"), ("CURSOR", "WAITING", "CPU", "MEMORY")
+    return table(DOMAIN_COLUMNS, rows, right=sorted(NUMBERS), wide=wide, optional=optional)
 
 
 def topology_document(view: CellView) -> dict[str, Any]:
@@ -223,38 +256,31 @@ def topology_document(view: CellView) -> dict[str, Any]:
     }
 
 
-def topology_tree(view: CellView) -> Any:
-    """Return the topology as a rich tree."""
-    from rich.text import Text
-    from rich.tree import Tree
+def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
+    """Return the topology as an indented list; with `is_all`, including retired domains."""
+    from rich.console import Group
 
     cell = view.config.cell
-    tree = Tree(
-        Text.assemble(
-            (f"cell {cell.name}", "bold"), f"  {cell.kind}, {_kind_text(view.config)}  ", state_text(view.state)
-        )
-    )
+    lines = [_titled(f"cell {cell.name}", f"{cell.kind}, {_kind_text(view.config)}  ", view.state, "")]
     for document in topology_document(view)["servers"]:
-        title = Text.assemble((f"server {document['server']}", "bold"), "  ", state_text(str(document["state"])))
-        branch = tree.add(title)
+        lines.append(_titled(f"server {document['server']}", "", str(document["state"]), "  "))
         for key in ("host", "public_address", "framed_address", "publish", "private_address", "admin_address", "image"):
             if document[key]:
-                branch.add(Text(f"{key.replace('_', ' ')}: {document[key]}"))
-        branch.add(Text(f"storage: {', '.join(document['storage'])}"))
-        for row in view.domains():
-            if row.get("server") == document["server"]:
-                branch.add(Text.assemble(f"domain {row['domain']}  ", state_text(str(row.get("role")))))
+                lines.append(paragraph(f"{key.replace('_', ' ')}: {document[key]}", "    "))
+        lines.append(paragraph(f"storage: {', '.join(document['storage'])}", "    "))
+        own = [row for row in _domains(view, is_all) if row.get("server") == document["server"]]
+        lines += [_titled(f"domain {row['domain']}", "", str(row.get("role")), "    ") for row in own]
     for witness in view.config.witness:
-        host = f" on {witness.host}" if witness.host else ""
-        title = Text.assemble(_witness_text(witness.id, view.witnesses.get(witness.id, "elsewhere")), host)
-        tree.add(title.append(f"  {witness.private_address}"))
-    return tree
+        lines.append(_titled(f"witness {witness.id}", "", view.witnesses.get(witness.id, "unknown"), "  "))
+        lines += [paragraph(f"host: {witness.host}", "    ")] if witness.host else []
+        lines.append(paragraph(f"private address: {witness.private_address}", "    "))
+    return Group(*lines)
 
 
-def _witness_text(number: int, state: str) -> Any:
+def _titled(title: str, details: str, state: str, indent: str) -> Any:
     from rich.text import Text
 
-    return Text.assemble((f"witness {number}", "bold"), "  ", state_text(state))
+    return paragraph(Text.assemble((title, "bold"), "  ", details, state_text(state)), indent)
 
 
 def _refresh(last: Any) -> str | None:

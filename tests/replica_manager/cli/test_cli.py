@@ -54,7 +54,7 @@ def test_a_wrong_command_line_is_one_sentence_and_a_hint(cell: FakeCell) -> None
     result = cell.run("explain", "abc")
     assert result.exit_code == ExitCode.USAGE
     lines = result.output.splitlines()
-    assert lines == ["error: Invalid value for 'SEQUENCE': 'abc' is not a valid integer.", "hint: spare explain --help"]
+    assert lines == ["error: Invalid value for '[SEQUENCE]': 'abc' is not a valid integer.", "hint: spare explain --help"]
 
 
 @pytest.mark.parametrize("words", [("--debug", "chaos", "no-such"), ("chaos", "no-such", "--debug")])
@@ -104,7 +104,7 @@ def test_status_says_why_a_cell_does_not_speak_the_newest_version(
 
 def test_status_of_a_cell_that_serves(cell: FakeCell) -> None:
     """Servers, roles, cursors, buffered updates, last refresh, CPU on one screen."""
-    result = cell.run("status")
+    result = cell.run("status", "-o", "wide")
     assert result.exit_code == 0
     for shown in ("cell shop", "serving", "leader", "41", "7 / 2.0 KiB", "100 updates in 42 ms", "12.5 s", "80.0 MiB"):
         assert shown in result.output
@@ -152,7 +152,7 @@ def test_events_of_all_servers_are_in_one_order(cell: FakeCell) -> None:
     cell.servers[0].log.record("server_left", server=1)
     cell.servers[1].log.record("vote_differs", domain="s0.g1")
     cell.servers[0].log.record("vote_differs", domain="s1.g1")
-    lines = cell.run("events").output.splitlines()
+    lines = cell.run("events", "--all").stdout.splitlines()
     assert [line.split()[2:4] for line in lines] == [
         ["s0", "server_left"],
         ["s1", "vote_differs"],

@@ -41,7 +41,7 @@ def test_history_shows_changes_with_evidence_and_the_generations(cell: FakeCell)
         [15, "s0.g3", "passive", [0, 1]],
     ]
     assert [one["domain"] for one in document["generations"]["0"]] == ["s0.g1", "s0.g2", "s0.g3"]
-    shown = cell.run("history").output
+    shown = cell.run("history", "-o", "wide").output
     for words in ("proven faulty: differs", "s0 s1", "g1 → g2 → g3", "s0.g2 passive, s0.g3 passive"):
         assert words in shown
 

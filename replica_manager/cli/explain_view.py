@@ -1,0 +1,117 @@
+"""Prints the votes on a request, and the evidence if they differ, for `spare explain`."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from rich.cells import cell_len
+from rich.text import Text
+
+from replica_manager.admin.differences import Excerpt
+from replica_manager.admin.disputes import Difference, Dispute
+from replica_manager.cli.output import console, is_wide, paragraph, state_text, table, time_text
+
+DIGEST_DIGITS = 12
+BEFORE_CHARACTERS = 24
+_INDENT = "    "
+
+
+def print_explanation(found: Mapping[str, Any], dispute: Dispute | None, *, is_disputed: bool) -> None:
+    """Print a result of `explain_sequence`. With `-o wide`, also the request and the text around each difference."""
+    out = console()
+    out.print(Text.assemble((f"sequence {found['sequence']}", "bold"), "  ", state_text(str(found.get("outcome")))))
+    for name, value in _facts(found, dispute).items():
+        if value is not None:
+            out.print(paragraph(str(value), f"  {name:<14} "))
+    if found.get("votes"):
+        out.print(Text(), _vote_table(found), sep="\n")
+    for line in _evidence(dispute, out.width) if dispute else ():
+        out.print(line, soft_wrap=isinstance(line, Text))
+    if is_disputed and dispute is None:
+        out.print(Text(), paragraph("No server that responded has kept the request and the replies."), sep="\n")
+
+
+def _facts(found: Mapping[str, Any], dispute: Dispute | None) -> dict[str, Any]:
+    size = None if found.get("payload_bytes") is None else f"{found['payload_bytes']} bytes"
+    line = dispute.summary.request_line if dispute else ""
+    return {
+        "command": found.get("command"),
+        "request": f"{line} ({size})" if line else size,
+        "agreed time": time_text(found["timestamp_us"]) if found.get("timestamp_us") else None,
+        "client": found.get("client"),
+        "number": found.get("number"),
+        "stable digest": _digest(found.get("stable_digest")),
+    }
+
+
+def _digest(digest: str | None) -> str | None:
+    """Shorten a digest. Under best-effort determinism it has two halves, for the reply and for the update."""
+    if digest is None or is_wide():
+        return digest
+    return "/".join(digest[start : start + DIGEST_DIGITS] for start in range(0, len(digest), 64))
+
+
+def _vote_table(found: Mapping[str, Any]) -> Any:
+    rows = [
+        [
+            vote["domain"],
+            f"s{vote.get('server')}",
+            state_text(str(vote.get("verdict"))),
+            vote.get("reply_bytes"),
+            vote.get("update_bytes"),
+            _digest(vote.get("digest")),
+        ]
+        for vote in found["votes"]
+    ]
+    columns = ("DOMAIN", "SERVER", "VOTE", "REPLY BYTES", "UPDATE BYTES", "DIGEST")
+    return table(columns, rows, right=("REPLY BYTES", "UPDATE BYTES"), wide=("SERVER",))
+
+
+def _evidence(dispute: Dispute, width: int) -> Iterator[Any]:
+    if is_wide() and dispute.request is not None:
+        yield Text("\nThe request:", "bold")
+        yield _indented(Text(dispute.request.rstrip("\n") + "..." * dispute.is_request_cut))
+    if dispute.is_update_only:
+        yield Text("\nThe replies are equal.")
+    verdicts = {result.domains: result.verdict for result in dispute.results}
+    for difference in dispute.differences:
+        yield Text(f"\n{_heading(difference)}", "bold")
+        sides = (difference.expected_domains, difference.expected), (difference.actual_domains, difference.actual)
+        for (domains, excerpt), style in zip(sides, ("green", "red"), strict=True):
+            yield paragraph(f"{', '.join(domains)} ({verdicts[domains]})", "  ")
+            yield _whole(excerpt, style) if is_wide() else _one_line(excerpt, style, width)
+        if not is_wide():
+            yield Text(_INDENT + " " * cell_len(_lead(difference.actual)) + "^")
+    for note in dispute.notes:
+        yield paragraph(note, "note: ")
+
+
+def _heading(difference: Difference) -> str:
+    part = f"reply {difference.part}" if difference.part in ("head", "body") else difference.part
+    where = "inside a masked value" if difference.is_masked else f"at byte {difference.offset}"
+    return f"The {part} first differs {where}:"
+
+
+def _lead(excerpt: Excerpt) -> str:
+    before = excerpt.before.replace("\n", "\\n")
+    return "..." + before[-BEFORE_CHARACTERS:] if len(before) > BEFORE_CHARACTERS else before
+
+
+def _one_line(excerpt: Excerpt, style: str, width: int) -> Text:
+    changed, after = (text.replace("\n", "\\n") for text in (excerpt.changed, excerpt.after))
+    line = Text.assemble(_INDENT, _lead(excerpt), (changed, f"bold {style}"), after)
+    if not changed and not after:
+        line.append("(end)", "dim")
+    if line.cell_len > width:
+        line.truncate(width - 3, overflow="crop")
+        line.append("...")
+    return line
+
+
+def _whole(excerpt: Excerpt, style: str) -> Text:
+    before, after = "..." * excerpt.is_cut_before + excerpt.before, excerpt.after + "..." * excerpt.is_cut_after
+    return _indented(Text.assemble(before, (excerpt.changed, f"bold {style}"), after))
+
+
+def _indented(text: Text) -> Text:
+    """Mark each line as quoted, so that a replica cannot imitate the lines of this command."""
+    return Text("\n").join(Text.assemble("  | ", line) for line in text.split("\n"))
