@@ -30,9 +30,11 @@ class _Lazy(NamedTuple):
 
 
 COMMANDS: Mapping[str, _Lazy] = {
+    "init": _Lazy(".init", "init", "Write the cell file of a new cell."),
+    "deploy": _Lazy(".deploy", "deploy", "Install, upgrade or reconfigure a cell of hosts."),
     "cell": _Lazy(".cell", "cell", "Start, stop and check a cell."),
-    "server": _Lazy(".run", "server", "Run a server, remove it from its cell, or bring it back."),
-    "witness": _Lazy(".run", "witness", "Run one witness of a cell."),
+    "server": _Lazy(".run", "server", "Run, remove, bring back or replace a server."),
+    "witness": _Lazy(".run", "witness", "Run or replace a witness."),
     "status": _Lazy(".status", "status", "Show the health of the cell, its servers and domains."),
     "topology": _Lazy(".status", "topology", "Show what runs where, with addresses."),
     "replicas": _Lazy(".status", "replicas", "Show every domain with its role and resource usage."),

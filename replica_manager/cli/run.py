@@ -19,14 +19,18 @@ class _BootstrapOption(click.Option):
         return super().resolve_envvar_value(ctx) or os.environ.get(f"{ctx.auto_envvar_prefix}_BORN") or None
 
 
-class _ServerGroup(click.Group):
-    """Imports `join` and `leave` only when they are used, so that a server process does not load them."""
+class _MemberGroup(click.Group):
+    """Imports the operator's commands only when they are used, so that a member's process does not load them."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return ["join", "leave", *super().list_commands(ctx)]
+        return [*(("join", "leave") if self.name == "server" else ()), "replace", *super().list_commands(ctx)]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in ("join", "leave"):
+        if cmd_name == "replace":
+            from replica_manager.cli.replace import replace_command
+
+            return replace_command(str(self.name))
+        if cmd_name not in ("join", "leave") or self.name != "server":
             return super().get_command(ctx, cmd_name)
         from replica_manager.cli.commands import join_command, leave_command
 
@@ -47,14 +51,14 @@ loss_option = click.option(
 )
 
 
-@click.group(cls=_ServerGroup)
+@click.group(cls=_MemberGroup)
 def server() -> None:
-    """Run a server, remove it from its cell, or bring it back."""
+    """Run, remove, bring back or replace a server."""
 
 
-@click.group()
+@click.group(cls=_MemberGroup)
 def witness() -> None:
-    """Run one witness of a cell."""
+    """Run or replace a witness."""
 
 
 @server.command("run")

@@ -269,6 +269,8 @@ class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omi
     management_address: str = ""
     """`address:port` for operators' commands over mutual TLS. On hosts the default is `private_address` with a port
     that is 100 higher; one-machine cells have none by default."""
+    ssh: str = ""
+    """`[user@]host` at which `spare deploy` logs in; by default `host`."""
 
 
 class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
@@ -284,6 +286,8 @@ class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     rack: str = ""
     """Rack name. Two members in one rack cause a warning."""
     management_address: str = ""
+    """As in `[[server]]`."""
+    ssh: str = ""
     """As in `[[server]]`."""
 
 

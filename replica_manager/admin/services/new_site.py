@@ -2,6 +2,7 @@
 
 import os
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -63,8 +64,10 @@ class NewSite:
         return f"spare proxy --listen {urlsplit(self.url).netloc}"
 
 
-def create_site(directory: Path, template: str, driver: str) -> NewSite:
+def create_site(directory: Path, template: str, driver: str, adapt: Callable[[str], str] = str) -> NewSite:
     """Write the shipped description `template`, its files, a cell file and secrets into `directory`.
+
+    `adapt` may change the text of the cell file, which describes a cell on this machine.
 
     Raises:
         ServiceError: one of these files exists; nothing was written.
@@ -73,9 +76,9 @@ def create_site(directory: Path, template: str, driver: str) -> NewSite:
     source = TEMPLATES / template
     service = load_description(source / DESCRIPTION_FILE)
     isolation = 'isolation = "none"\n' if driver == "subprocess" else ""
-    cell = _CELL.format(cell=_cell_name(directory, template), image=service.name, driver=driver, isolation=isolation)
+    cell = _CELL.format(cell=cell_name(directory, template), image=service.name, driver=driver, isolation=isolation)
     contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
-    contents[directory / CELL_FILE] = cell.encode()
+    contents[directory / CELL_FILE] = adapt(cell).encode()
     existing = [str(path) for path in contents if os.path.lexists(path)]
     if existing:
         verb = "exists" if len(existing) == 1 else "exist"
@@ -91,7 +94,7 @@ def create_site(directory: Path, template: str, driver: str) -> NewSite:
     return NewSite((*contents, *generated), service.url)
 
 
-def _cell_name(directory: Path, fallback: str) -> str:
+def cell_name(directory: Path, fallback: str) -> str:
     """Name the cell after its directory, so that two sites on one machine have different cells."""
     name = re.sub(r"[^a-z0-9]+", "-", directory.resolve().name.lower()).lstrip("-0123456789")
     return name[:_CELL_NAME_CHARACTERS_MAX].rstrip("-") or fallback

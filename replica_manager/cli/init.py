@@ -1,0 +1,51 @@
+"""`spare init`: write the files of a new cell."""
+
+import shlex
+from pathlib import Path
+
+import click
+
+from images.recipe import recipe_names
+from images.services.templates import template_names
+from replica_manager.cli.exit_codes import ExitCode
+
+
+@click.command()
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
+@click.option(
+    "--service",
+    type=click.Choice([*recipe_names(), *template_names()]),
+    metavar="NAME",
+    required=True,
+    help=f"A sample ({', '.join(recipe_names())}) or a template ({', '.join(template_names())}).",
+)
+@click.option(
+    "--driver",
+    type=click.Choice(["libvirt", "lxc", "subprocess"]),
+    default="libvirt",
+    show_default=True,
+    help="How the cell runs its domains.",
+)
+@click.option(
+    "--hosts",
+    metavar="[USER@]HOST,...",
+    multiple=True,
+    help="2f+1 hosts: servers, then f witnesses.  [default: this machine]",
+)
+def init(directory: Path, service: str, driver: str, hosts: tuple[str, ...]) -> int:
+    """Write the cell file of a new cell. Existing files are never overwritten."""
+    from replica_manager.hosts.cell_file import Host
+    from replica_manager.hosts.errors import DeployError
+    from replica_manager.hosts.new_cell import create_cell
+
+    words = " ".join(hosts).replace(",", " ").split()
+    if hosts and not words:
+        raise DeployError("--hosts names no host", "omit the option for a cell on this machine")
+    for path in create_cell(directory, service, driver, [Host.parse(word) for word in words]):
+        click.echo(f"created {path}")
+    build = f"spare image build {'.' if service in template_names() else service}"
+    steps = ("spare deploy --dry-run", "spare deploy") if hosts else (build, "spare cell up")
+    click.echo("\nNext, as root:" if not hosts else "\nNext (building the image needs root):")
+    for step in (f"cd {shlex.quote(str(directory))}", *steps, "spare status"):
+        click.echo(f"  {step}")
+    return ExitCode.OK

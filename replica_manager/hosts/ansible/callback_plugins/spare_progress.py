@@ -1,0 +1,55 @@
+"""Reports the progress and the failures of a playbook to `spare deploy`, as JSON lines in `$SPARE_PROGRESS_FILE`."""
+
+import json
+import os
+from typing import Any
+
+from ansible.plugins.callback import CallbackBase
+
+
+class CallbackModule(CallbackBase):  # type: ignore[misc]
+    """Writes `{"line"}` for progress, and `{"error", "hint"}` for a failure."""
+
+    CALLBACK_VERSION = 2.0
+    CALLBACK_TYPE = "aggregate"
+    CALLBACK_NAME = "spare_progress"
+
+    def v2_runner_on_ok(self, result: Any) -> None:
+        """Report a finished task, if it has something to say."""
+        task, values = _parts(result)
+        line = values.get("progress") or (values.get("changed") and task.vars.get("spare_done"))
+        if line:
+            _write(result, line=line)
+
+    v2_runner_retry = v2_runner_on_ok
+
+    def v2_runner_on_failed(self, result: Any, ignore_errors: bool = False) -> None:
+        """Report a failure that ends the play."""
+        task, values = _parts(result)
+        if not ignore_errors:
+            values = next((one for one in values.get("results", ()) if one.get("failed")), values)
+            cause = values.get("msg") or values.get("progress") or "the cause is hidden, because it may contain a key"
+            is_own = task.action in ("spare_host", "spare_controller")
+            error = cause if is_own else f"cannot {task.name[0].lower()}{task.name[1:]}: {cause}"
+            is_waiting = bool(task.until)
+            if values.get("waiting"):
+                error = f"timed out; {error}"
+            _write(result, error=error, hint=values.get("hint", ""), is_waiting=is_waiting)
+
+    def v2_runner_on_unreachable(self, result: Any) -> None:
+        """Report a connection that was lost after the inspection."""
+        task, values = _parts(result)
+        if not task.ignore_unreachable:
+            _write(result, error=f"the connection was lost: {values.get('msg', '')}", hint="check that the host is up")
+
+
+def _parts(result: Any) -> tuple[Any, Any]:
+    """Return the task and its result. The public attributes exist from ansible-core 2.19."""
+    return (result.task, result.result) if hasattr(result, "task") else (result._task, result._result)
+
+
+def _write(result: Any, **fields: Any) -> None:
+    host = result.host if hasattr(result, "host") else result._host
+    name = "" if _parts(result)[0].action == "spare_controller" else host.name
+    with open(os.environ["SPARE_PROGRESS_FILE"], "a", encoding="utf-8") as file:
+        file.write(json.dumps({"host": name, **fields}) + "\n")

@@ -1,0 +1,375 @@
+"""The Ansible module that inspects one host and operates its members.
+
+It runs before SPARE is installed, so it uses only the standard library. It decides nothing: `layout` and `names` come
+from the planner. `replica_manager.hosts.facts` describes the result of `inspect`, which changes nothing.
+"""
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import time
+from pathlib import Path
+from typing import Any
+
+from ansible.module_utils.basic import AnsibleModule
+
+PACKAGE = "spare-replication"
+CELL_FILE = Path("/etc/spare/cell.toml")
+RELEASE = Path("/usr/lib/spare/current")
+RUN = Path("/run/spare")
+ATTEMPT_S = 5.0
+RESTARTS_MAX = 2
+"""A member that systemd has restarted this often since the role started it is failing."""
+SERVES = ("serving", "degraded")
+BUSY = {"repair": "a repair", "recovery": "a recovery", "roll_out": "a roll-out"}
+
+
+class Failure(Exception):
+    """The arguments are the cause and the next step."""
+
+
+def run(*command: str) -> "subprocess.CompletedProcess[str]":
+    """Run a command; standard error goes to `stdout`."""
+    environment = {**os.environ, "LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive", "NEEDRESTART_SUSPEND": "1"}
+    pipes: Any = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    return subprocess.run(command, env=environment, text=True, errors="replace", check=False, **pipes)
+
+
+def require(what: str, hint: str, *command: str) -> None:
+    """Run a command that must succeed."""
+    done = run(*command)
+    if done.returncode:
+        raise Failure("\n".join([f"{what}:", *done.stdout.strip().splitlines()[-6:]]), hint)
+
+
+def read(path: Path) -> str:
+    """Return a file's text; empty if it does not exist."""
+    try:
+        return path.read_text(encoding="utf-8", errors="replace")
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+
+
+def entries(directory: Path) -> list[Path]:
+    """Return the content of a directory. Unlike `glob`, fail if it exists but cannot be read."""
+    try:
+        return sorted(directory.iterdir())
+    except FileNotFoundError:
+        return []
+
+
+def digest(path: Path) -> str:
+    """Return a file's SHA-256."""
+    found = hashlib.sha256()
+    with path.open("rb") as file:
+        while block := file.read(1 << 20):
+            found.update(block)
+    return found.hexdigest()
+
+
+def unit_state(unit: str) -> dict[str, str]:
+    """Return properties of a systemd unit."""
+    done = run("systemctl", "show", "--property=ActiveState,MainPID,UnitFileState,NRestarts,InvocationID", unit)
+    if done.returncode:
+        raise Failure(f"systemd does not answer: {done.stdout.strip()}", "check the host")
+    return {key: value for key, _, value in (line.partition("=") for line in done.stdout.splitlines())}
+
+
+def ask_status(path: str) -> Any:
+    """Return the status from a control socket; None if there is no answer."""
+    try:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(10)
+            connection.connect(path)
+            connection.sendall(b'{"id": 1, "method": "status", "params": {}}\n')
+            with connection.makefile("rb") as reader:
+                return json.loads(reader.readline(16 << 20)).get("result")
+    except (OSError, ValueError):
+        return None
+
+
+def installed(package: str, field: str = "Version") -> str:
+    """Return a control field of a package; empty unless it is completely installed."""
+    status, _, value = run("dpkg-query", "-W", f"-f=${{db:Status-Status}} ${{{field}}}", package).stdout.partition(" ")
+    return value if status == "installed" else ""
+
+
+def state_of(member: Any) -> list[Path]:
+    """Return a member's directory if it holds any file, and its disks elsewhere."""
+    own = Path(member["state"])
+    found = [own] if any(path.is_file() or entries(path) for path in entries(own)) else []
+    others = [Path(one) for one in member["storage"] if not Path(one).is_relative_to(own)]
+    disks = [path for directory in others for path in entries(directory)]
+    return found + [path for path in disks if re.fullmatch(rf"{own.name}\.g\d+(\.qcow2)?", path.name)]
+
+
+def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
+    """Report everything that the planner needs."""
+    if not shutil.which("dpkg-query") or not os.path.isdir("/run/systemd/system"):
+        return {"host": {}}
+    await_departure(layout)
+    keys, mark = Path(layout["keys_directory"]), Path(layout["bootstrap_mark"])
+    key_files = [path for path in keys.rglob("*") if path.is_file()]
+    catalog = Path(layout["image_dir"])
+    host = {
+        "architecture": run("dpkg", "--print-architecture").stdout.strip(),
+        "version": installed(PACKAGE),
+        "build": installed(PACKAGE, "Spare-Build"),
+        "missing_packages": [name for name in layout["packages"] if not installed(name)],
+        "cell_text": read(CELL_FILE),
+        "keys": {str(one.relative_to(keys)): read(one) if one.suffix == ".crt" else digest(one) for one in key_files},
+        "digests": {path: digest(Path(path)) for path in layout["files"] if os.path.isfile(path)},
+        "missing_directories": [path for path in layout["directories"] if not os.path.isdir(path)],
+        "images": [path.name for path in entries(catalog)],
+        "approvals": [path.name for path in entries(catalog / "approvals")],
+        "idle_timers": [name for name in layout["timers"] if not is_scheduled(name)],
+        "bootstrap_mark": read(mark) if mark.exists() else None,
+        "has_served": Path(layout["served_mark"]).exists(),
+        "members": {name: inspect_member(name, member) for name, member in layout["members"].items()},
+    }
+    return {"host": host}
+
+
+def is_scheduled(timer: str) -> bool:
+    """Return whether a timer needs no enabling. An operator opts out of one by masking it."""
+    state = unit_state(timer)
+    found = state.get("UnitFileState")
+    return found == "masked" or (found == "enabled" and state["ActiveState"] == "active")
+
+
+def await_departure(layout: Any) -> None:
+    """Give the local servers time to notice that the member to be replaced is gone."""
+    deadline_s, leaving = time.monotonic() + layout["departure_s"], layout["departing"]
+    for member in layout["members"].values():
+        while time.monotonic() < deadline_s and (status := ask_status(member["socket"])) and member["storage"]:
+            linked = [row["member"] for row in status.get("version", {}).get("members", ()) if row["version"]]
+            live = [f"s{row['server']}" for row in status["servers"] if row["live"]]
+            if status["state"] in SERVES and leaving not in (*linked, *live):
+                break
+            time.sleep(0.5)
+
+
+def inspect_member(name: str, member: Any) -> dict[str, Any]:
+    """Report on one member."""
+    unit = unit_state(member["unit"])
+    pid = int(unit["MainPID"])
+    overrides = [f"/etc/systemd/system/{one}" for one in (member["unit"], re.sub(r"@\d+", "@", member["unit"]))]
+    found = {
+        "has_state": bool(state_of(member)),
+        "is_active": unit["ActiveState"] not in ("inactive", "failed"),
+        "is_running": pid > 0,
+        "is_enabled": unit.get("UnitFileState") == "enabled",
+        "is_current_build": pid > 0 and f"{RELEASE.resolve()}/" in read(Path(f"/proc/{pid}/cmdline")),
+        "cell_text": read(RUN / f"{name}.toml") if pid else "",
+        "status": ask_status(member["socket"]),
+        "foreign_unit": next(filter(os.path.isfile, overrides), ""),
+    }
+    try:
+        family, _, _, _, address = socket.getaddrinfo(member["address"], 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family) as probe:
+            probe.bind(address)
+    except OSError as error:
+        return {**found, "address_error": error.strerror}
+    return {**found, "address": address[0]}
+
+
+def install(layout: Any, names: list[str]) -> dict[str, Any]:
+    """Install package files and packages by name."""
+    apt = ("apt-get", "--yes", "--quiet", "-o", "DPkg::Lock::Timeout=300", "-o", "Dpkg::Options::=--force-confold")
+    run("dpkg", "--configure", "--pending")  # completes an interrupted installation
+    run(*apt, "update")  # an unreachable repository matters only if it is needed
+    files = [name for name in names if name.startswith("/")]
+    options = ["--no-install-recommends", "--no-remove", *["--reinstall"] * bool(files)]
+    options += ["--allow-downgrades"] * layout["may_downgrade"]
+    hint = "check the host's apt sources and free space; a downgrade needs --package"
+    require("the installation failed", hint, *apt, *options, "install", *names)
+    for file in files:
+        os.unlink(file)
+    return done("installed " + ", ".join(f"release {installed(PACKAGE)}" if one in files else one for one in names))
+
+
+def publish(layout: Any, names: list[str]) -> dict[str, Any]:
+    """Move complete images into the catalog, where the last one is the newest."""
+    os.sync()
+    for target in map(Path, names):
+        (Path(layout["incoming"]) / target.name).rename(target)
+        os.utime(target)
+    shutil.rmtree(layout["incoming"])
+    os.sync()
+    return done("copied " + ", ".join(Path(name).name for name in names))
+
+
+def configure(layout: Any, text: str) -> dict[str, Any]:
+    """Replace the cell file, unless a server on this host could not run with it."""
+    staged = CELL_FILE.with_name(".cell.toml.new")
+    try:
+        with staged.open("w", encoding="utf-8") as file:
+            os.fchmod(file.fileno(), 0o644)
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        if any(member["storage"] for member in layout["members"].values()):
+            check = run("/usr/bin/spare", "cell", "check", "--config", str(staged))
+            errors = [line.replace(f"{staged}:", "line ") for line in check.stdout.splitlines() if "error" in line]
+            if check.returncode:
+                message = "\n".join(["the cell file does not suit this host:", *(errors or [check.stdout])])
+                raise Failure(message, "correct the file or the host")
+        staged.replace(CELL_FILE)
+    finally:
+        staged.unlink(missing_ok=True)
+    return done(f"wrote {CELL_FILE}")
+
+
+def prepare(layout: Any, names: list[str]) -> dict[str, Any]:
+    """Set former state aside, and mark the start of a bootstrap. `names` are the images to boot."""
+    members = layout["members"].values()
+    if any(unit_state(member["unit"])["ActiveState"] not in ("inactive", "failed") for member in members):
+        raise Failure("a member was started during the deployment", "check who else is deploying this cell")
+    former = [path for member in members for path in state_of(member)]
+    suffix = time.strftime(".former-cell-%Y%m%dT%H%M%S000000", time.gmtime())
+    for path in former:
+        path.rename(f"{path}{suffix}")
+    os.sync()
+    Path(layout["served_mark"]).unlink(missing_ok=True)
+    Path(layout["bootstrap_mark"]).write_text(layout["state_digest"])
+    for image in names:
+        os.utime(image)
+    os.sync()
+    return done(", ".join(f"moved {path} to {path.name}{suffix}" for path in former))
+
+
+def start(layout: Any, names: list[str], *, is_bootstrap: bool = False) -> dict[str, Any]:
+    """Start and enable members. Options for a bootstrap apply to this one start."""
+    for name in names:
+        member, once = layout["members"][name], RUN / f"{name}.once"
+        allow_writes(member)
+        RUN.mkdir(mode=0o700, exist_ok=True)
+        once.unlink(missing_ok=True)
+        try:
+            if is_bootstrap:
+                once.write_text(f"ARGUMENTS={member['bootstrap_arguments']}\n")
+            run("systemctl", "reset-failed", member["unit"])
+            if run("systemctl", "start", member["unit"]).returncode:
+                raise failure_of(name, member, "did not start")
+        finally:
+            once.unlink(missing_ok=True)
+        require(f"{member['unit']} cannot be enabled", "", "systemctl", "enable", member["unit"])
+    return done(f"{'bootstrapped' if is_bootstrap else 'started'} {titles(names)}")
+
+
+def allow_writes(member: Any) -> None:
+    """Let a confined unit write to a state directory other than the default."""
+    drop_in = Path(f"/etc/systemd/system/{member['confined_unit']}.d/state-directory.conf")
+    text = f'[Service]\nReadWritePaths="{member["writable"].replace("%", "%%")}"\n'
+    if member["writable"] and read(drop_in) != text:
+        drop_in.parent.mkdir(exist_ok=True)
+        drop_in.write_text(text)
+        run("systemctl", "daemon-reload")
+
+
+def stop(layout: Any, names: list[str]) -> dict[str, Any]:
+    """Stop members, and wait until they have exited."""
+    units = [layout["members"][name]["unit"] for name in names]
+    require(f"{titles(names)} did not stop", "see the host's journal", "systemctl", "stop", *units)
+    return done(f"stopped {titles(names)}")
+
+
+def restart(layout: Any, names: list[str]) -> dict[str, Any]:
+    """Stop and start members."""
+    stop(layout, names)
+    start(layout, names)
+    return done(f"restarted {titles(names)}")
+
+
+def failure_of(name: str, member: Any, what: str) -> Failure:
+    """Return an error with the member's own last error message."""
+    run("journalctl", "--sync")
+    lines = run("journalctl", f"_SYSTEMD_UNIT={member['unit']}", "--since=-5min", "-n", "20", "-o", "cat").stdout
+    last = re.split(r"(?m)^error: ", lines)[-1].strip().splitlines()[-4:]
+    cause, _, hint = "\n".join(last).partition("\nhint: ")
+    return Failure(f"{titles([name])} {what}: {cause}", hint or f"see `journalctl -u {member['unit']}` there")
+
+
+def wait(layout: Any, started: list[str], goal: str) -> dict[str, Any]:
+    """Wait for up to `ATTEMPT_S` until the local servers have reached `goal`; fail if a started member has exited."""
+    deadline_s = time.monotonic() + ATTEMPT_S
+    while True:
+        gaps = []
+        for name, member in layout["members"].items():
+            if name in started:
+                unit = unit_state(member["unit"])
+                if unit["ActiveState"] in ("inactive", "failed") or int(unit["NRestarts"]) >= RESTARTS_MAX:
+                    raise failure_of(name, member, "has exited")
+            is_awaited = member["storage"] and (goal != "joined" or name in started)
+            if is_awaited and (gap := gap_of(ask_status(member["socket"]), goal)):
+                gaps.append(f"{titles([name])} {gap}")
+        if not gaps or time.monotonic() > deadline_s:
+            hint = "see `spare status`, or raise --wait; `spare deploy --stop` lets all members restart together"
+            return {"waiting": bool(gaps), "progress": "; ".join(gaps), "hint": hint if gaps else ""}
+        time.sleep(0.5)
+
+
+def gap_of(status: Any, goal: str) -> str:
+    """Describe what keeps a server from `goal`; empty if it has reached it."""
+    if status is None:
+        return "does not answer"
+    if (outage := status.get("outage")) and outage["is_final"]:
+        raise Failure(outage["reason"], outage["hint"])
+    state = status["state"]
+    if state not in (SERVES if goal == "joined" else ("serving",)):
+        problems = [one["text"] for one in status.get("conditions", ()) if one["effect"] != "warning"]
+        return f"is {state.replace('_', ' ')}" + (f": {problems[0]}" if problems else "")
+    if goal != "whole":
+        return ""
+    if work := next((words for key, words in BUSY.items() if status.get(key)), ""):
+        return f"waits for the end of {work}"
+    return "tolerates too few faults" if status.get("faults_tolerated_now", status["f"]) < status["f"] else ""
+
+
+def titles(names: list[str]) -> str:
+    """Return `server 0, witness 1` for `server-0` and `witness-1`."""
+    return ", ".join(name.replace("-", " ") for name in names)
+
+
+def done(progress: str) -> dict[str, Any]:
+    """Return the result of a change."""
+    return {"changed": True, "progress": progress}
+
+
+def perform(operation: str, layout: Any, names: list[str], text: str) -> dict[str, Any]:
+    """Run one operation."""
+    if operation.startswith("await_"):
+        return wait(layout, names, operation.removeprefix("await_"))
+    if operation == "configure":
+        return configure(layout, text)
+    if operation == "bootstrap":
+        return start(layout, names, is_bootstrap=True)
+    plain = {one.__name__: one for one in (inspect, install, publish, prepare, start, stop, restart)}
+    return plain[operation](layout, names)
+
+
+def main() -> None:
+    """Read the arguments from Ansible, and answer it."""
+    arguments = {
+        "operation": {"required": True},
+        "layout": {"type": "dict", "required": True},
+        "names": {"type": "list", "elements": "str", "default": []},
+        "text": {"no_log": True},
+    }
+    module = AnsibleModule(arguments, supports_check_mode=True)
+    if module.check_mode and module.params["operation"] != "inspect":
+        module.exit_json(skipped=True)
+    try:
+        module.exit_json(**perform(**module.params))
+    except Failure as failure:
+        module.fail_json(msg=failure.args[0], hint=failure.args[1])
+    except OSError as error:
+        module.fail_json(msg=str(error), hint="check the host's disks")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,73 @@
+# A member could answer its first client between the inspection and its stop, so the decision is made again.
+- name: Stop all members before a new bootstrap
+  when: spare_plan.stop_first
+  ansible.builtin.include_tasks: stop_and_plan.yml
+
+- name: Execute the steps
+  vars:
+    spare_own: "{{ spare_layout.hosts[spare_host] }}"
+    spare_work: "{{ spare_plan.hosts[spare_host] }}"
+  block:
+    - name: Stop members
+      ansible.builtin.include_tasks: stop.yml
+      when: spare_plan.hosts.values() | map(attribute='stop') | select | list | length > 0
+
+    - name: Install packages
+      ansible.builtin.include_tasks: package.yml
+      vars:
+        spare_installs_release: "{{ spare_work.package }}"
+        spare_other_packages: "{{ spare_work.packages }}"
+      when: spare_work.package or spare_work.packages | length > 0
+
+    - name: Copy files
+      ansible.builtin.import_tasks: files.yml
+
+    - name: Write the cell file
+      spare_host:
+        operation: configure
+        layout: "{{ spare_own }}"
+        text: "{{ spare_layout.text }}"
+      when: spare_work.cell_file
+
+    # All servers have their mark before any member starts.
+    - name: Prepare the bootstrap
+      spare_host:
+        operation: prepare
+        layout: "{{ spare_own }}"
+        names: "{{ spare_work.boot_images }}"
+      when: spare_plan.bootstrap
+
+    - name: Start members
+      spare_host:
+        operation: "{{ 'bootstrap' if spare_plan.bootstrap else 'start' }}"
+        layout: "{{ spare_own }}"
+        names: "{{ spare_work.start }}"
+      when: spare_work.start | length > 0
+
+    - name: Restart members one at a time
+      ansible.builtin.include_tasks: turn.yml
+      loop: "{{ spare_plan.turns }}"
+      loop_control:
+        loop_var: spare_turn
+        label: "{{ spare_turn.member }}"
+
+    - name: Wait for the cell
+      ansible.builtin.include_tasks: wait.yml
+      vars:
+        spare_goal: "{{ spare_plan.goal }}"
+        spare_started: "{{ spare_work.start + spare_plan.turns | map(attribute='member') | list }}"
+      when: spare_plan.goal | length > 0
+
+    - name: Finish the bootstrap
+      ansible.builtin.file:
+        path: "{{ item }}"
+        state: absent
+      loop: ["{{ spare_own.import_file }}", "{{ spare_own.bootstrap_mark }}"]
+      when: spare_work.unmark and spare_plan.goal != "joined"
+
+    - name: Enable units
+      ansible.builtin.systemd:
+        name: "{{ item if item.endswith('.timer') else spare_own.members[item].unit }}"
+        enabled: true
+        state: started
+      loop: "{{ spare_work.enable + spare_work.timers }}"

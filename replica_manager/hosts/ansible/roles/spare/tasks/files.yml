@@ -1,0 +1,50 @@
+# None of these disturbs a running member.
+- name: Create directories
+  ansible.builtin.file:
+    path: "{{ item }}"
+    state: directory
+    mode: "{{ '0700' if item in spare_own.private_directories else '0755' }}"
+  loop: "{{ spare_work.directories }}"
+
+- name: Copy keys
+  ansible.builtin.copy:
+    src: "{{ item.source }}"
+    dest: "{{ item.target }}"
+    mode: "{{ item.mode }}"
+    owner: root
+  loop: "{{ spare_work['keys'] }}"
+  no_log: true
+  diff: false
+  vars:
+    spare_done: copied keys
+
+# The workstation has verified the images, and the module verifies the transfer. It skips files that an interrupted run
+# has already copied.
+- name: Copy images
+  ansible.builtin.copy:
+    src: "{{ item.source }}/"
+    dest: "{{ spare_own.incoming }}/{{ item.target | basename }}/"
+    mode: preserve
+    directory_mode: "{{ item.mode }}"
+    owner: root
+  loop: "{{ spare_work.images }}"
+  diff: false
+
+- name: Add the images to the catalog
+  spare_host:
+    operation: publish
+    layout: "{{ spare_own }}"
+    names: "{{ spare_work.images | map(attribute='target') | list }}"
+  when: spare_work.images | length > 0
+
+# Approvals come after their images.
+- name: Copy files
+  ansible.builtin.copy:
+    src: "{{ item.source }}"
+    dest: "{{ item.target }}"
+    mode: "{{ item.mode }}"
+    owner: root
+  loop: "{{ spare_work.files }}"
+  diff: false
+  vars:
+    spare_done: copied files

@@ -1,0 +1,156 @@
+"""Writes and edits the text of cell files, keeping comments and layout."""
+
+import ipaddress
+import re
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import tomlkit
+
+from agreement.identifiers import MemberId
+from replica_manager.config.loader import examine
+from replica_manager.config.member_rules import OWN_ADDRESSES
+from replica_manager.config.schema import Config, ServerSection, WitnessSection
+from replica_manager.hosts.errors import DeployError
+from replica_manager.protocol.addresses import parse_address
+
+DATA_DIRECTORY = "/var/lib/spare"
+PUBLIC_PORT, FRAMED_PORT, PRIVATE_PORT, ADMIN_PORT = 7700, 7701, 7800, 7300
+_USER = re.compile(r"\w[\w.@-]*", re.ASCII)
+_CLIENT_KEYS = ("public_address", "framed_address")
+
+
+class Host(NamedTuple):
+    """An SSH destination."""
+
+    name: str
+    """A host name, or an IP address without brackets."""
+    user: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> "Host":
+        """Parse `[USER@]HOST`.
+
+        Raises:
+            DeployError: the text is not a destination.
+        """
+        user, at, name = text.strip().rpartition("@")
+        hint = "write NAME, ADDRESS or USER@NAME; set an SSH port in ~/.ssh/config"
+        if at and not _USER.fullmatch(user):
+            raise DeployError(f"{user!r} is not a valid user name", hint)
+        if name.count(":") == 1 or "]:" in name:
+            raise DeployError(f"the host {name!r} has a port", hint)
+        try:
+            return cls(parse_address(_with_port(name.removeprefix("[").removesuffix("]"), 1)).host, user)
+        except ValueError as error:
+            raise DeployError(str(error), hint) from error
+
+    def __str__(self) -> str:
+        return f"{self.user}@{self.name}" if self.user else self.name
+
+
+def sections(config: Config) -> dict[MemberId, ServerSection | WitnessSection]:
+    """Return the section of each member, witnesses first."""
+    witnesses = {MemberId.witness(one.id): one for one in config.witness}
+    return {**witnesses, **{MemberId.server(one.id): one for one in config.server}}
+
+
+def title(member: MemberId) -> str:
+    """Return `server N` or `witness N`."""
+    return f"{'server' if member.is_server else 'witness'} {member.number}"
+
+
+def spread(text: str, hosts: Sequence[Host]) -> str:
+    """Turn the text of a new one-machine cell into that of a cell on `hosts`. The first `f + 1` get the servers.
+
+    Raises:
+        DeployError: a cell cannot be made of these hosts.
+    """
+    names = [host.name for host in hosts]
+    if repeated := next((name for name in names if names.count(name) > 1), None):
+        raise DeployError(f"the host {repeated} is listed twice", "each member needs a host of its own")
+    if len(hosts) < 3 or len(hosts) % 2 == 0:
+        hint = "list 3 hosts to tolerate one fault, 5 for two, and so on"
+        raise DeployError(f"a cell needs an odd number of hosts, at least 3; got {len(hosts)}", hint)
+    f, values = len(hosts) // 2, tomlkit.parse(text).unwrap()
+    name, is_http = values["cell"]["name"], values["service"].get("listen") == "http"
+    cell = f'name = "{name}"\nkind = "hosts"\n# Simultaneous faults to tolerate. It cannot change later.\nf = {f}\n'
+    text = text.replace(f'name = "{name}"\n', f'{cell}state_dir = "{DATA_DIRECTORY}/{name}"\n', 1)
+    text = text.replace("[hypervisor]\n", f'[hypervisor]\nimage_dir = "{DATA_DIRECTORY}/images"\n', 1)
+    text = f"# A cell on {len(hosts)} hosts. Run `spare deploy` after each change.\n" + text.partition("\n")[2]
+    text += "\n# Clients connect to public_address, and members to private_address."
+    for number, host in enumerate(hosts[: f + 1]):
+        ports = {"public": PUBLIC_PORT, **({"framed": FRAMED_PORT} if is_http else {}), "private": PRIVATE_PORT}
+        text += _section("server", number, host, ports) + f'admin_address = "127.0.0.1:{ADMIN_PORT}"\n'
+    text += "\n# A witness runs no domain, so a small host is enough."
+    for number, host in enumerate(hosts[f + 1 :]):
+        text += _section("witness", number, host, {"private": PRIVATE_PORT})
+    _require_valid(text)
+    return text
+
+
+def move_member(text: str, member: MemberId, host: Host, private: str = "", public: str = "") -> str:
+    """Return `text` with `member` on another host. Ports, loopback addresses and wildcards stay as they are.
+
+    Args:
+        text: a valid cell file.
+        member: a member that it lists.
+        host: the new host.
+        private: the host's name or address for other members; by default `host`.
+        public: the same for clients.
+
+    Raises:
+        DeployError: an address is needed and was not given, or the result is invalid.
+    """
+    document = tomlkit.parse(text)
+    tables: Any = document["server" if member.is_server else "witness"]
+    table = next(one for one in tables if one["id"] == member.number)
+    former = {key: parse_address(value) for key, value in table.items() if key.endswith("_address") and value}
+    former = {key: address for key, address in former.items() if address.host not in OWN_ADDRESSES}
+    is_moved, peers = table["host"].lower() != host.name, former["private_address"].host
+    clients = {address.host for key, address in former.items() if key in _CLIENT_KEYS}
+    if is_moved and clients - {peers} and not (private and public):
+        hint = "give the new ones with --private-address and --public-address"
+        raise DeployError(f"{title(member)} has different addresses for members and for clients", hint)
+    for key, address in former.items():
+        is_public = key in _CLIENT_KEYS or (address.host != peers and address.host in clients)
+        chosen = (public if is_public else "") or private
+        if chosen or is_moved:
+            table[key] = _with_port(Host.parse(chosen).name if chosen else host.name, address.port)
+    if is_moved or host.user:
+        user = host.user or (Host.parse(table["ssh"]).user if table.get("ssh") else "")
+        table["host"] = host.name
+        if user:
+            table["ssh"] = str(Host(host.name, user))
+        else:
+            table.pop("ssh", None)
+    moved = tomlkit.dumps(document)
+    _require_valid(moved)
+    return moved
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether `address` is an IP address that other hosts cannot reach."""
+    return ipaddress.ip_address(address.partition("%")[0]).is_loopback
+
+
+def _section(kind: str, number: int, host: Host, ports: dict[str, int]) -> str:
+    lines = [f"[[{kind}]]", f"id = {number}", f'host = "{host.name}"', *([f'ssh = "{host}"'] if host.user else [])]
+    lines += [f'{key}_address = "{_with_port(host.name, port)}"' for key, port in ports.items()]
+    return "\n" + "".join(f"{line}\n" for line in lines)
+
+
+def _with_port(name: str, port: int) -> str:
+    return f"[{name}]:{port}" if ":" in name else f"{name}:{port}"
+
+
+def _require_valid(text: str) -> None:
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".toml") as file:
+        file.write(text)
+        file.flush()
+        _, report = examine(Path(file.name))
+    for finding in report.in_file_order():
+        if finding.severity == "error":
+            raise DeployError(f"the cell file would be invalid: {finding.message}", finding.hint)

@@ -1,0 +1,178 @@
+"""The inputs of the planner: what the role found on the hosts, and what the workstation wants there."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import msgspec
+
+from agreement.identifiers import MemberId
+from replica_manager.config.key_files import member_name
+from replica_manager.config.schema import Config
+from replica_manager.hosts.cell_file import sections
+from replica_manager.protocol.health import SERVES
+
+CELL_FILE = "/etc/spare/cell.toml"
+Action = Literal["deploy", "replace", "start", "stop"]
+
+
+class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The variables of the role, which `defaults/main.yml` describes."""
+
+    cell_file: str
+    action: Action = "deploy"
+    member: str = ""
+    package: str = ""
+    images: str = ""
+    state_file: str = ""
+    state_digest: str = ""
+    discard_state: bool = False
+    timeout_s: int = 0
+    cell_text: str = ""
+    """With `replace`: the new content of the cell file, which is written once the checks have passed."""
+    dry_run: bool = False
+
+
+class MemberFacts(msgspec.Struct, frozen=True):
+    """One member on its host."""
+
+    has_state: bool = False
+    """Whether it has an agreement log or domain disks."""
+    is_active: bool = False
+    """Whether systemd runs the unit, or is about to restart it."""
+    is_running: bool = False
+    """Whether the unit has a process."""
+    is_enabled: bool = False
+    is_current_build: bool = False
+    """Whether that process runs the installed package."""
+    cell_text: str = ""
+    """The cell file with which that process started; empty if that is unknown."""
+    status: dict[str, Any] | None = None
+    """The answer of its control socket."""
+    foreign_unit: str = ""
+    """A unit file that takes precedence over that of the package."""
+    address: str = ""
+    """What its private address resolves to on the host."""
+    address_error: str = ""
+    """Why the host cannot listen on that address."""
+
+
+class HostFacts(msgspec.Struct, frozen=True):
+    """One host, as the role's module `spare_host` reports it."""
+
+    error: str = ""
+    """Why the host could not be inspected. If this is set, nothing else is known."""
+    architecture: str = ""
+    """Debian's name; empty on another system."""
+    version: str = ""
+    """Of the package; empty unless it is completely installed."""
+    build: str = ""
+    missing_packages: list[str] = []
+    cell_text: str = ""
+    keys: dict[str, str] = {}
+    """The key directory by file name. The content of private keys is left out."""
+    digests: dict[str, str] = {}
+    """SHA-256 of the files that the cell file refers to, by path."""
+    missing_directories: list[str] = []
+    images: list[str] = []
+    approvals: list[str] = []
+    idle_timers: list[str] = []
+    bootstrap_mark: str | None = None
+    """Set from the start of a bootstrap until the cell was seen to serve: the imported digest, or empty."""
+    has_served: bool = False
+    """Whether a server here has answered a client. It records that durably before its first reply."""
+    members: dict[str, MemberFacts] = {}
+
+
+class Copy(msgspec.Struct, frozen=True):
+    """A file or directory of the workstation, and its place on a host."""
+
+    source: str
+    target: str
+    mode: str
+    digest: str = ""
+
+
+class Package(msgspec.Struct, frozen=True):
+    """A Debian package on the workstation."""
+
+    path: str
+    version: str
+    build: str
+    """Differs between packages with different content, even if their versions are equal."""
+    architecture: str
+
+
+@dataclass(frozen=True, slots=True)
+class Supplies:
+    """What the workstation has for the hosts."""
+
+    package: Package | None = None
+    images: Mapping[str, Copy] = field(default_factory=dict)
+    """Its catalog, by `NAME-DIGEST`."""
+    chosen_images: Mapping[int, str] = field(default_factory=dict)
+    """The `NAME-DIGEST` that the cell file selects for each server, if the catalog has one."""
+    approvals: Sequence[Copy] = ()
+    files: Sequence[Copy] = ()
+    """The files that the cell file refers to with relative paths."""
+    keys: Mapping[str, Sequence[Copy]] = field(default_factory=dict)
+    """By host: the key files that it lacks, or has in an older version."""
+    issues_keys: bool = False
+    """Whether keys must be created or revoked first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """The wanted and the observed state of a cell."""
+
+    request: Request
+    text: str
+    config: Config
+    """`text` as a host reads it."""
+    hosts: Mapping[str, HostFacts]
+    """By the `host` key of the cell file."""
+    configs: Mapping[str, Config]
+    """Each cell file in `hosts`, by its text. Files that cannot be read are left out."""
+
+    @property
+    def members(self) -> Sequence[MemberId]:
+        """The members on hosts that could be inspected, witnesses first."""
+        return [member for member, section in sections(self.config).items() if not self.hosts[section.host].error]
+
+    @property
+    def reachable(self) -> Mapping[str, HostFacts]:
+        """The hosts that could be inspected."""
+        return {name: host for name, host in self.hosts.items() if not host.error}
+
+    @property
+    def subject(self) -> MemberId | None:
+        """The member to replace or start."""
+        return next((one for one in sections(self.config) if member_name(one) == self.request.member), None)
+
+    @property
+    def serving(self) -> Mapping[MemberId, Mapping[str, Any]]:
+        """The status of each server that answers clients."""
+        answers = {member: self.of(member).status or {} for member in self.members if member.is_server}
+        return {member: status for member, status in answers.items() if status.get("state") in SERVES}
+
+    def host_of(self, member: MemberId) -> str:
+        """Return the host on which the cell file places `member`."""
+        return sections(self.config)[member].host
+
+    def of(self, member: MemberId) -> MemberFacts:
+        """Return what was found of `member` on that host."""
+        return self.hosts[self.host_of(member)].members.get(member_name(member), MemberFacts())
+
+    def is_linked(self, member: MemberId) -> bool:
+        """Return whether a serving server has a link to `member`."""
+        rows = [row for status in self.serving.values() for row in status.get("version", {}).get("members", ())]
+        return any(row["member"] == str(member) and row["version"] is not None for row in rows)
+
+    def is_counted(self, member: MemberId) -> bool:
+        """Return whether the cell may rely on `member`. It does unless the serving servers all say otherwise."""
+        if not self.serving or member in self.serving:
+            return True
+        if not member.is_server:
+            return self.is_linked(member)
+        rows = [row for status in self.serving.values() for row in status.get("servers", ())]
+        return any(row["server"] == member.number and row["live"] for row in rows)

@@ -1,0 +1,138 @@
+"""Reads a cell file as the hosts will, and lists what belongs on each of them."""
+
+import os
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from agreement.identifiers import MemberId
+from replica_manager.config.decode import decode
+from replica_manager.config.defaults import complete
+from replica_manager.config.findings import Report
+from replica_manager.config.image_defaults import with_image_defaults
+from replica_manager.config.key_files import REVOKED, member_name
+from replica_manager.config.marks import SERVED_MARK
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.positions import find_positions
+from replica_manager.config.schema import Config, ServerSection
+from replica_manager.config.syntax import parse
+from replica_manager.hosts.cell_file import DATA_DIRECTORY, sections
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.facts import CELL_FILE, Request
+from replica_manager.protocol.addresses import parse_address
+
+RUNTIME_DIRECTORY = "/run/spare"
+DRIVER_PACKAGES = {
+    "libvirt": ("qemu-system-x86", "qemu-utils", "libvirt-daemon-system"),
+    "lxc": ("libvirt-daemon-system", "libvirt-daemon-driver-lxc"),
+    "subprocess": (),
+}
+TIMERS = ("spare-renew.timer", "spare-backup.timer")
+DEPARTURE_MARGIN_S = 10
+"""Added to `crash_ms`, so that a host that was switched off just before its replacement is not reported as alive."""
+_ETC = Path(CELL_FILE).parent
+
+
+def host_config(text: str, catalog: Path) -> Config | None:
+    """Return the configuration that a host with the images in `catalog` reads from `text`; None if it is invalid."""
+    parsed = parse(text, Config)
+    report = Report(positions=find_positions(parsed.text), findings=list(parsed.findings))
+    config = decode(parsed.values, report)
+    if any(finding.severity == "error" for finding in report.findings):
+        return None
+    here = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(catalog)))
+    cell = replace(config.cell, runtime_dir=config.cell.runtime_dir or f"{RUNTIME_DIRECTORY}/{config.cell.name}")
+    hypervisor = replace(config.hypervisor, image_dir=str(_ETC / config.hypervisor.image_dir))
+    config = replace(with_image_defaults(here, Path(CELL_FILE), report), cell=cell, hypervisor=hypervisor)
+    return complete(config, Path(CELL_FILE))
+
+
+def require_deployable(config: Config, text: str) -> None:
+    """Refuse a cell file that the package's units cannot run. `config` is the `host_config` of `text`.
+
+    Raises:
+        DeployError: with the key to change.
+    """
+    if config.cell.kind != "hosts":
+        raise DeployError("this is a one-machine cell", "start it with `spare cell up`, or see `spare init --hosts`")
+    values = parse(text).values
+    places = {"state_dir": [values["cell"].get("state_dir", "")]}
+    if any(server.image for server in config.server):
+        places["image_dir"] = [values.get("hypervisor", {}).get("image_dir", "")]
+    places["storage"] = [directory for server in values["server"] for directory in server.get("storage", ())]
+    places["record"] = list(filter(None, [values["service"].get("record")]))
+    places["[backup] directory"] = list(filter(None, [values.get("backup", {}).get("directory")]))
+    for key, directories in places.items():
+        if not all(map(os.path.isabs, directories)):
+            raise DeployError(f"{key} must be an absolute path on the hosts", f"use one below {DATA_DIRECTORY}")
+    if not Path(config.cell.runtime_dir).is_relative_to(RUNTIME_DIRECTORY):
+        raise DeployError(f"the units need a runtime_dir below {RUNTIME_DIRECTORY}", "remove the key")
+
+
+def referenced_files(config: Config) -> Sequence[Path]:
+    """Return the files, relative to the cell file, that servers need. Absolute paths are the operator's to provide."""
+    commands = (config.alarm.command, config.service.command)
+    paths = map(Path, (config.http.tls_certificate, config.http.tls_key, *(one[0] for one in commands if one)))
+    return list(dict.fromkeys(path.relative_to(_ETC) for path in paths if path.is_relative_to(_ETC)))
+
+
+def import_file(config: Config) -> str:
+    """Return where a server keeps the state file during a restore."""
+    return f"{config.cell.state_dir}/import.state"
+
+
+def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
+    """Return the `layout` argument of the role's module for one host."""
+    members = {member: section for member, section in sections(config).items() if section.host == host}
+    paths, catalog, is_server = CellPaths.of(config), config.hypervisor.image_dir, any(one.is_server for one in members)
+    files = [_ETC / path for path in referenced_files(config)] if is_server else []
+    backups = [config.backup.directory] if is_server and config.backup.directory else []
+    private = [*map(str, (paths.state_dir, paths.keys, paths.keys / REVOKED)), *backups]
+    shared = [*(str(file.parent) for file in files), *(_catalog_directories(config) if is_server else ())]
+    departing = [one for one in sections(config) if member_name(one) == request.member and request.action == "replace"]
+    return {
+        "members": {member_name(member): _member_layout(config, request, member) for member in members},
+        "keys_directory": str(paths.keys),
+        "image_dir": catalog,
+        "incoming": f"{catalog}/.incoming",
+        "import_file": import_file(config),
+        "bootstrap_mark": str(paths.state_dir / ".spare-bootstrap"),
+        "served_mark": str(paths.state_dir / SERVED_MARK),
+        "state_digest": request.state_digest,
+        "files": [*map(str, files), *[import_file(config)] * bool(request.state_file)],
+        # Parents come first: a directory that is created along the way would get the mode of its child.
+        "directories": sorted({DATA_DIRECTORY, *private, *shared}),
+        "private_directories": private,
+        "packages": DRIVER_PACKAGES[config.hypervisor.driver] if is_server else (),
+        "may_downgrade": bool(request.package),
+        "timers": TIMERS if is_server else (),
+        "departing": str(departing[0]) if departing else "",
+        "departure_s": config.timeouts.crash_ms / 1000 + DEPARTURE_MARGIN_S if departing else 0,
+    }
+
+
+def _catalog_directories(config: Config) -> Iterator[str]:
+    if any(server.image for server in config.server):
+        yield config.hypervisor.image_dir
+    if config.approval.public_key:
+        yield f"{config.hypervisor.image_dir}/approvals"
+
+
+def _member_layout(config: Config, request: Request, member: MemberId) -> dict[str, Any]:
+    section, paths = sections(config)[member], CellPaths.of(config)
+    kind: Any = "server" if member.is_server else "witness"
+    imports = ["--import", import_file(config), "--digest", request.state_digest] if request.state_file else []
+    unit = f"spare-{kind}@{member.number}.service"
+    return {
+        "unit": unit,
+        "state": str(paths.state(kind, member.number)),
+        "storage": section.storage if isinstance(section, ServerSection) else [],
+        "socket": str(paths.runtime(kind, member.number) / "control.sock"),
+        "address": parse_address(section.private_address).host,
+        "bootstrap_arguments": shlex.join(["--bootstrap", *(imports if member.is_server else ())]),
+        "confined_unit": "spare-renew.service" if member.is_server else unit,
+        "writable": "" if paths.state_dir.is_relative_to(DATA_DIRECTORY) else config.cell.state_dir,
+    }

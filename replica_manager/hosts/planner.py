@@ -1,0 +1,246 @@
+"""Plans a deployment from the wanted and the observed state. Pure.
+
+Any prefix of a plan may have been executed; planning again gives the rest, and after the whole plan nothing. This holds
+because a plan depends only on what is on the hosts. In particular, a member is restarted because of the package and the
+cell file that its process started with, not because this run has replaced a file.
+
+A host whose members the cell relies on gets a new package or cell file only in their turn. If one turn fails, the later
+hosts are therefore still able to restart as they were.
+"""
+
+from collections.abc import Iterator, Sequence
+from pathlib import PurePath
+
+import msgspec
+
+from agreement.identifiers import MemberId
+from replica_manager.config.key_files import member_name
+from replica_manager.hosts.cell_file import title
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.facts import CELL_FILE, Copy, Supplies, Survey
+from replica_manager.hosts.safety import check, needs_bootstrap
+from replica_manager.hosts.settings import restart_keys
+
+
+class Work(msgspec.Struct):
+    """What to do on one host. All hosts do this in parallel, in the order of the fields."""
+
+    stop: list[str] = []
+    package: bool = False
+    packages: list[str] = []
+    """Other Debian packages, which the driver needs."""
+    directories: list[str] = []
+    keys: list[Copy] = []
+    images: list[Copy] = []
+    files: list[Copy] = []
+    cell_file: bool = False
+    boot_images: list[str] = []
+    """With a bootstrap: images to make the newest of their names, so that all servers boot what the workstation has."""
+    start: list[str] = []
+    enable: list[str] = []
+    timers: list[str] = []
+    unmark: bool = False
+    """Remove the bootstrap mark, once the cell serves."""
+
+
+class Turn(msgspec.Struct, frozen=True):
+    """The restart of one member, which begins only when redundancy is whole."""
+
+    host: str
+    member: str
+    package: bool
+    cell_file: bool
+    reason: str
+
+
+class Plan(msgspec.Struct):
+    """All steps of a deployment."""
+
+    hosts: dict[str, Work]
+    turns: list[Turn] = []
+    bootstrap: bool = False
+    stop_first: bool = False
+    """Stop all members and plan again."""
+    build: list[str] = []
+    """Images to build on the workstation, after which the plan must be made again."""
+    goal: str = ""
+    """The state to wait for: `serving` for the whole cell, `joined` for the started members, or empty."""
+    steps: list[str] = []
+    """The plan in words; empty if it changes nothing."""
+    notes: list[str] = []
+
+
+def make_plan(survey: Survey, supplies: Supplies) -> Plan:
+    """Return the steps that lead from the observed state to the wanted one.
+
+    Raises:
+        DeployError: the request is unsafe, or the workstation lacks something.
+    """
+    check(survey)
+    plan = Plan({name: Work() for name in survey.reachable})
+    if survey.request.action == "stop":
+        for member in survey.members:
+            if survey.of(member).is_active:
+                plan.hosts[survey.host_of(member)].stop.append(member_name(member))
+    elif survey.request.action == "start":
+        _plan_start(survey, plan)
+    else:
+        _plan_deployment(survey, supplies, plan)
+    plan.steps = list(_describe(survey, supplies, plan))
+    if survey.request.action == "replace" and not plan.steps and not plan.goal:
+        assert survey.subject is not None
+        message = f"{title(survey.subject)} is alive on {survey.host_of(survey.subject)}"
+        raise DeployError(message, "there is nothing to replace")
+    return plan
+
+
+def _plan_start(survey: Survey, plan: Plan) -> None:
+    member = survey.subject
+    assert member is not None
+    name = survey.host_of(member)
+    if not survey.hosts[name].version or not survey.hosts[name].cell_text:
+        raise DeployError(f"{title(member)} is not installed on {name}", "run `spare deploy`")
+    plan.hosts[name].start = [] if survey.of(member).is_running else [member_name(member)]
+    plan.goal = "joined"
+
+
+def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
+    plan.bootstrap = needs_bootstrap(survey)
+    plan.stop_first = plan.bootstrap and any(survey.of(member).is_active for member in survey.members)
+    for name, host in survey.reachable.items():
+        work = plan.hosts[name]
+        work.package, work.cell_file = _needs_package(survey, supplies, name), host.cell_text != survey.text
+        work.packages, work.directories, work.timers = host.missing_packages, host.missing_directories, host.idle_timers
+        work.keys, work.unmark = list(supplies.keys.get(name, ())), plan.bootstrap or host.bootstrap_mark is not None
+    for server in survey.members:
+        if server.is_server:
+            _plan_server_files(survey, supplies, plan, server)
+    waiting = [member for member in survey.members if _plan_member(survey, plan, member)]
+    _plan_turns(survey, plan, waiting)
+    is_whole = [status["state"] for status in survey.serving.values()] == ["serving"] * len(survey.config.server)
+    if plan.turns or not is_whole or any(work.start for work in plan.hosts.values()):
+        plan.goal = "serving" if _is_complete(survey, plan) else "joined"
+    plan.notes += [f"{name} cannot be reached and was left out" for name in survey.hosts if name not in plan.hosts]
+
+
+def _is_complete(survey: Survey, plan: Plan) -> bool:
+    """Return whether every member will run after the plan."""
+    started = {name for work in plan.hosts.values() for name in work.start}
+    is_up = all(survey.of(member).is_running or member_name(member) in started for member in survey.members)
+    return is_up and len(survey.reachable) == len(survey.hosts)
+
+
+def _needs_package(survey: Survey, supplies: Supplies, name: str) -> bool:
+    host, package, subject = survey.hosts[name], supplies.package, survey.subject
+    if package is None:
+        if not host.version:
+            raise DeployError(f"{name} needs the package, and none was found", "run `make deb`, or pass --package FILE")
+        return False
+    if (host.version and host.build == package.build) or (subject is not None and survey.host_of(subject) != name):
+        return False
+    if package.architecture not in ("all", host.architecture):
+        message = f"{package.path} is for {package.architecture}, but {name} is {host.architecture}"
+        raise DeployError(message, "build the package on that architecture")
+    return True
+
+
+def _plan_server_files(survey: Survey, supplies: Supplies, plan: Plan, server: MemberId) -> None:
+    name = survey.host_of(server)
+    host, work = survey.hosts[name], plan.hosts[name]
+    files = [copy for copy in supplies.files if host.digests.get(copy.target) != copy.digest]
+    work.files = files + [copy for copy in supplies.approvals if PurePath(copy.target).name not in host.approvals]
+    wanted = next(one.image for one in survey.config.server if one.id == server.number)
+    chosen, used = supplies.chosen_images.get(server.number), _images_in_use(survey, server)
+    has_one = any(wanted in (image, image.rpartition("-")[0]) for image in host.images)
+    if wanted and not chosen and (plan.bootstrap or not (has_one or used)) and wanted not in plan.build:
+        plan.build.append(wanted)
+    for image in dict.fromkeys([*used, *([chosen] if chosen else [])]):
+        if image in host.images or supplies.images.get(image) in work.images:
+            continue
+        if image not in supplies.images:
+            hint = f"copy its directory from {survey.config.hypervisor.image_dir} of a server to this machine's catalog"
+            raise DeployError(f"{name} needs the image {image}, which this machine lacks", hint)
+        work.images.append(supplies.images[image])
+    if plan.bootstrap and chosen:
+        work.boot_images.append(supplies.images[chosen].target)
+    elif chosen and used and chosen not in used:
+        plan.notes.append(f"{title(server)} runs {used[0]}; `spare image roll` changes it to {chosen}")
+
+
+def _images_in_use(survey: Survey, server: MemberId) -> Sequence[str]:
+    """Return the images that fresh domains of `server` boot, according to the running cell."""
+    if survey.request.discard_state:
+        return []
+    sources = [source for status in survey.serving.values() for source in (status, status.get("roll_out") or {})]
+    return list(dict.fromkeys(filter(None, (one.get("images", {}).get(str(server.number)) for one in sources))))
+
+
+def _plan_member(survey: Survey, plan: Plan, member: MemberId) -> bool:
+    """Start `member` at once if the cell does not rely on it. Return whether it has to wait for its turn instead."""
+    found, work, name = survey.of(member), plan.hosts[survey.host_of(member)], member_name(member)
+    is_stale = found.is_running and bool(_stale_reason(survey, work, member))
+    if survey.subject not in (None, member) and (survey.config.cell.witnesses or not found.is_running):
+        if is_stale:
+            plan.notes.append(f"{title(member)} has changes pending; `spare deploy` restarts it")
+        return False
+    if plan.bootstrap or not found.is_running or (is_stale and not survey.is_counted(member)):
+        work.start.append(name)
+        work.stop += [name] if found.is_active else []
+        return False
+    work.enable += [] if found.is_enabled else [name]
+    return is_stale
+
+
+def _stale_reason(survey: Survey, work: Work, member: MemberId) -> str:
+    found = survey.of(member)
+    if work.package or not found.is_current_build:
+        return "new release"
+    if found.cell_text not in survey.configs:
+        return "unknown configuration"
+    return ", ".join(restart_keys(survey.configs[found.cell_text], survey.config, member))
+
+
+def _plan_turns(survey: Survey, plan: Plan, waiting: Sequence[MemberId]) -> None:
+    """Restart witnesses first, and the leader last, so that leadership changes only once."""
+    leaders = [member for member, status in survey.serving.items() if status.get("is_leader")]
+    reasons = {member: _stale_reason(survey, plan.hosts[survey.host_of(member)], member) for member in waiting}
+    for member in sorted(waiting, key=lambda one: (one.is_server, one in leaders, one.number)):
+        name = survey.host_of(member)
+        work = plan.hosts[name]
+        if work.start:
+            plan.turns.append(Turn(name, member_name(member), False, False, reasons[member]))
+        else:
+            plan.turns.append(Turn(name, member_name(member), work.package, work.cell_file, reasons[member]))
+            work.package = work.cell_file = False
+
+
+def _describe(survey: Survey, supplies: Supplies, plan: Plan) -> Iterator[str]:
+    request, release = survey.request, f"install release {supplies.package.version}" if supplies.package else ""
+    if request.cell_text:
+        yield f"edit {request.cell_file}"
+    if supplies.issues_keys:
+        yield "revoke the former certificate, and issue a new one" if request.member else "create keys and certificates"
+    yield from (f"build the image {name}" for name in plan.build)
+    if plan.bootstrap and any(survey.of(member).has_state for member in survey.members):
+        yield f"set aside the state of {'the cell' if request.discard_state else 'an unfinished bootstrap'}"
+    for name, work in plan.hosts.items():
+        if parts := list(_describe_work(plan, work, release)):
+            yield f"{name}: {', '.join(parts)}"
+    for turn in plan.turns:
+        parts = [release] * turn.package + [f"write {CELL_FILE}"] * turn.cell_file
+        parts.append(f"restart {turn.member.replace('-', ' ')} ({turn.reason})")
+        yield f"{turn.host}, once redundancy is whole: {', '.join(parts)}"
+
+
+def _describe_work(plan: Plan, work: Work, release: str) -> Iterator[str]:
+    yield from (f"stop {name.replace('-', ' ')}" for name in work.stop)
+    yield from [release] * work.package
+    yield from (f"install {name}" for name in work.packages)
+    yield from ["create directories"] * bool(work.directories)
+    yield from ["copy keys"] * bool(work.keys)
+    yield from (f"copy {PurePath(copy.target).name}" for copy in (*work.images, *work.files))
+    yield from [f"write {CELL_FILE}"] * work.cell_file
+    yield from (f"{'bootstrap' if plan.bootstrap else 'start'} {name.replace('-', ' ')}" for name in work.start)
+    yield from (f"enable {name.replace('-', ' ')}" for name in work.enable)
+    yield from (f"enable {name}" for name in work.timers)
+    yield from ["finish the bootstrap"] * (work.unmark and not plan.bootstrap)

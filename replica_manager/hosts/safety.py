@@ -1,0 +1,183 @@
+"""Decides whether a deployment may bootstrap, and refuses one that could harm the cell. Pure.
+
+A bootstrap gives every member its first identity and an empty state. Next to a member of an existing cell, it would
+reuse an identity that has already voted, or replace the service's data. It is therefore allowed only if every host was
+inspected, and one of these holds:
+
+1. No member has any state.
+2. The operator asks to discard the state.
+3. An earlier bootstrap did not finish, and no client was ever answered. The evidence is a mark that the role writes on
+   every server before it starts any, and the mark that a server writes before its first reply. Both are in
+   `state_dir`, so a disk that has lost the second mark has lost the first one too.
+
+In the last two cases, the role stops all members, has this decision made again, and then sets their state aside.
+"""
+
+from agreement.identifiers import MemberId
+from replica_manager.hosts.cell_file import is_loopback, sections, title
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.facts import CELL_FILE, Survey
+from replica_manager.hosts.settings import ALL_AT_ONCE, fixed_changes, value_of
+
+_SSH_HINTS = {
+    "HOST IDENTIFICATION HAS CHANGED": "if the host was reinstalled, remove its old key with `ssh-keygen -R`",
+    "Host key verification failed": "log in once with ssh, and verify the host's key",
+    "Permission denied": "load your key into ssh-agent, or name the account with --ssh-user",
+    "password is required": "pass --ask-sudo-password, or log in as root",
+    "Missing sudo password": "pass --ask-sudo-password, or log in as root",
+    "sudo": "log in as root, or as a user who may use sudo",
+    "python3": "install it there with `apt-get install python3`",
+}
+_DISCARD = "`spare deploy --fresh` sets the state aside and starts an empty cell"
+
+
+def ssh_hint(error: str) -> str:
+    """Return the next step for a host that cannot be reached or inspected."""
+    other = "check that the host is up; if it is lost, use `spare server replace` or `spare witness replace`"
+    return next((hint for words, hint in _SSH_HINTS.items() if words in error), other)
+
+
+def unreachable_error(survey: Survey, names: list[str]) -> DeployError:
+    """Return the error for hosts that could not be inspected."""
+    errors = {name: survey.hosts[name].error.strip() for name in names}
+    causes = "\n".join(f"{name} cannot be used: {error.splitlines()[-1]}" for name, error in errors.items())
+    return DeployError(causes, ssh_hint(errors[names[0]]))
+
+
+def needs_bootstrap(survey: Survey) -> bool:
+    """Return whether the cell is to be bootstrapped, by the rules above."""
+    if survey.request.action != "deploy" or len(survey.reachable) < len(survey.hosts):
+        return False
+    if survey.request.discard_state or _is_bootstrap_unfinished(survey):
+        return True
+    return not any(one.has_state or one.is_running or one.status for one in map(survey.of, survey.members))
+
+
+def _is_bootstrap_unfinished(survey: Survey) -> bool:
+    hosts = [survey.hosts[server.host] for server in survey.config.server]
+    return not survey.serving and all(host.bootstrap_mark is not None and not host.has_served for host in hosts)
+
+
+def check(survey: Survey) -> None:
+    """Refuse a request that is unsafe or cannot succeed.
+
+    Raises:
+        DeployError: with the host, the cause and the next step.
+    """
+    action = survey.request.action
+    _check_reach(survey)
+    for name in survey.reachable:
+        _check_owner(survey, name)
+    if action == "stop":
+        return
+    for member in survey.members:
+        _check_member(survey, member)
+    if needs_bootstrap(survey):
+        _check_bootstrap(survey)
+        return
+    _check_existing(survey)
+    if action != "start":
+        _check_settings(survey)
+    if action == "replace":
+        assert survey.subject is not None
+        _check_replacement(survey, survey.subject)
+
+
+def _check_reach(survey: Survey) -> None:
+    action, subject = survey.request.action, survey.subject
+    if action in ("replace", "start") and subject is None:
+        raise DeployError(f"the cell has no member {survey.request.member!r}", "write server-N or witness-N")
+    needed = list(survey.hosts) if action == "deploy" else [survey.host_of(subject)] if subject else []
+    if missing := [name for name in needed if survey.hosts[name].error]:
+        raise unreachable_error(survey, missing)
+
+
+def _check_owner(survey: Survey, name: str) -> None:
+    host, own = survey.hosts[name], survey.config.cell.name
+    if not host.architecture:
+        raise DeployError(f"{name} does not run Debian with systemd", "use Debian 12")
+    installed = survey.configs.get(host.cell_text)
+    if host.cell_text and installed is None:
+        raise DeployError(f"{CELL_FILE} on {name} cannot be read by this release", "correct it there, or upgrade spare")
+    if installed is not None and installed.cell.name != own:
+        hint = f"use another host; or, if that cell is no longer needed, stop its members and remove {CELL_FILE}"
+        raise DeployError(f"{name} belongs to the cell {installed.cell.name}, not to {own}", hint)
+
+
+def _check_member(survey: Survey, member: MemberId) -> None:
+    found, name = survey.of(member), survey.host_of(member)
+    if found.foreign_unit:
+        hint = "to adopt the cell, remove that file on each host without stopping the member, and deploy again"
+        raise DeployError(f"{title(member)} on {name} was installed by hand, with {found.foreign_unit}", hint)
+    if found.status and not found.is_running:
+        raise DeployError(f"{title(member)} on {name} was not started by systemd", "stop that process first")
+    address, hint = sections(survey.config)[member].private_address, "use an IP address of that host"
+    if found.address_error:
+        raise DeployError(f"{name} cannot listen on {address}: {found.address_error}", hint)
+    if found.address and is_loopback(found.address) and len(survey.hosts) > 1:
+        message = f"on {name}, {address} resolves to {found.address}, which other hosts cannot reach"
+        raise DeployError(message, f"correct /etc/hosts there, or {hint}")
+
+
+def _check_bootstrap(survey: Survey) -> None:
+    if survey.request.discard_state:
+        return
+    for member in survey.members:
+        name = survey.host_of(member)
+        host = survey.hosts[name]
+        if host.bootstrap_mark and not survey.request.state_digest:
+            raise DeployError("a restore of this cell did not finish", f"repeat `spare restore`; {_DISCARD}")
+        if survey.of(member).is_enabled and not host.keys:
+            message = f"{title(member)} has run on {name}, but {survey.config.cell.state_dir} is empty"
+            raise DeployError(message, f"mount its disk; otherwise {_DISCARD}")
+        # An empty `state_dir` proves nothing if the installed file names another one.
+        installed = survey.configs.get(host.cell_text)
+        if installed and installed.cell.state_dir != survey.config.cell.state_dir and survey.of(member).is_enabled:
+            _refuse_change(name, "cell.state_dir", installed.cell.state_dir, survey.config.cell.state_dir)
+
+
+def _check_existing(survey: Survey) -> None:
+    request, servers = survey.request, [member for member in survey.members if member.is_server]
+    if request.state_file and not any(host.bootstrap_mark == request.state_digest for host in survey.hosts.values()):
+        holders = ", ".join(survey.host_of(one) for one in survey.members if survey.of(one).has_state)
+        message = f"cell {survey.config.cell.name} already has state on {holders}"
+        raise DeployError(message, "restore onto other hosts, or pass --fresh to set that state aside")
+    if request.action == "deploy" and not any(survey.of(one).has_state or survey.of(one).is_running for one in servers):
+        hint = f"check the servers' hosts and disks, or restore a backup; {_DISCARD}"
+        raise DeployError("a witness has the state of a cell, but no server has any", hint)
+
+
+def _check_settings(survey: Survey) -> None:
+    for name, host in survey.reachable.items():
+        running = [one.cell_text for one in host.members.values() if one.is_running]
+        for former in (survey.configs[text] for text in (host.cell_text, *running) if text in survey.configs):
+            for key, before, after in fixed_changes(former, survey.config):
+                _refuse_change(name, key, before, after)
+            is_up = any(survey.of(member).is_active for member in survey.members if member.is_server)
+            if is_up and value_of(former, ALL_AT_ONCE) != value_of(survey.config, ALL_AT_ONCE):
+                raise DeployError(f"{ALL_AT_ONCE} cannot change while the cell runs", "run `spare deploy --stop` first")
+            for member, section in sections(former).items():
+                _check_move(survey, member, section.host)
+
+
+def _refuse_change(name: str, key: str, before: object, after: object) -> None:
+    hint = "undo the change; or take a backup, and restore it into a new cell"
+    raise DeployError(f"{key} cannot change: it is {before!r} on {name}, and {after!r} in the cell file", hint)
+
+
+def _check_move(survey: Survey, member: MemberId, former: str) -> None:
+    """A host that was only renamed has the member's state. On any other, the member might run a second time."""
+    name = survey.host_of(member)
+    if name != former and member != survey.subject and member in survey.members and not survey.of(member).has_state:
+        hint = f"run `spare {title(member).replace(' ', ' replace ')} --host {name}`"
+        raise DeployError(f"the cell file moves {title(member)} from {former} to {name}", hint)
+
+
+def _check_replacement(survey: Survey, member: MemberId) -> None:
+    if not set(survey.serving) - {member}:
+        message = f"no other server is serving, so {title(member)} may hold the only copy of acknowledged writes"
+        raise DeployError(message, "bring its host back if you can; otherwise see docs/runbook.md")
+    is_resumed = survey.of(member).is_running
+    if not is_resumed and (survey.is_linked(member) or survey.is_counted(member)):
+        stop = f"run `spare server leave {member.number}`" if member.is_server else "stop its unit"
+        raise DeployError(f"{title(member)} is still alive", f"{stop}, or power its host off")
