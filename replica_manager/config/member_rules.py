@@ -96,7 +96,7 @@ def _addresses(config: Config) -> Iterator[tuple[KeyPath, str, str]]:
             if text := getattr(server, key):
                 yield ("server", index, key), text, "" if key == "publish" else place
     for index, witness in enumerate(config.witness):
-        for key in ("private_address", MANAGEMENT):
+        for key in ("private_address", "admin_address", MANAGEMENT):
             if text := getattr(witness, key):
                 yield ("witness", index, key), text, f"w{index}" if has_own_networks else witness.host
 

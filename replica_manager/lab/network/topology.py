@@ -61,10 +61,13 @@ def up(config: Config) -> LocalCellReport:
     Raises:
         NetworkError: a kernel call fails. Nothing is rolled back; call `up` again or `down`.
     """
+    return connect_places(config.cell.name, plan_places(config))
+
+
+def connect_places(cell: str, places: list[Place]) -> LocalCellReport:
+    """Create what is missing of the cell's switches and of `places`. Raises `NetworkError` as `up` does."""
     started = time.monotonic()
-    cell = _checked(config.cell.name)
-    places = plan_places(config)
-    wanted = [namespace_name(cell, "switch")] + [namespace_name(cell, place.name) for place in places]
+    wanted = [namespace_name(_checked(cell), "switch")] + [namespace_name(cell, place.name) for place in places]
     created = tuple(name for name in wanted if namespaces.create(name))
     namespaces.call_in(wanted[0], partial(_make_switch, cell, places))
     for place in places:

@@ -97,6 +97,7 @@ class ServerHandlers:
             **server.tally.report(),
             **member_report(self._config, self._own, self._transport, server.driver.counters.write_ms),
             "last_backup_s": self._last_backup_s(),
+            "backup_interval_s": self._config.backup.interval_s if self._config.backup.directory else 0,
         }
 
     def _last_backup_s(self) -> float | None:

@@ -76,6 +76,7 @@ def web_cell(
     service: str = "tests.replica_manager.client.token_service",
     limits: str = "",
     rest: str = "",
+    witness: str = "",
 ) -> Iterator[WebCell]:
     """Run a new cell; end it and remove its state afterwards.
 
@@ -85,6 +86,7 @@ def web_cell(
         service: the module of the adapter, and its arguments.
         limits: more lines of `[limits]`.
         rest: more lines of `[service]`, and further sections.
+        witness: more lines of `[[witness]]`, on loopback.
     """
     with tempfile.TemporaryDirectory(prefix="spare-web-") as name:
         directory = Path(name)
@@ -100,7 +102,7 @@ def web_cell(
             rest=rest,
         )
         members = loopback_members(is_http=True) if network_kind == "loopback" else ""
-        with WebCell(write_config(directory / "cell.toml", text + members)).running() as cell:
+        with WebCell(write_config(directory / "cell.toml", text + members + witness)).running() as cell:
             yield cell
 
 
