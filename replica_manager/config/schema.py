@@ -287,13 +287,10 @@ class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     """Rack name. Two members in one rack cause a warning."""
     management_address: str = ""
     """As in `[[server]]`."""
-<<<<<<< Updated upstream
     ssh: str = ""
     """As in `[[server]]`."""
-=======
     admin_address: str = ""
     """As in `[[server]]`, but with no default."""
->>>>>>> Stashed changes
 
 
 class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
