@@ -49,6 +49,7 @@ COMMANDS: Mapping[str, _Lazy] = {
     "drill": _Lazy(".drill", "drill", "Make a domain lie, hang or crash, and see it masked."),
     "checkpoint": _Lazy(".checkpoint", "checkpoint", "Compare the state of all domains."),
     "state": _Lazy(".state", "state", "Export the service's state, or import it into a new cell."),
+    "backup": _Lazy(".backup", "backup", "Write a verified backup, and delete expired ones."),
     "proxy": _Lazy(".proxy", "proxy", "Serve HTTP clients, with failover between servers."),
     "image": _Lazy(".image", "image", "Build, approve and roll out images."),
     "service": _Lazy(".service", "service", "Describe and check an unmodified HTTP service."),

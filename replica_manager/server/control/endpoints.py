@@ -4,12 +4,15 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
+from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.server.control.commands import OperatorCommands, refuse_injection
 from replica_manager.server.control.control_socket import ControlSocket, Handler
 from replica_manager.server.control.health_http import AdminServer
+from replica_manager.server.control.image_requests import image_handlers
+from replica_manager.server.control.log_files import read_log_handler
 from replica_manager.server.control.queries import ServerHandlers
 from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests
 from replica_manager.server.domains.set_aside import SetAside
@@ -49,7 +52,11 @@ async def open_endpoints(
         handlers.by_name()
         | OperatorCommands(server, leave).by_name()
         | _drill_handlers(config, server, lifecycle)
-        | {"run_command": service.run_command}
+        | image_handlers(config, server_id)
+        | {
+            "run_command": service.run_command,
+            "read_log": read_log_handler(CellPaths.of(config), MemberId.server(server_id)),
+        }
         | {
             "inject": _inject_handler(config, server, clock, specs),
             "set_aside": set_aside.list_all,

@@ -60,6 +60,7 @@ class ServerHandlers:
             "checkpoint": self.checkpoint,
             "export": self._server.exports.export,
             "note_backup": self.note_backup,
+            "send_state": self._server.exports.send,
             "pause": self._server.pause.hold,
             "stop": self.stop,
             "events": events_handler(self._server.events),
