@@ -9,9 +9,9 @@ from typing import NamedTuple
 from agreement.identifiers import MemberId
 from replica_manager.admin.audit.comparison import compare
 from replica_manager.admin.cell_view import no_server_responds
-from replica_manager.admin.connections import connect, is_local
+from replica_manager.admin.connections import connect, is_local, members_of
 from replica_manager.admin.member_logs import fetch_log, read_local_log
-from replica_manager.admin.members import OnMissing, ignore_missing, in_parallel, servers_of
+from replica_manager.admin.members import OnMissing, ignore_missing, in_parallel, servers_of, witnesses_of
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, NoCertificate
@@ -22,9 +22,10 @@ FETCH_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class VerifiedLog:
-    """The result of verifying one server's audit log."""
+    """The result of verifying one member's audit log."""
 
     server: int
+    """The id of the server, or in `Verification.witness_logs` of the witness."""
     file: Path
     record_count: int
     head: str
@@ -47,16 +48,21 @@ class Verification:
     """Disagreements between the logs of different servers."""
     unknown: Mapping[int, ControlError] = field(default_factory=dict)
     """By server id, why its log could not be fetched."""
+    witness_logs: Sequence[VerifiedLog] = ()
+    """They record only operators' commands, so they are not compared with each other."""
+    unknown_witnesses: Mapping[int, ControlError] = field(default_factory=dict)
 
     @property
     def is_complete(self) -> bool:
         """Whether every log was read. A host without an operator's certificate can be expected to read only its own."""
-        return all(isinstance(error, NoCertificate) for error in self.unknown.values())
+        return all(
+            isinstance(error, NoCertificate) for error in (*self.unknown.values(), *self.unknown_witnesses.values())
+        )
 
     @property
     def is_intact(self) -> bool:
         """Whether no log has a problem and no logs disagree."""
-        return not self.contradictions and not any(log.problems for log in self.logs)
+        return not self.contradictions and not any(log.problems for log in (*self.logs, *self.witness_logs))
 
 
 class _Files(NamedTuple):
@@ -74,9 +80,17 @@ def read_chains(config: Config, on_missing: OnMissing = ignore_missing) -> Mappi
         ControlUnavailable: no log is on this machine, and no server responds.
         OSError: a log exists but cannot be read.
     """
-    files, unknown = _read_all(config)
+    files, unknown = _read_all(config, servers_of(config))
     for server, error in unknown.items():
-        on_missing(MemberId.server(server), error)
+        on_missing(server, error)
+    return _chains(files)
+
+
+def read_witness_chains(config: Config, on_missing: OnMissing = ignore_missing) -> Mapping[int, Chain]:
+    """Like `read_chains`, by witness id. It is not an error if no witness responds."""
+    files, unknown = _read_all(config, witnesses_of(config))
+    for witness, error in unknown.items():
+        on_missing(witness, error)
     return _chains(files)
 
 
@@ -91,39 +105,48 @@ def verify(config: Config, now_us: int) -> Verification:
         ControlUnavailable: no log is on this machine, and no server responds.
         OSError: a file cannot be read.
     """
-    paths = CellPaths.of(config)
-    files, unknown = _read_all(config)
-    chains = _chains(files)
-    is_expected = config.cell.kind == "one-machine" and bool(chains)
-    logs = []
-    for server in (one for one in config.server if one.id in files):
-        file, chain, found = paths.audit_log(server.id), chains.get(server.id), files[server.id]
-        host = server.host if found.is_fetched else ""
+    files, unknown = _read_all(config, members_of(config))
+    chains = _chains({member: one for member, one in files.items() if member.is_server})
+    witness_chains = _chains({member: one for member, one in files.items() if not member.is_server})
+    hosts = dict(zip(members_of(config), (one.host for one in (*config.server, *config.witness)), strict=True))
+    logs: dict[MemberId, VerifiedLog] = {}
+    for member, found in files.items():
+        file, host = CellPaths.of(config).audit_files(member)[0], hosts[member] if found.is_fetched else ""
+        chain = (chains if member.is_server else witness_chains).get(member.number)
+        # A witness of release 0.1.0 keeps no audit log.
+        is_expected = member.is_server and config.cell.kind == "one-machine" and bool(chains)
         if chain is not None:
-            logs.append(replace(_verified(server.id, file, chain, found.head), host=host))
+            logs[member] = replace(_verified(member.number, file, chain, found.head), host=host)
         elif found.head is not None or found.is_fetched or is_expected:
-            logs.append(VerifiedLog(server.id, file, 0, "", ["the log file is missing"], (), host))
-    return Verification(logs, compare(chains, now_us), unknown)
+            logs[member] = VerifiedLog(member.number, file, 0, "", ["the log file is missing"], (), host)
+    return Verification(
+        [log for member, log in logs.items() if member.is_server],
+        compare(chains, now_us),
+        {member.number: error for member, error in unknown.items() if member.is_server},
+        [log for member, log in logs.items() if not member.is_server],
+        {member.number: error for member, error in unknown.items() if not member.is_server},
+    )
 
 
-def _chains(files: Mapping[int, _Files]) -> Mapping[int, Chain]:
-    return {server: read_chain(one.log, server) for server, one in files.items() if one.log is not None}
+def _chains(files: Mapping[MemberId, _Files]) -> Mapping[int, Chain]:
+    return {member.number: read_chain(one.log, member.number) for member, one in files.items() if one.log is not None}
 
 
-def _read_all(config: Config) -> tuple[dict[int, _Files], dict[int, ControlError]]:
-    results = in_parallel(servers_of(config), lambda member: _read(config, member))
-    unknown = {member.number: one for member, one in results.items() if isinstance(one, ControlError)}
-    if len(unknown) == len(results):
-        raise no_server_responds(config, unknown)
-    return {member.number: one for member, one in results.items() if isinstance(one, _Files)}, unknown
+def _read_all(
+    config: Config, members: Sequence[MemberId]
+) -> tuple[dict[MemberId, _Files], dict[MemberId, ControlError]]:
+    results = in_parallel(members, lambda member: _read(config, member))
+    unknown = {member: one for member, one in results.items() if isinstance(one, ControlError)}
+    if len(unknown) == len(results) and any(member.is_server for member in members):
+        raise no_server_responds(config, {member.number: one for member, one in unknown.items() if member.is_server})
+    return {member: one for member, one in results.items() if isinstance(one, _Files)}, unknown
 
 
 def _read(config: Config, member: MemberId) -> _Files:
     """Return a member's files. For one that does not respond, use copies that the operator has put on this machine."""
     # Read the head before the log. A running member advances its head only after it has written the log, so a head
     # that was read earlier cannot be ahead of an intact log.
-    paths = CellPaths.of(config)
-    head_file, log_file = paths.audit_head(member.number), paths.audit_log(member.number)
+    log_file, head_file = CellPaths.of(config).audit_files(member)
     if not is_local(config, member):
         try:
             with connect(config, member, FETCH_TIMEOUT_S) as client:
