@@ -5,7 +5,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
 from benchmarks.sites.article import UPLOAD_BYTES, Article
@@ -13,7 +13,7 @@ from benchmarks.sites.client import Client, FlowFailed, send_to
 from benchmarks.sites.flows import visit
 from rubis_adapter.client_emulator.histogram import LatencyHistogram
 from rubis_adapter.client_emulator.report import PERCENTILES
-from rubis_adapter.client_emulator.settings import Phase, Progress
+from rubis_adapter.client_emulator.settings import EndSession, Phase, Progress
 
 THINK_TIME_S: Final = 2.0
 """The mean pause before a request, at a think time scale of 1."""
@@ -99,7 +99,7 @@ def run_users(settings: UserSettings, password: str, on_progress: Callable[[Prog
     """Run a session and return its report, with the keys of the RUBiS emulator's report where they apply.
 
     The users' threads inherit the caller's network namespace. `on_progress` is called once per second; if it raises,
-    the users stop before their next request.
+    the users stop before their next request. Only after `EndSession` is there still a report.
     """
     tally, stop, began_s = _Tally(), threading.Event(), time.monotonic()
     users = [_User(number, settings, password, tally, stop) for number in range(settings.clients)]
@@ -112,6 +112,8 @@ def run_users(settings: UserSettings, password: str, on_progress: Callable[[Prog
             counts = (len(running), requests, tally.count("failed"), requests / max(1.0, elapsed_s))
             on_progress(Progress(Phase.RUNTIME_SESSION, elapsed_s, max(elapsed_s, settings.session_s), *counts))
             running[0].join(1.0)
+    except EndSession:
+        settings = replace(settings, session_s=min(settings.session_s, time.monotonic() - began_s))
     finally:
         stop.set()
     return {"settings": asdict(settings), **tally.to_json(time.monotonic() - began_s)}

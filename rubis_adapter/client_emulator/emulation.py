@@ -1,15 +1,17 @@
 """Runs an emulation through its phases, with all clients on one event loop."""
 
 import asyncio
+import math
 import resource
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from rubis_adapter.client_emulator.emulated_client import EmulatedClient
 from rubis_adapter.client_emulator.errors import InvalidSettings
 from rubis_adapter.client_emulator.http_client import HttpClient
 from rubis_adapter.client_emulator.report import EmulationReport
-from rubis_adapter.client_emulator.settings import EmulatorSettings, Phase, Progress
+from rubis_adapter.client_emulator.settings import EmulatorSettings, EndSession, Phase, Progress
 from rubis_adapter.client_emulator.statistics import SessionStatistics
 from rubis_adapter.client_emulator.transitions import load_mix
 from rubis_adapter.client_emulator.visitor import Visitor
@@ -26,7 +28,7 @@ async def run_emulation(settings: EmulatorSettings, progress: Callable[[Progress
 
     Args:
         settings: The emulation to run.
-        progress: Called about once per second, and once at the end.
+        progress: Called about once per second, and once at the end. It may raise `EndSession`.
 
     Returns:
         The report on the measured phase. Failed requests are counted in it and do not raise.
@@ -46,6 +48,9 @@ async def run_emulation(settings: EmulatorSettings, progress: Callable[[Progress
             stop_s = begin_s + settings.session_s + settings.down_ramp_s * share
             client.start(start_s + settings.up_ramp_s * share, stop_s)
         await _Watch(settings, clients, statistics, start_s, progress).run()
+    except EndSession:
+        settings = replace(settings, session_s=min(settings.session_s, max(PROGRESS_INTERVAL_S, loop.time() - begin_s)))
+        del statistics.completed_per_second[math.ceil(settings.session_s) :]
     finally:
         for client in clients:
             client.close()

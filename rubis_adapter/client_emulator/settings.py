@@ -83,6 +83,10 @@ def _require(name: str, value: float, *, above_zero: bool) -> None:
         raise InvalidSettings(f"{name} {value}: must be a finite number {'above' if above_zero else 'of at least'} 0")
 
 
+class EndSession(Exception):
+    """Raised by a progress callback to stop the users at once. The report covers the session so far."""
+
+
 @dataclass(frozen=True, slots=True)
 class Progress:
     """The progress of an emulation, reported once per second.
