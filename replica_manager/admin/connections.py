@@ -12,7 +12,7 @@ from typing import cast
 from agreement.identifiers import MemberId
 from replica_manager.admin.control_client import ANSWER_TIMEOUT_S, ControlClient
 from replica_manager.config.address_plan import Endpoint
-from replica_manager.config.key_files import identity_uri, member_name
+from replica_manager.config.key_files import DEFAULT_OPERATOR, OPERATORS, OPERATORS_AUTHORITY, identity_uri, member_name
 from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
@@ -31,9 +31,6 @@ from replica_manager.system.tcp import keep_alive
 
 OPERATOR_VARIABLE = "SPARE_OPERATOR"
 """The environment variable that selects an operator's certificate, by name or by the path of its file."""
-DEFAULT_OPERATOR = "operator.pem"
-OPERATORS = "operators"
-"""The directory with one file per operator, below the key directory."""
 CONNECT_TIMEOUT_S = 10.0
 """The limit for the TCP connection and for the TLS handshake, however long a response may take."""
 
@@ -162,9 +159,11 @@ def connect_tls(
         return _introduce(ControlClient(place, timeout_s, connection))
     except (AccessDenied, ControlTimeout):
         raise
+    except RequestRefused as error:
+        raise ControlUnavailable(f"{place}: {error}", error.hint) from error
     except ControlUnavailable as error:
         # In TLS 1.3 the server checks the client's certificate after the client has completed the handshake.
-        hint = "it may have expired (see `spare keys operator list`), or the member may lack keys/operators.crt"
+        hint = f"it may have expired (see `spare keys operator list`), or the member may lack {OPERATORS_AUTHORITY}"
         raise AccessDenied(f"{place} did not accept the certificate", hint) from error
 
 

@@ -1,6 +1,7 @@
 """A blocking client for a member's control socket or management port, used by the `spare` commands."""
 
 import socket
+import ssl
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -57,6 +58,12 @@ class ControlClient:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
+
+    @property
+    def peer_certificate(self) -> str:
+        """The member's certificate from the TLS handshake, in PEM form; empty on a local socket."""
+        der = self._socket.getpeercert(binary_form=True) if isinstance(self._socket, ssl.SSLSocket) else None
+        return ssl.DER_cert_to_PEM_cert(der) if der else ""
 
     def close(self) -> None:
         """Close the connection."""

@@ -1,5 +1,6 @@
-"""`spare keys init|issue|renew|show`."""
+"""`spare keys init|issue|renew|show` and `spare keys operator add|list|revoke`."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -7,54 +8,56 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import console, print_json, table
+from replica_manager.cli.output import console, inert, print_json, table
 
 if TYPE_CHECKING:
+    from replica_manager.admin.pki.distribution import Delivery
     from replica_manager.config.schema import Config
+
+
+TIME_FORMAT = "%Y-%m-%d %H:%M UTC"
 
 
 @click.group()
 def keys() -> None:
-    """Manage the members' keys and certificates.
+    """Manage the keys and certificates of members and operators.
 
-    In a one-machine cell, `spare cell up` and the supervisor do this automatically. For a cell of hosts, run `init` and
-    `issue` on the operator's machine, and `renew` every week. Copy three files to each member: authority.crt,
-    MEMBER.crt and MEMBER.key.
+    `spare cell up` and `spare deploy` create the members' certificates and keep them renewed.
     """
 
 
 def _directory(config: "Config") -> Path:
-    from replica_manager.config.paths import CellPaths
+    from replica_manager.admin.connections import key_directory
 
-    return CellPaths.of(config).keys
+    return key_directory(config)
 
 
 @keys.command()
 @config_option
 @click.pass_obj
 def init(settings: Settings) -> int:
-    """Create the cell's certificate authority if it is missing."""
-    from replica_manager.admin.pki.keys import init as make_authority
+    """Create the certificate authorities and the first admin, if missing."""
+    from replica_manager.admin.pki.cell_keys import ensure_authorities
 
     config = settings.load()
-    made = make_authority(_directory(config), config.cell.name)
+    made = ensure_authorities(config, _directory(config))
     click.echo(f"authority of cell {config.cell.name} {'created' if made else 'already exists'}: {_directory(config)}")
     return ExitCode.OK
 
 
 @keys.command()
 @config_option
-@click.option("--always", is_flag=True, help="Also replace certificates that are still valid.")
+@click.option("--always", is_flag=True, help="Also replace certificates that are still valid, and their keys.")
 @click.pass_obj
 def issue(settings: Settings, always: bool) -> int:
     """Issue keys and certificates to members that need them.
 
     A member needs them if they are missing, invalid or due for renewal.
     """
-    from replica_manager.lab.up import issue_keys
+    from replica_manager.admin.pki.cell_keys import ensure_keys
 
     config = settings.load()
-    issued = issue_keys(config, _directory(config), always=always)
+    issued = ensure_keys(config, _directory(config), always=always)
     click.echo(f"issued: {', '.join(issued) or 'nothing, all certificates are valid'}")
     return ExitCode.OK
 
@@ -64,14 +67,24 @@ def issue(settings: Settings, always: bool) -> int:
 @click.option("--always", is_flag=True, help="Also renew certificates that are not due.")
 @click.pass_obj
 def renew(settings: Settings, always: bool) -> int:
-    """Renew certificates that are due, keeping their addresses."""
-    from replica_manager.admin.pki.keys import renew as renew_keys
-    from replica_manager.config.key_files import member_name
+    """Renew certificates that are due, here and on the members.
+
+    Also sends revocations. The exit code is 1 if a member was not reached.
+    """
+    from replica_manager.admin.pki.distribution import renew_members
+    from replica_manager.admin.pki.keys import renew as renew_files
+    from replica_manager.admin.pki.operators import renew_operator
+    from replica_manager.config.key_files import OPERATORS_AUTHORITY, member_name
 
     config = settings.load()
-    renewed = [member_name(member) for member in renew_keys(_directory(config), config.cell.name, always=always)]
-    click.echo(f"renewed: {', '.join(renewed) or 'nothing is due'}")
-    return ExitCode.OK
+    directory = _directory(config)
+    renewed = [member_name(member) for member in renew_files(directory, config.cell.name, always=always)]
+    renewed += renew_operator(directory, config.cell.name)
+    is_managed = config.cell.kind == "hosts" and (directory / OPERATORS_AUTHORITY).exists()
+    deliveries = renew_members(config, always=always) if is_managed else []
+    renewed += [member_name(one.member) for one in deliveries if one.is_renewed]
+    click.echo(f"renewed: {', '.join(dict.fromkeys(renewed)) or 'nothing is due'}")
+    return _report_problems(deliveries)
 
 
 @keys.command()
@@ -79,14 +92,109 @@ def renew(settings: Settings, always: bool) -> int:
 @output_option
 @click.pass_obj
 def show(settings: Settings, output: str) -> int:
-    """Show the identity and expiry date of each certificate."""
+    """Show the identity and expiry date of each certificate.
+
+    On hosts, members renew their certificates, so IN USE may be later than the copy here.
+    """
+    from replica_manager.admin.pki.distribution import expiry_in_use
     from replica_manager.admin.pki.keys import show as read_certificates
 
-    found = read_certificates(_directory(settings.load()))
-    rows = [(one.name, one.identity, one.expires.strftime("%Y-%m-%d %H:%M UTC")) for one in found]
+    config = settings.load()
+    rows = {
+        one.name: [one.identity, one.expires.strftime(TIME_FORMAT)] for one in read_certificates(_directory(config))
+    }
+    in_use = expiry_in_use(config) if config.cell.kind == "hosts" else {}
     if output == "json":
-        fields = ("name", "identity", "expires")
-        print_json({"certificates": [dict(zip(fields, row, strict=True)) for row in rows]})
+        found = [{"name": name, "identity": identity, "expires": at} for name, (identity, at) in rows.items()]
+        print_json({"certificates": found, "in_use": in_use})
+    elif in_use:
+        cells = [
+            [name, *rows.get(name, (None, None)), (in_use[name] or "unknown") if name in in_use else None]
+            for name in rows | in_use
+        ]
+        console().print(table(("NAME", "IDENTITY", "EXPIRES", "IN USE, EXPIRES"), cells, wide=("IDENTITY",)))
     else:
-        console().print(table(("NAME", "IDENTITY", "EXPIRES"), rows))
+        console().print(table(("NAME", "IDENTITY", "EXPIRES"), [[name, *row] for name, row in rows.items()]))
     return ExitCode.OK
+
+
+@keys.group()
+def operator() -> None:
+    """Manage who may run commands from other machines.
+
+    Commands use keys/operator.pem, or the name or file in SPARE_OPERATOR.
+    """
+
+
+@operator.command("add")
+@click.argument("name")
+@click.option(
+    "--role", type=click.Choice(["viewer", "admin"]), required=True, help="A viewer cannot change or export anything."
+)
+@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="Lifetime.")
+@config_option
+@click.pass_obj
+def add_operator(settings: Settings, name: str, role: str, days: int) -> int:
+    """Issue or renew an operator's certificate."""
+    from replica_manager.admin.pki import operators
+
+    config = settings.load()
+    one = operators.read_operator(operators.add_operator(_directory(config), config.cell.name, name, role, days=days))
+    click.echo(f"{name} is {'an' if role == 'admin' else 'a'} {role} until {one.expires:%Y-%m-%d}: {one.file}")
+    click.echo(
+        f"The file contains a private key. {name} saves it as keys/operator.pem\nnext to a copy of the cell file."
+    )
+    return ExitCode.OK
+
+
+@operator.command("list")
+@config_option
+@output_option
+@click.pass_obj
+def list_operators(settings: Settings, output: str) -> int:
+    """List the operators."""
+    from replica_manager.admin.pki import operators
+
+    directory = _directory(settings.load())
+    rows = [
+        (one.name, one.role, operators.state_of(one, directory), one.expires.strftime(TIME_FORMAT), one.key_id)
+        for one in operators.list_operators(directory)
+    ]
+    fields = ("name", "role", "state", "expires", "key")
+    if output == "json":
+        print_json({"operators": [dict(zip(fields, row, strict=True)) for row in rows]})
+    else:
+        console().print(table([field.upper() for field in fields], rows, wide=("KEY",)))
+    return ExitCode.OK
+
+
+@operator.command("revoke")
+@click.argument("name")
+@config_option
+@click.pass_obj
+def revoke_operator(settings: Settings, name: str) -> int:
+    """Revoke an operator's key on all members, and close its connections.
+
+    The exit code is 1 if a member was not reached.
+    """
+    from replica_manager.admin.connections import operator_file
+    from replica_manager.admin.pki import operators
+    from replica_manager.admin.pki.distribution import send_revocations
+
+    config = settings.load()
+    operators.revoke_operator(_directory(config), config.cell.name, name, in_use=operator_file(config))
+    deliveries = send_revocations(config)
+    reached = sum(not one.problem for one in deliveries)
+    click.echo(f"revoked {name} on {reached} of {len(deliveries)} members")
+    if 0 < reached < len(deliveries):
+        click.echo("The others fetch the revocation from them as soon as they can.")
+    elif not reached:
+        click.echo("The key still works. Run this command again when a member can be reached.")
+    return _report_problems(deliveries)
+
+
+def _report_problems(deliveries: "Sequence[Delivery]") -> int:
+    problems = [one for one in deliveries if one.problem]
+    for one in problems:
+        click.echo(f"not updated: {one.member}: {inert(one.problem)}", err=True)
+    return ExitCode.ERROR if problems else ExitCode.OK

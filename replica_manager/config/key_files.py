@@ -4,13 +4,17 @@ This is all that a running member needs to know about keys. It is separate from 
 cryptography library. Members use `ssl` for TLS and do not need that library.
 """
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
 from agreement.identifiers import MemberId
 
-OPERATORS_AUTHORITY = "operators.crt"
+OPERATORS_AUTHORITY = "operator-authority.pem"
 """The file with the certificate of the authority that issues operators' certificates."""
+DEFAULT_OPERATOR = "operator.pem"
+OPERATORS = "operators"
+"""The directory with one file per operator, below the key directory."""
 REVOKED = "revoked"
 """The directory with one revocation certificate per revoked key, named `<key id>.pem`."""
 MEMBER_SERVER_NAME = "member"
@@ -40,3 +44,11 @@ def member_files(directory: Path, member: MemberId) -> MemberFiles:
     """Return the paths of the files of `member` in a key directory. The files may not exist."""
     name = member_name(member)
     return MemberFiles(directory / "authority.crt", directory / f"{name}.crt", directory / f"{name}.key")
+
+
+def revoked_keys(directory: Path) -> set[str]:
+    """Return the ids of the revoked keys. A key's id is the first 32 hexadecimal digits of SHA-256 over its point."""
+    try:
+        return {name.removesuffix(".pem") for name in os.listdir(directory / REVOKED) if name.endswith(".pem")}
+    except FileNotFoundError:
+        return set()

@@ -14,7 +14,7 @@ from replica_manager.lab.directories import claim, require_own, require_usable_d
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down, take_down_whole
 from replica_manager.lab.import_state import confirm_import, import_words
 from replica_manager.lab.member_process import MemberCommand, member_command, start_member, tail_of
-from replica_manager.lab.network.cell_network import CellNetwork, certificate_addresses, member_id
+from replica_manager.lab.network.cell_network import CellNetwork
 from replica_manager.lab.readiness import wait_until_serving
 from replica_manager.lab.restart_plan import (
     PLAIN,
@@ -192,16 +192,6 @@ def issue_keys(config: Config, directory: Path, *, always: bool = False) -> Sequ
     Raises:
         KeysError: a file cannot be read or written, or belongs to another cell.
     """
-    from replica_manager.admin.pki.keys import init, issue
+    from replica_manager.admin.pki.cell_keys import ensure_keys
 
-    init(directory, config.cell.name)
-    members: list[tuple[MemberKind, int]] = [
-        *(("server", server.id) for server in config.server),
-        *(("witness", witness.id) for witness in config.witness),
-    ]
-    issued = []
-    for kind, member in members:
-        addresses = certificate_addresses(config, kind, member)
-        if issue(directory, config.cell.name, member_id(kind, member), addresses=addresses, always=always):
-            issued.append(f"{kind}-{member}")
-    return issued
+    return ensure_keys(config, directory, always=always)

@@ -208,6 +208,7 @@ class ServerAssembly:
             clock=self._clock,
             lifecycle=self.lifecycle,
             stack=self._stack,
+            audit=self._audit,
         )
         await self._open_domains()
         # Not earlier: a learner boots a fresh domain at once, and opening the domains would destroy it as a leftover.

@@ -8,7 +8,7 @@ import contextlib
 import random
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,29 +20,36 @@ from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
 from agreement.paxos.witness import Witness
 from agreement.progress import Progress
 from agreement.storage import StableStorage
+from replica_manager.config.key_files import member_files
 from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.peer_messages import NOT_SYNCED, Links, LogReport
 from replica_manager.protocol.version import OLDEST_VERSION
+from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
+from replica_manager.server.control.event_stream import events_handler
+from replica_manager.server.control.log_files import read_log_handler
+from replica_manager.server.control.management_port import management_socket
 from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.ordering.settings import agreement_settings, first_members
 from replica_manager.server.peers.address_lookup import AddressLookup
+from replica_manager.server.peers.certificate_watch import certificate_report, watch_certificates
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.hello import HELLO_SINCE, Hello
 from replica_manager.server.peers.interface import PeerEvent
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
+from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
 from replica_manager.server.storage.clean_stop import EMPTY, LOG, LogMarks, label_for
 from replica_manager.server.storage.member_log import open_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.errors import CellHasServed
-from replica_manager.system.loop_failures import end_on_failure
+from replica_manager.system.loop_failures import end_on_failure, raise_failure
 from replica_manager.system.release import release
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
@@ -60,13 +67,21 @@ async def run_witness_process(config: Config, witness_id: int, *, is_born: bool,
         events.record(kind, **data)
 
     try:
-        return await run_witness(config, witness_id, report, is_born=is_born, is_loss_accepted=is_loss_accepted)
+        return await run_witness(
+            config, witness_id, report, is_born=is_born, is_loss_accepted=is_loss_accepted, events=events
+        )
     finally:
         events.close()
 
 
 async def run_witness(
-    config: Config, witness_id: int, report: Report, *, is_born: bool, is_loss_accepted: bool = False
+    config: Config,
+    witness_id: int,
+    report: Report,
+    *,
+    is_born: bool,
+    is_loss_accepted: bool = False,
+    events: EventLog | None = None,
 ) -> int:
     """Run witness `witness_id` until a signal stops it, and return the exit code of the process.
 
@@ -78,6 +93,7 @@ async def run_witness(
         report: logs an event.
         is_born: whether to bootstrap a new cell. Otherwise an empty log counts as lost state.
         is_loss_accepted: use the log even if it was not synced before an unclean shutdown.
+        events: the log that `report` writes to. Without it, the witness does not answer operators.
 
     Raises:
         AlreadyRuns: another process is running this witness.
@@ -100,11 +116,49 @@ async def run_witness(
                 loop.add_signal_handler(number, server.stop, f"signal {number.name}")
             stack.push_async_callback(server.close)
             await server.open()
+            if events is not None:
+                await _open_endpoints(config, server, events, report, stack)
             reason = await server.ended
             report("witness_stopping", {"reason": reason})
         if server.has_failed or not server.older_copy:
             return 1 if server.has_failed else 0
         is_born, is_loss_accepted, loss = False, False, server.older_copy
+
+
+async def _open_endpoints(
+    config: Config, witness: "WitnessServer", events: EventLog, report: Report, stack: contextlib.AsyncExitStack
+) -> None:
+    """Open the audit log, the control socket and the management port. The witness votes even if that fails."""
+    own, paths = witness.core.identity.member, CellPaths.of(config)
+    handlers = {
+        "status": lambda _: witness.status(),
+        "events": events_handler(events),
+        "read_log": read_log_handler(paths, own),
+    }
+
+    def spawn(work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        task.add_done_callback(raise_failure)
+        stack.callback(task.cancel)
+
+    async def tend_audit() -> None:
+        while True:
+            await audit.tend()
+            await asyncio.sleep(SYNC_INTERVAL_S)
+
+    spawn(watch_certificates(member_files(paths.keys, own), report))
+    try:
+        file, is_synced = AuditFile(*paths.audit_files(own)), config.cell.durability != "none"
+        audit = AuditLog(own.number, lambda: time.time_ns() // 1000, file, report, is_synced=is_synced)
+        stack.callback(audit.close)
+        audit.open("witness", None, is_loss=False)
+        spawn(tend_audit())
+        transport = witness.channel.transport
+        await management_socket(
+            config, own, handlers, audit=audit, transport=transport, report=report, stack=stack
+        ).open()
+    except OSError as error:
+        report("management_unavailable", {"reason": str(error)})
 
 
 class WitnessServer:
@@ -130,7 +184,7 @@ class WitnessServer:
         paths = CellPaths.of(config)
         directory = paths.state("witness", witness_id)
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._report = report
+        self._report, self._config, self._started_s = report, config, time.monotonic()
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Resolves to the reason when the witness must stop."""
         self.has_failed = self._is_open = False
@@ -200,6 +254,19 @@ class WitnessServer:
         """Return the line for `systemctl status`. It is empty until the peer port is open."""
         linked = sum(map(self.channel.transport.is_up, self._others))
         return f"linked to {linked} of {len(self._others)} other members" if self._is_open else ""
+
+    def status(self) -> dict[str, Any]:
+        """Return the witness's status, for `spare status`."""
+        own, transport = self.core.identity.member, self.channel.transport
+        return {
+            "witness": own.number,
+            "release": release(),
+            "cell": self._config.cell.name,
+            "incarnation": self.core.identity.incarnation,
+            "links": {str(member): transport.is_up(member) for member in self._others},
+            "certificate": certificate_report(member_files(CellPaths.of(self._config).keys, own)),
+            "uptime_s": round(time.monotonic() - self._started_s, 1),
+        }
 
     async def close(self) -> None:
         """Stop the driver and close the links. Idempotent."""

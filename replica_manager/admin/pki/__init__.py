@@ -1,6 +1,7 @@
-"""The cell's certificate authority, which issues the certificates for mutual TLS between members.
+"""The cell's two certificate authorities, one for members and one for operators.
 
 In:     a key directory, the cell's name, and the members' addresses.
-Out:    private keys and certificates as PEM files that only their owner can read.
-Never:  copies a key to another host, or revokes a certificate.
+Out:    keys, certificates and revocations as PEM files that only their owner can read; `distribution` sends the
+        certificates and revocations to running members.
+Never:  sends an operator's, member's or authority's private key to another host, or deletes a revocation.
 """

@@ -9,16 +9,20 @@ Source: RFC 5280 (profile).
 import datetime
 import ipaddress
 from collections.abc import Iterable
+from hashlib import sha256
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from agreement.identifiers import MemberId
 from replica_manager.config.key_files import identity_uri, member_name
 
 AUTHORITY_DAYS = 3650
+NO_EXPIRY_DAYS = 36500
+"""For the operators' authority and its revocations. Only a workstation could renew them, and it may be off."""
 CLOCK_SKEW = datetime.timedelta(minutes=5)
 """New certificates are backdated by this much, for members whose clocks are behind."""
 
@@ -28,13 +32,16 @@ _KEY_USAGES = (
 )
 
 
-def authority_certificate(cell: str, key: ec.EllipticCurvePrivateKey, now: datetime.datetime) -> x509.Certificate:
-    """Return the self-signed certificate of the cell's authority, valid for `AUTHORITY_DAYS`."""
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"SPARE cell {cell}")])
-    builder = _builder(name, name, key, now, AUTHORITY_DAYS)
+def authority_certificate(
+    cell: str, key: ec.EllipticCurvePrivateKey, now: datetime.datetime, *, of_operators: bool = False
+) -> x509.Certificate:
+    """Return the self-signed certificate of the members' authority, or of the operators' authority."""
+    identity = f"{cell}/operators" if of_operators else cell
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"SPARE cell {identity}")])
+    builder = _builder(name, name, key.public_key(), now, NO_EXPIRY_DAYS if of_operators else AUTHORITY_DAYS)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_key_usage(key_cert_sign=True, crl_sign=True), critical=True)
-    uri = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"spare://{cell}")])
+    uri = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"spare://{identity}")])
     return builder.add_extension(uri, critical=False).sign(key, hashes.SHA256())
 
 
@@ -48,7 +55,20 @@ def member_certificate(
     days: float,
 ) -> x509.Certificate:
     """Return a certificate for `key` with the alternative `names`, signed by the authority."""
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, member_name(member))])
+    return leaf_certificate(member_name(member), key.public_key(), names, authority_key, authority, now, days)
+
+
+def leaf_certificate(
+    name: str,
+    key: ec.EllipticCurvePublicKey,
+    names: x509.SubjectAlternativeName,
+    authority_key: ec.EllipticCurvePrivateKey,
+    authority: x509.Certificate,
+    now: datetime.datetime,
+    days: float,
+) -> x509.Certificate:
+    """Return a certificate for the public `key` that cannot sign others."""
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     builder = _builder(subject, authority.subject, key, now, days)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     # libvirt refuses certificates without it: "usage does not permit key encipherment".
@@ -62,12 +82,12 @@ def member_certificate(
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime.datetime, days: float
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now: datetime.datetime, days: float
 ) -> x509.CertificateBuilder:
-    builder = x509.CertificateBuilder(subject_name=subject, issuer_name=issuer, public_key=key.public_key())
+    builder = x509.CertificateBuilder(subject_name=subject, issuer_name=issuer, public_key=key)
     builder = builder.serial_number(x509.random_serial_number())
     builder = builder.not_valid_before(now - CLOCK_SKEW).not_valid_after(now + datetime.timedelta(days=days))
-    return builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    return builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
 
 
 def _key_usage(**granted: bool) -> x509.KeyUsage:
@@ -109,6 +129,12 @@ def identity_of(certificate: x509.Certificate) -> str:
     except x509.ExtensionNotFound:
         return ""
     return uris[0] if len(uris) == 1 else ""
+
+
+def key_id_of(holder: x509.Certificate | ec.EllipticCurvePrivateKey) -> str:
+    """Return the id under which a key is revoked; see `key_files.revoked_keys`."""
+    point = holder.public_key().public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
+    return sha256(point).hexdigest()[:32]
 
 
 def is_due(certificate: x509.Certificate, now: datetime.datetime) -> bool:

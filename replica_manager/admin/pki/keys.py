@@ -1,8 +1,8 @@
 """Manages a cell's key directory: one certificate authority, and one short-lived certificate per member.
 
 The directory holds `authority.key`, `authority.crt`, and `<member>.key` and `<member>.crt` for each member, where
-`<member>` is `server-0`, `witness-1` and so on. A member needs only `authority.crt` and its own two files. Keep
-`authority.key` only on the machine where the operator issues certificates.
+`<member>` is `server-0`, `witness-1` and so on. `operators` describes the other files, and `cell_keys` says which
+of them a member's host needs.
 """
 
 import datetime
@@ -12,7 +12,6 @@ from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from agreement.identifiers import MemberId
@@ -21,21 +20,28 @@ from replica_manager.admin.pki.certificates import (
     authority_certificate,
     identity_of,
     is_due,
+    key_id_of,
+    leaf_certificate,
     member_certificate,
     names_of,
     subject_names,
 )
 from replica_manager.admin.pki.errors import KeysError
-from replica_manager.config.key_files import MemberFiles, identity_uri, member_files
-from replica_manager.system.durable_files import replace_file
+from replica_manager.admin.pki.pem_files import (
+    certificate_bytes,
+    key_bytes,
+    load_certificate,
+    load_key,
+    new_key,
+    require_identity,
+    utc_now,
+    write_private,
+)
+from replica_manager.config.key_files import MemberFiles, identity_uri, member_files, member_name, revoked_keys
 
 AUTHORITY = "authority"
 MEMBER_DAYS = 90
-"""The lifetime of a member's certificate.
-
-There is no revocation. A leaked key becomes useless when its certificate expires, or as soon as the member is removed
-from the configuration.
-"""
+"""The lifetime of a member's certificate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +70,7 @@ def init(directory: Path, cell: str, now: datetime.datetime | None = None) -> bo
         KeysError: the directory holds another cell's authority, holds the certificate without its key, or is not
             writable.
     """
-    now = now or _utc_now()
+    now = now or utc_now()
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.chmod(0o700)
@@ -72,21 +78,21 @@ def init(directory: Path, cell: str, now: datetime.datetime | None = None) -> bo
         raise KeysError(f"key directory {directory} cannot be created: {error.strerror}") from error
     key_path, certificate_path = directory / "authority.key", directory / "authority.crt"
     if certificate_path.exists():
-        key, certificate = _load_key(key_path), _load_certificate(certificate_path)
-        _require_identity(certificate, certificate_path, f"spare://{cell}")
+        key, certificate = load_key(key_path), load_certificate(certificate_path)
+        require_identity(certificate, certificate_path, f"spare://{cell}")
         if not is_due(certificate, now):
             return False
     else:
-        key = ec.generate_private_key(ec.SECP256R1())
-    _write_private(key_path, _key_bytes(key))
-    _write_private(certificate_path, _certificate_bytes(authority_certificate(cell, key, now)))
+        key = new_key()
+    write_private(key_path, key_bytes(key))
+    write_private(certificate_path, certificate_bytes(authority_certificate(cell, key, now)))
     return True
 
 
 def cell_of(directory: Path) -> str:
     """Return the name of the cell whose authority is in `directory`; empty if there is no readable authority."""
     try:
-        return identity_of(_load_certificate(directory / "authority.crt")).removeprefix("spare://")
+        return identity_of(load_certificate(directory / "authority.crt")).removeprefix("spare://")
     except KeysError:
         return ""
 
@@ -101,37 +107,43 @@ def issue(
     days: float = MEMBER_DAYS,
     always: bool = False,
 ) -> bool:
-    """Issue a new key and a certificate valid for `days` days, unless `member` has usable ones. Return whether it did.
+    """Issue a certificate valid for `days` days, unless `member` has a usable one. Return whether it did.
 
     A certificate is usable if this authority issued it for this identity and these `addresses` (host names or IP
     addresses), and at least a third of its lifetime remains. With `always`, it is replaced in any case.
 
+    The member gets a new key only with `always`, or if its key is missing or revoked. Revoking a key therefore covers
+    all renewals, wherever they were made.
+
     Raises:
         KeysError: the authority is missing or belongs to another cell, or a file cannot be written.
     """
-    now = now or _utc_now()
+    now = now or utc_now()
     authority_key, authority = _load_authority(directory, cell)
     files = member_files(directory, member)
     names = subject_names(cell, member, addresses)
-    if not always and _is_good(files, authority, names, now):
+    kept = None if always else _present_key(files)
+    if kept is not None and _is_good(files, authority, names, now):
         return False
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = kept or new_key()
     certificate = member_certificate(member, key, names, authority_key, authority, now, days)
     # Write the certificate last. A crash in between leaves a mismatched pair, which the next call replaces.
-    _write_private(files.key, _key_bytes(key))
-    _write_private(files.certificate, _certificate_bytes(certificate))
+    write_private(files.key, key_bytes(key))
+    write_private(files.certificate, certificate_bytes(certificate))
     return True
 
 
 def renew(
     directory: Path, cell: str, *, now: datetime.datetime | None = None, always: bool = False
 ) -> tuple[MemberId, ...]:
-    """Reissue each member certificate that is due, with the same addresses. Return the renewed members.
+    """Reissue each member certificate that is due, with the same key and addresses. Return those members.
+
+    A revoked key is never renewed or replaced here, so that a replaced host cannot certify itself again.
 
     Raises:
         KeysError: there is no authority, or as for `init` and `issue`.
     """
-    now = now or _utc_now()
+    now = now or utc_now()
     # Fail if there is no authority. Otherwise `init` would create one that no member trusts.
     _load_authority(directory, cell)
     init(directory, cell, now)
@@ -139,12 +151,35 @@ def renew(
     for path in sorted(directory.glob("*.crt")):
         if path.stem == AUTHORITY:
             continue
-        certificate = _load_certificate(path)
+        certificate = load_certificate(path)
         member = _member_of(path)
-        _require_identity(certificate, path, identity_uri(cell, member))
-        if issue(directory, cell, member, addresses=addresses_of(certificate), now=now, always=always):
+        require_identity(certificate, path, identity_uri(cell, member))
+        if key_id_of(certificate) in revoked_keys(directory):
+            continue
+        if always:
+            write_private(path, certificate_bytes(recertify(directory, cell, member, certificate, now)))
+        if always or issue(directory, cell, member, addresses=addresses_of(certificate), now=now):
             renewed.append(member)
     return tuple(renewed)
+
+
+def recertify(
+    directory: Path, cell: str, member: MemberId, present: x509.Certificate, now: datetime.datetime
+) -> x509.Certificate:
+    """Return a new certificate for the key and addresses in `present`, the certificate of `member`.
+
+    Raises:
+        KeysError: the authority is missing, or did not issue `present` to this member.
+    """
+    authority_key, authority = _load_authority(directory, cell)
+    key, name = present.public_key(), member_name(member)
+    try:
+        present.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature) as error:
+        raise KeysError(f"the certificate of {name} is from another authority: run 'spare keys issue'") from error
+    if identity_of(present) != identity_uri(cell, member) or not isinstance(key, ec.EllipticCurvePublicKey):
+        raise KeysError(f"{name} has the certificate of {identity_of(present)}: run 'spare keys issue'")
+    return leaf_certificate(name, key, names_of(present), authority_key, authority, now, MEMBER_DAYS)
 
 
 def show(directory: Path) -> tuple[CertificateStatus, ...]:
@@ -156,13 +191,9 @@ def show(directory: Path) -> tuple[CertificateStatus, ...]:
     found = [
         CertificateStatus(path.stem, identity_of(certificate), certificate.not_valid_after_utc)
         for path in directory.glob("*.crt")
-        if (certificate := _load_certificate(path))
+        if (certificate := load_certificate(path))
     ]
     return tuple(sorted(found, key=lambda status: (status.name != AUTHORITY, status.name)))
-
-
-def _utc_now() -> datetime.datetime:
-    return datetime.datetime.now(datetime.UTC)
 
 
 def _member_of(path: Path) -> MemberId:
@@ -172,64 +203,29 @@ def _member_of(path: Path) -> MemberId:
     return MemberId.server(int(number)) if kind == "server" else MemberId.witness(int(number))
 
 
+def _present_key(files: MemberFiles) -> ec.EllipticCurvePrivateKey | None:
+    key = load_key(files.key) if files.key.exists() else None
+    return None if key is None or key_id_of(key) in revoked_keys(files.key.parent) else key
+
+
 def _is_good(
     files: MemberFiles, authority: x509.Certificate, names: x509.SubjectAlternativeName, now: datetime.datetime
 ) -> bool:
-    if not files.key.exists() or not files.certificate.exists():
+    if not files.certificate.exists():
         return False
-    certificate = _load_certificate(files.certificate)
+    certificate = load_certificate(files.certificate)
     try:
         certificate.verify_directly_issued_by(authority)
         has_names = set(names_of(certificate)) == set(names)
     except (ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound):
         return False
-    return has_names and certificate.public_key() == _load_key(files.key).public_key() and not is_due(certificate, now)
+    return has_names and certificate.public_key() == load_key(files.key).public_key() and not is_due(certificate, now)
 
 
 def _load_authority(directory: Path, cell: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     path = directory / "authority.crt"
     if not path.exists():
         raise KeysError(f"there is no certificate authority in {directory}: run 'spare keys init' first")
-    certificate = _load_certificate(path)
-    _require_identity(certificate, path, f"spare://{cell}")
-    return _load_key(directory / "authority.key"), certificate
-
-
-def _require_identity(certificate: x509.Certificate, path: Path, identity: str) -> None:
-    found = identity_of(certificate)
-    if found != identity:
-        raise KeysError(f"{path} belongs to {found or 'no SPARE cell'}, not to {identity}: use another key directory")
-
-
-def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    try:
-        key = serialization.load_pem_private_key(path.read_bytes(), password=None)
-    except (OSError, ValueError, TypeError) as error:
-        raise KeysError(f"private key {path} cannot be read: {error}") from error
-    if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise KeysError(f"private key {path} is not an elliptic-curve key")
-    return key
-
-
-def _load_certificate(path: Path) -> x509.Certificate:
-    try:
-        return x509.load_pem_x509_certificate(path.read_bytes())
-    except (OSError, ValueError) as error:
-        raise KeysError(f"certificate {path} cannot be read: {error}") from error
-
-
-def _key_bytes(key: ec.EllipticCurvePrivateKey) -> bytes:
-    return key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-
-
-def _certificate_bytes(certificate: x509.Certificate) -> bytes:
-    return certificate.public_bytes(serialization.Encoding.PEM)
-
-
-def _write_private(path: Path, content: bytes) -> None:
-    try:
-        replace_file(path, content)
-    except OSError as error:
-        raise KeysError(f"{path} cannot be written: {error.strerror}") from error
+    certificate = load_certificate(path)
+    require_identity(certificate, path, f"spare://{cell}")
+    return load_key(directory / "authority.key"), certificate

@@ -1,4 +1,4 @@
-"""Renews the certificates of a running one-machine cell. On hosts, the operator runs `spare keys renew`."""
+"""Renews the certificates of a running one-machine cell. On hosts, a timer runs `spare keys renew`."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence

@@ -35,6 +35,14 @@ RECORDS_LOST = "records_lost"
 """The records up to `head_number` had been durable, but some are no longer in the file."""
 CHANGES_DROPPED = "changes_dropped"
 """Writes failed for so long that `count` changes, from position `since` to `through`, were dropped."""
+COMMAND = "command"
+"""The member admitted a call of `method`: `by` whom, in which `role`, `from` where, `via` what, and its `parameters`.
+
+The record precedes the call, so it does not say whether the call had an effect. In the record of a read, `omitted`
+counts the same caller's calls of that method since the previous record.
+"""
+COMMAND_REFUSED = "command_refused"
+"""The member refused a call or a connection for `reason`. The other data is as for a read in `COMMAND`."""
 
 GENESIS = bytes(32)
 HASH_CHARACTERS = 64

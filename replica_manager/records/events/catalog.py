@@ -52,6 +52,8 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("peer_moved", "A member announced a new address.", "member address"),
         Entry("queue_overflowed resync_needed", "Messages to a slow member were dropped, or are sent again."),
         Entry("certificate_expires", "A certificate expires within three weeks."),
+        Entry("key_revoked", "An operator's or member's key was revoked."),
+        Entry("management_unavailable", "Remote commands cannot reach this member; it keeps serving."),
         Entry("certificates_renewed renewal_failed", "The supervisor renewed certificates, or could not."),
     ),
     "Domains and votes": (

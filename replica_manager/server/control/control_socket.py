@@ -1,7 +1,7 @@
-"""The server's end of the control socket. It dispatches the operator's requests to handlers by name.
+"""A member's end of the control socket. It dispatches the operator's requests to handlers by name.
 
 Access is controlled by file permissions: the socket has mode 0600, in a directory of mode 0700. A bad request ends at
-most its own connection.
+most its own connection. The management port passes its connections to the same dispatcher.
 """
 
 import asyncio
@@ -23,6 +23,8 @@ from replica_manager.protocol.control_messages import (
     decode_request,
     encode,
 )
+from replica_manager.protocol.control_roles import ADMIN, LOCAL, VIA
+from replica_manager.server.control.access import AccessControl, Caller, local_caller
 
 Handler = Callable[[dict[str, Any]], Any | Awaitable[Any] | AsyncIterator[Any]]
 """Takes a request's parameters. Returns the result, an awaitable of it, or an async iterator for a stream."""
@@ -33,6 +35,9 @@ IDLE_TIMEOUT_S = 600.0
 WRITE_TIMEOUT_S = 10.0
 """A client that does not read its response for this long is disconnected."""
 PROBE_TIMEOUT_S = 2.0
+TURN_S = 0.01
+"""All callers who are not admins together get one request in this time, so that they cannot slow the service down."""
+VIA_CHARACTERS_MAX = 100
 
 _END = object()
 
@@ -45,6 +50,7 @@ class ControlSocket:
         path: Path,
         handlers: Mapping[str, Handler],
         on_event: Callable[[str, dict[str, Any]], None] = lambda _kind, _data: None,
+        access: AccessControl | None = None,
     ) -> None:
         """Create the control socket; `open` starts listening.
 
@@ -52,10 +58,13 @@ class ControlSocket:
             path: the socket file; the path may have at most 107 bytes.
             handlers: the handler for each method name. A handler may raise `RequestRefused`.
             on_event: logs `control_garbage`, `control_refused`, `control_full` and `control_handler_failed`.
+            access: authorizes and audits each request.
         """
         self._path = path
         self._handlers = dict(handlers)
         self._on_event = on_event
+        self._access = access
+        self._turn = asyncio.Lock()
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
@@ -98,23 +107,27 @@ class ControlSocket:
             self._on_event("control_full", {"connections": CONNECTIONS_MAX})
             writer.transport.abort()
             return
-        task = asyncio.create_task(self._serve(reader, writer))
+        task = asyncio.create_task(self.serve(reader, writer, local_caller(writer.get_extra_info("socket"))))
         self._connections.add(task)
         task.add_done_callback(lambda _: self._end(task, writer))
 
     def _end(self, task: asyncio.Task[None], writer: asyncio.StreamWriter) -> None:
         """Close the connection. The task cannot do this: if it is cancelled before it starts, it runs no `finally`."""
         self._connections.discard(task)
-        if writer.transport.get_write_buffer_size():
-            writer.transport.abort()
-        else:
-            writer.close()
+        close_connection(writer)
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, caller: Caller) -> None:
         """Answer requests until the client disconnects, is idle for too long, or stops reading."""
         try:
             while (request := await self._read(reader, writer)) is not None:
-                await self._answer(request, reader, writer)
+                if caller.role not in (LOCAL, ADMIN):
+                    async with self._turn:
+                        await asyncio.sleep(TURN_S)
+                if request.method == VIA:
+                    caller.via = str(request.params.get("note", ""))[:VIA_CHARACTERS_MAX]
+                    await _write(writer, Response(request.id, result={"name": caller.name, "role": caller.role}))
+                else:
+                    await self._answer(request, reader, writer, caller)
         except (OSError, TimeoutError):
             return  # the client is gone or stuck, so there is no one to notify
 
@@ -138,7 +151,9 @@ class ControlSocket:
         self._on_event("control_garbage", {"reason": message})
         await _write(writer, Response(0, error=Failure("bad_request", message)))
 
-    async def _answer(self, request: Request, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _answer(
+        self, request: Request, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, caller: Caller
+    ) -> None:
         handler = self._handlers.get(request.method)
         if handler is None:
             self._on_event("control_refused", {"method": request.method, "reason": "unknown method"})
@@ -146,7 +161,9 @@ class ControlSocket:
             failure = Failure("not_found", f"unknown method {request.method!r}", f"known: {known}")
             await _write(writer, Response(request.id, error=failure))
             return
-        result = await self._supervise(request, lambda: handler(request.params))
+        result = await self._supervise(request, lambda: self._access and self._access.admit(caller, request))
+        if not isinstance(result, Failure):
+            result = await self._supervise(request, lambda: handler(request.params))
         if isinstance(result, AsyncIterator):
             await self._stream(request, result, reader, writer)
         elif isinstance(result, Failure):
@@ -194,6 +211,14 @@ class ControlSocket:
                 await items.aclose()
 
 
+def close_connection(writer: asyncio.StreamWriter) -> None:
+    """Close a connection without waiting for a client that does not read."""
+    if writer.transport.is_closing() or writer.transport.get_write_buffer_size():
+        writer.transport.abort()
+    else:
+        writer.close()
+
+
 async def _cancel(task: asyncio.Future[Any]) -> None:
     """Cancel `task` and wait until it has finished."""
     task.cancel()
@@ -207,6 +232,8 @@ async def _write(writer: asyncio.StreamWriter, response: Response) -> None:
     if len(line) > RESPONSE_BYTES_MAX:
         message = f"the response has {len(line)} bytes, more than the limit of {RESPONSE_BYTES_MAX}"
         line = encode(Response(response.id, error=Failure("too_large", message, "request fewer items at a time")))
+    if writer.transport.is_closing():
+        raise ConnectionResetError("the client has disconnected")  # uvloop's `write` would raise RuntimeError
     writer.write(line)
     async with asyncio.timeout(WRITE_TIMEOUT_S):
         await writer.drain()

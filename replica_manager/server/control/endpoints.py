@@ -1,4 +1,4 @@
-"""Opens the two endpoints for operators: the control socket with all its handlers, and the HTTP health endpoint."""
+"""Opens a server's endpoints for operators: the control socket, the management port and the HTTP health endpoint."""
 
 import contextlib
 from collections.abc import Mapping
@@ -9,16 +9,18 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.server.control.commands import OperatorCommands, refuse_injection
-from replica_manager.server.control.control_socket import ControlSocket, Handler
+from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.health_http import AdminServer
 from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.log_files import read_log_handler
+from replica_manager.server.control.management_port import management_socket
 from replica_manager.server.control.queries import ServerHandlers
 from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests
 from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.replica import ReplicaServer
+from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.clock import OffsetClock
 
@@ -33,6 +35,7 @@ async def open_endpoints(
     clock: OffsetClock,
     lifecycle: Lifecycle,
     stack: contextlib.AsyncExitStack,
+    audit: AuditLog,
 ) -> None:
     """Open the endpoints of `server` and start its periodic jobs. `stack` closes the endpoints."""
     server_id = server.core.settings.server
@@ -47,8 +50,9 @@ async def open_endpoints(
     handlers = ServerHandlers(config, server, storage, server.channel.transport, lifecycle.stop)
     service = ServiceRequests(config, server, clock.wall_us)
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
-    control = ControlSocket(
-        CellPaths.of(config).control_socket(server_id),
+    control = management_socket(
+        config,
+        MemberId.server(server_id),
         handlers.by_name()
         | OperatorCommands(server, leave).by_name()
         | _drill_handlers(config, server, lifecycle)
@@ -62,10 +66,12 @@ async def open_endpoints(
             "set_aside": set_aside.list_all,
             "prune": set_aside.prune,
         },
-        record,
+        audit=audit,
+        transport=server.channel.transport,
+        report=record,
+        stack=stack,
     )
     await control.open()
-    stack.push_async_callback(control.close)
     address = next(one for one in config.server if one.id == server_id).admin_address
     if address:
         admin = AdminServer(parse_address(address), handlers.status, on_event=record)

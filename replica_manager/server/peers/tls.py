@@ -1,4 +1,4 @@
-"""TLS contexts for peer links: mutual authentication, TLS 1.3 only, and only the cell's certificate authority.
+"""TLS contexts of a member: mutual authentication, TLS 1.3 only, and only the cell's certificate authorities.
 
 Source: RFC 8446; Python's `ssl`.
 """
@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import cast
 
 from agreement.identifiers import MemberId
-from replica_manager.config.key_files import identity_uri, member_files
+from replica_manager.config.key_files import MEMBER_SERVER_NAME, identity_uri, member_files, revoked_keys
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
+from replica_manager.server.peers.expiry import key_id
 from replica_manager.server.peers.hello import HELLO_PROTOCOL
 
 
@@ -25,6 +26,12 @@ class PeerCredentials:
     key: Path
     identity_uri: Callable[[MemberId], str]
     """The identity that a member's certificate must carry: `spare://<cell>/<member>`."""
+
+
+class _PeerContext(ssl.SSLContext):
+    """A context that knows where the revocations are, so that `peer_identity` can check them."""
+
+    key_directory: Path
 
 
 class PeerTls:
@@ -42,6 +49,7 @@ class PeerTls:
         self._says_hello = says_hello
         self._stamp: tuple[int, ...] = ()
         self._contexts: dict[bool, ssl.SSLContext] = {}
+        self._management: tuple[object, ssl.SSLContext] | None = None
         self.context(is_dialer=True)
 
     def context(self, *, is_dialer: bool) -> ssl.SSLContext:
@@ -55,19 +63,40 @@ class PeerTls:
         try:
             stamp = tuple(os.stat(path).st_mtime_ns for path in files)
             if stamp != self._stamp:
-                self._contexts = {is_dialer: self._load(is_dialer) for is_dialer in (True, False)}
+                self._contexts = {is_dialer: self._load(is_dialer, files[0]) for is_dialer in (True, False)}
                 self._stamp = stamp
         except (OSError, ssl.SSLError) as error:
             names = ", ".join(str(path) for path in files)
             raise TransportError(f"the key files of this member cannot be loaded ({names}): {error}") from error
         return self._contexts[is_dialer]
 
+    def management_context(self, operators: Path) -> ssl.SSLContext:
+        """Return the context that accepts operators certified by the authority in `operators`, or no one without it.
+
+        A connection with the server name `MEMBER_SERVER_NAME` switches to the context that accepts members.
+
+        Raises:
+            TransportError, OSError: a file cannot be loaded.
+        """
+        members, has_operators = self.context(is_dialer=False), operators.exists()
+        stamp = members, has_operators and operators.stat().st_mtime_ns
+
+        def choose(tls: ssl.SSLObject | ssl.SSLSocket, name: str | None, _context: object) -> None:
+            if name == MEMBER_SERVER_NAME:
+                tls.context = members
+
+        if self._management is None or self._management[0] != stamp:
+            self._management = stamp, self._load(False, operators if has_operators else None)
+            self._management[1].sni_callback = choose
+        return self._management[1]
+
     def identities(self, members: list[MemberId]) -> dict[str, MemberId]:
         """Return the member for each certificate identity."""
         return {self._credentials.identity_uri(member): member for member in members}
 
-    def _load(self, is_dialer: bool) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if is_dialer else ssl.PROTOCOL_TLS_SERVER)
+    def _load(self, is_dialer: bool, authority: Path | None) -> ssl.SSLContext:
+        context = _PeerContext(ssl.PROTOCOL_TLS_CLIENT if is_dialer else ssl.PROTOCOL_TLS_SERVER)
+        context.key_directory = self._credentials.authority.parent
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # A member is identified by the URI in its certificate (see `peer_identity`), not by a host name.
         context.check_hostname = False
@@ -77,13 +106,30 @@ class PeerTls:
             # Never resume a session: it could outlive its certificate.
             context.num_tickets = 0
         context.load_cert_chain(self._credentials.certificate, self._credentials.key)
-        context.load_verify_locations(self._credentials.authority)
+        if authority is not None:
+            context.load_verify_locations(authority)
         if self._says_hello:
             context.set_alpn_protocols([HELLO_PROTOCOL])
         return context
 
 
 def peer_identity(tls: ssl.SSLObject) -> str:
+    """Return the URI in a member's certificate, after the handshake.
+
+    Raises:
+        LinkRefused: the certificate does not have exactly one URI, or its key is revoked.
+    """
+    uri, context = certificate_uri(tls), tls.context
+    try:
+        revoked = revoked_keys(context.key_directory) if isinstance(context, _PeerContext) else ()
+    except OSError as error:
+        raise LinkRefused(RefusalReason.OWN_KEYS, f"the revocations cannot be read: {error}") from error
+    if revoked and key_id(tls.getpeercert(binary_form=True) or b"") in revoked:
+        raise LinkRefused(RefusalReason.IDENTITY, f"this key of {uri} is revoked")
+    return uri
+
+
+def certificate_uri(tls: ssl.SSLObject) -> str:
     """Return the URI in the peer's certificate, after the handshake.
 
     Raises:

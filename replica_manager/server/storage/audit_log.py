@@ -1,4 +1,4 @@
-"""Writes the audit log of one server.
+"""Writes the audit log of one server or witness.
 
 A power failure loses at most the unsynced records of the last second. The server records even those again when it
 replays the agreed log after its restart. If a checkpoint has replaced those entries, the audit log records the range
@@ -10,9 +10,8 @@ import asyncio
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from replica_manager.core.cell.state import CellState
 from replica_manager.records.audit.chain import End, Head, read_chain
 from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.audit.record import (
@@ -30,6 +29,9 @@ from replica_manager.records.audit.record import (
     encode,
 )
 from replica_manager.records.events.log import plain
+
+if TYPE_CHECKING:  # a witness does not load the core
+    from replica_manager.core.cell.state import CellState
 
 SYNC_INTERVAL_S = 1.0
 """The interval at which new records are synced."""
@@ -73,7 +75,7 @@ class _Known:
 
 
 class AuditLog:
-    """Records changes of roles and membership. Call all methods except `sync` from the server's event loop."""
+    """Records commands, and changes of roles and membership. Call all methods except `sync` from the event loop."""
 
     def __init__(
         self, server: int, clock_us: Callable[[], int], file: AuditFile, report: Report, *, is_synced: bool = True
@@ -115,12 +117,12 @@ class AuditLog:
         self._lock = threading.Lock()
         self._is_closed = False
 
-    def open(self, standing: str, cell: CellState, *, is_loss: bool) -> None:
+    def open(self, standing: str, cell: "CellState | None", *, is_loss: bool) -> None:
         """Record that the server starts.
 
         Args:
             standing: its member state.
-            cell: the cell state from which it replays the agreed log.
+            cell: the cell state from which it replays the agreed log; `None` on a witness.
             is_loss: the operator accepted the loss of the log's end, so positions may be reused for other entries.
         """
         has_lost = self._is_new or self._lost_head is not None or self._file.size > self._end.offset
@@ -130,7 +132,7 @@ class AuditLog:
             self._forget_former_cell()
         values = {"standing": standing, "is_loss_accepted": is_loss, "is_head_missing": self._has_lost_head}
         self._add(LOG_OPENED, values)
-        if standing == BORN or (has_lost and cell.sequence > self._known.newest):
+        if cell is not None and (standing == BORN or (has_lost and cell.sequence > self._known.newest)):
             self._read_roles(cell)
         self._write_waiting()
 
@@ -153,13 +155,25 @@ class AuditLog:
         self._add(kind, values, position)
         self._write_waiting()
 
-    def skip_to(self, cell: CellState) -> None:
+    def note_command(self, kind: str, data: dict[str, Any], *, may_wait: bool = False) -> bool:
+        """Record a command, and return whether it was written. If not, it stays buffered only with `may_wait`."""
+        self._write_waiting()
+        if self._waiting and not may_wait:
+            return False
+        self._add(kind, data)
+        self._write_waiting()
+        if self._waiting and not may_wait:
+            self._waiting.pop()
+            return False
+        return not self._waiting
+
+    def skip_to(self, cell: "CellState") -> None:
         """Record that a snapshot skipped the changes up to the position of `cell`, and record the resulting roles."""
         if cell.sequence > self._known.newest:
             self._read_roles(cell)
             self._write_waiting()
 
-    def _read_roles(self, cell: CellState) -> None:
+    def _read_roles(self, cell: "CellState") -> None:
         roles = {record.domain: [record.role.value, record.reason] for record in cell.domains.values()}
         values = {"since": self._known.newest, "through": cell.sequence, "roles": roles}
         self._known.newest = cell.sequence

@@ -1,0 +1,75 @@
+"""All the keys of a cell: creates them from the cell file, and says which files each member's host needs."""
+
+import getpass
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from agreement.identifiers import MemberId
+from replica_manager.admin.connections import members_of
+from replica_manager.admin.pki import keys, operators
+from replica_manager.admin.pki.certificates import key_id_of
+from replica_manager.admin.pki.pem_files import load_certificate
+from replica_manager.config.key_files import OPERATORS_AUTHORITY, REVOKED, member_files, member_name
+from replica_manager.config.member_addresses import management_addresses, private_addresses, public_address
+from replica_manager.config.schema import Config
+
+
+def ensure_authorities(config: Config, directory: Path) -> bool:
+    """Create the members' authority and, if the cell has management ports, that of the operators with a first admin.
+
+    Return whether anything was missing.
+
+    Raises:
+        KeysError: a file cannot be read or written, or belongs to another cell.
+    """
+    is_new = keys.init(directory, config.cell.name)
+    if management_addresses(config):
+        is_new |= operators.init_operators(directory, config.cell.name, _user_name())
+    return is_new
+
+
+def ensure_keys(config: Config, directory: Path, *, always: bool = False) -> Sequence[str]:
+    """Create the authorities and issue missing or due certificates. Return the members that got one.
+
+    A member keeps its key unless that is revoked or `always` is set.
+
+    Raises:
+        KeysError: as for `ensure_authorities`.
+    """
+    ensure_authorities(config, directory)
+    operators.renew_operator(directory, config.cell.name)
+    return [member_name(one) for one in members_of(config) if _issue(config, directory, one, always=always)]
+
+
+def replace_member_key(config: Config, directory: Path, member: MemberId) -> None:
+    """Revoke the key of `member`, and with it every certificate that its former host has or renews. Issue a new key.
+
+    Raises:
+        KeysError: the member's certificate or an authority's key is missing.
+    """
+    former = load_certificate(member_files(directory, member).certificate)
+    operators.revoke(directory, config.cell.name, key_id_of(former), member_name(member))
+    _issue(config, directory, member, always=True)
+
+
+def host_files(directory: Path, member: MemberId) -> list[Path]:
+    """Return the files below `directory` that the host of `member` needs. Servers renew, so they get the authority."""
+    own = member_files(directory, member)
+    renewal = [directory / "authority.key"] if member.is_server else []
+    revocations = sorted(directory.glob(f"{REVOKED}/*.pem"))
+    return [own.authority, directory / OPERATORS_AUTHORITY, own.key, own.certificate, *renewal, *revocations]
+
+
+def _issue(config: Config, directory: Path, member: MemberId, *, always: bool) -> bool:
+    addresses = [private_addresses(config)[member].host]
+    if member.is_server:
+        addresses.append(public_address(config, member.number).host)
+    return keys.issue(directory, config.cell.name, member, addresses=addresses, always=always)
+
+
+def _user_name() -> str:
+    with suppress(KeyError, OSError):
+        if operators.NAME.fullmatch(name := getpass.getuser().lower()):
+            return name
+    return "admin"

@@ -1,0 +1,139 @@
+"""Takes revocations and renewed certificates to the running members. No member's private key leaves its host.
+
+On a workstation this acts as the operator. On a server it acts as that server, whose role allows only this.
+"""
+
+import datetime
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+from cryptography import x509
+
+from agreement.identifiers import MemberId
+from replica_manager.admin import connections
+from replica_manager.admin.control_client import ANSWER_TIMEOUT_S, ControlClient
+from replica_manager.admin.pki.certificates import is_due, key_id_of
+from replica_manager.admin.pki.errors import KeysError
+from replica_manager.admin.pki.keys import recertify
+from replica_manager.admin.pki.pem_files import certificate_bytes, load_certificate, utc_now
+from replica_manager.config.key_files import MEMBER_SERVER_NAME, REVOKED, member_files, member_name, revoked_keys
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, NoCertificate
+
+_IGNORE_EXPIRY = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME. A member that was off for months needs renewal most of all."""
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """The outcome for one member."""
+
+    member: MemberId
+    problem: str = ""
+    """Why the member was not brought up to date; empty if it was."""
+    is_renewed: bool = False
+
+
+def distribute(config: Config) -> list[MemberId]:
+    """Send the revocations to all members, and return the members that were not reached."""
+    return [one.member for one in send_revocations(config) if one.problem]
+
+
+def send_revocations(config: Config) -> list[Delivery]:
+    """Send each member the revocations that it lacks."""
+    return _visit_all(config, lambda _member, _client: False)
+
+
+def renew_members(config: Config, *, always: bool = False, now: datetime.datetime | None = None) -> list[Delivery]:
+    """Send the revocations, and certify the present key of each member whose certificate or authority is due.
+
+    A member is reached only at its address in the cell file, and proves in the handshake that it holds its key.
+    """
+    directory = connections.key_directory(config)
+
+    def renew(member: MemberId, client: ControlClient) -> bool:
+        return _renew(config.cell.name, directory, member, client, now or utc_now(), always=always)
+
+    return _visit_all(config, renew)
+
+
+def expiry_in_use(config: Config) -> dict[str, str | None]:
+    """Return when the certificate that each member uses expires, by member name; `None` if it does not answer."""
+
+    def ask(member: MemberId) -> str | None:
+        try:
+            with connections.connect(config, member) as client:
+                return (client.call("status").get("certificate") or {}).get("expires")
+        except ControlError:
+            return None
+
+    members = connections.members_of(config)
+    with ThreadPoolExecutor(len(members)) as pool:
+        return dict(zip(map(member_name, members), pool.map(ask, members), strict=True))
+
+
+def _visit_all(config: Config, act: Callable[[MemberId, ControlClient], bool]) -> list[Delivery]:
+    directory = connections.key_directory(config)
+
+    def visit(member: MemberId) -> Delivery:
+        try:
+            with _connect(config, directory, member) as client:
+                _exchange_revocations(directory, client)
+                return Delivery(member, is_renewed=act(member, client))
+        except (ControlError, KeysError, OSError, ValueError) as error:
+            return Delivery(member, str(error))
+
+    members = connections.members_of(config)
+    with ThreadPoolExecutor(len(members)) as pool:
+        return list(pool.map(visit, members))
+
+
+def _connect(config: Config, directory: Path, member: MemberId) -> ControlClient:
+    if connections.is_local(config, member):
+        return connections.connect(config, member)
+    file, server_name = connections.operator_file(config), None
+    own = next((one for one in connections.members_of(config) if connections.is_local(config, one)), None)
+    if own is not None:
+        files, server_name = member_files(CellPaths.of(config).keys, own), MEMBER_SERVER_NAME
+        context = connections.client_context(files.certificate, files.key, files.authority)
+    elif file.exists():
+        context = connections.client_context(file, file, file)
+    else:
+        raise NoCertificate(f"there is no operator certificate {file}")
+    context.verify_flags |= _IGNORE_EXPIRY
+    return connections.connect_tls(config, member, context, ANSWER_TIMEOUT_S, server_name)
+
+
+def _exchange_revocations(directory: Path, client: ControlClient) -> None:
+    own = revoked_keys(directory)
+    theirs = client.call("revocations", known=sorted(own))
+    for key in sorted(own - set(theirs["keys"])):
+        client.call("install_revocation", revocation=(directory / REVOKED / f"{key}.pem").read_text())
+
+
+def _renew(
+    cell: str, directory: Path, member: MemberId, client: ControlClient, now: datetime.datetime, *, always: bool
+) -> bool:
+    shown = client.call("certificates")
+    # Over TLS, certify only the key that the handshake has proved.
+    present = _parse(client.peer_certificate or shown["certificate"])
+    if key_id_of(present) in revoked_keys(directory):
+        raise KeysError(f"the key of {member_name(member)} is revoked: replace this member")
+    theirs, ours = _parse(shown["authority"]), load_certificate(directory / "authority.crt")
+    if not (always or is_due(present, now) or (is_due(theirs, now) and not is_due(ours, now))):
+        return False
+    authority = max(theirs, ours, key=lambda one: one.not_valid_after_utc)
+    renewed = recertify(directory, cell, member, present, now)
+    client.call(
+        "install_certificate",
+        certificate=certificate_bytes(renewed).decode(),
+        authority=certificate_bytes(authority).decode(),
+    )
+    return True
+
+
+def _parse(text: str) -> x509.Certificate:
+    return x509.load_pem_x509_certificate(text.encode())

@@ -1,0 +1,128 @@
+"""The control methods that read and update a member's certificates and revocations.
+
+A member stores only what an authority has signed, so it need not trust whoever delivers it. A revocation is a
+certificate from the operators' authority that names the revoked key. It comes with a private key that has no other
+use, because `ssl` can verify a certificate only in a handshake. Revocations are only ever added, so copies can be
+merged in any order.
+"""
+
+import asyncio
+import contextlib
+import re
+import ssl
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from agreement.identifiers import MemberId
+from replica_manager.config.key_files import OPERATORS_AUTHORITY, REVOKED, identity_uri, member_files, revoked_keys
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.server.control.control_socket import Handler
+from replica_manager.server.peers.errors import LinkRefused
+from replica_manager.server.peers.expiry import expiry_in, key_id
+from replica_manager.server.peers.tls import certificate_uri
+from replica_manager.system.durable_files import replace_file, sync_directory
+
+
+class KeyStore:
+    """The key directory of one member."""
+
+    def __init__(self, directory: Path, cell: str, member: MemberId) -> None:
+        self.directory = directory
+        self._cell, self._member = cell, member
+        self._files = member_files(directory, member)
+        self._lock = asyncio.Lock()
+        self.applied = revoked_keys(directory)
+        """The revoked keys that no open connection uses. Another process may add files to the directory."""
+        self.on_revoked: Callable[[str], None] = lambda _holder: None
+        """Receives the name of the operator or member whose key was newly revoked."""
+
+    def by_name(self) -> dict[str, Handler]:
+        """Return the handlers for the control socket."""
+        return {
+            "certificates": self.certificates,
+            "revocations": self.revocations,
+            "install_certificate": self.install_certificate,
+            "install_revocation": self.install_revocation,
+        }
+
+    def certificates(self, _parameters: dict[str, Any]) -> dict[str, str]:
+        """Return this member's certificate and that of the members' authority."""
+        return {"certificate": self._files.certificate.read_text(), "authority": self._files.authority.read_text()}
+
+    def revocations(self, parameters: dict[str, Any]) -> dict[str, Any]:
+        """Return the ids of all revoked keys, and the revocations of those that are not in the list `known`."""
+        keys, known = self.applied, parameters.get("known")
+        wanted = keys - set(map(str, known if isinstance(known, list) else ()))
+        return {"keys": sorted(keys), "new": [(self.directory / REVOKED / f"{key}.pem").read_text() for key in wanted]}
+
+    async def install_certificate(self, parameters: dict[str, Any]) -> dict[str, bool]:
+        """Replace the certificates with the renewed `certificate` and `authority`. The keys stay the same."""
+        documents = [str(parameters.get(name)) for name in ("certificate", "authority")]
+        await self._verified(self._store_certificates, *documents)
+        return {"installed": True}
+
+    async def install_revocation(self, parameters: dict[str, Any]) -> dict[str, bool]:
+        """Store `revocation`, and close the connections that use the revoked key."""
+        key, holder = await self._verified(self._store_revocation, str(parameters.get("revocation")))
+        if is_new := key not in self.applied:
+            self.applied.add(key)
+            self.on_revoked(holder)
+        return {"installed": is_new}
+
+    async def _verified(self, store: Callable[..., Any], *documents: str) -> Any:
+        try:
+            async with self._lock:
+                return await asyncio.to_thread(store, *documents)
+        except (ValueError, LinkRefused, ssl.SSLError) as error:
+            raise RequestRefused("bad_request", f"the certificate is not accepted: {error}") from error
+        except OSError as error:
+            raise RequestRefused("no_effect", f"the key directory cannot be used: {error}") from error
+
+    def _store_certificates(self, certificate: str, authority: str) -> None:
+        files = {self._files.authority: authority, self._files.certificate: certificate}
+        for path, text in files.items():
+            if text.count("-----BEGIN") != 1:
+                raise ValueError(f"{path.name} must contain exactly one certificate")
+            new, old = ssl.PEM_cert_to_DER_cert(text), ssl.PEM_cert_to_DER_cert(path.read_text())
+            if key_id(new) != key_id(old) or expiry_in(new) < expiry_in(old):
+                raise ValueError(f"{path.name} has another key, or expires earlier than the present one")
+        if self._identity(certificate, self._files.key, authority) != identity_uri(self._cell, self._member):
+            raise ValueError("it belongs to another member")
+        for path, text in files.items():
+            replace_file(path, text.encode())
+
+    def _store_revocation(self, revocation: str) -> tuple[str, str]:
+        identity = self._identity(revocation, None, (self.directory / OPERATORS_AUTHORITY).read_text())
+        found = re.fullmatch(rf"spare://{self._cell}/revoked/([0-9a-f]+)/(.+)", identity)
+        if found is None:
+            raise ValueError("it is not a revocation of this cell")
+        path = self.directory / REVOKED / f"{found[1]}.pem"
+        if not path.exists():
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            sync_directory(self.directory)
+            replace_file(path, revocation.encode())
+        return found[1], found[2]
+
+    def _identity(self, certificate: str, key: Path | None, authority: str) -> str:
+        """Verify `certificate` and its `key` against `authority` in an in-memory handshake, and return its URI."""
+        presenter, verifier = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        with tempfile.NamedTemporaryFile("w", dir=self.directory, prefix=".") as file:
+            file.write(certificate)
+            file.flush()
+            presenter.load_cert_chain(file.name, key, password="")
+        verifier.check_hostname = False
+        verifier.verify_flags |= ssl.VERIFY_X509_STRICT | _CHECK_AUTHORITY_SIGNATURE
+        verifier.load_verify_locations(cadata=authority)
+        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client, server = verifier.wrap_bio(back, there), presenter.wrap_bio(there, back, server_side=True)
+        for end in (client, server):
+            with contextlib.suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        client.do_handshake()
+        return certificate_uri(client)
+
+
+_CHECK_AUTHORITY_SIGNATURE = 0x4000
+"""OpenSSL's X509_V_FLAG_CHECK_SS_SIGNATURE. Without it, anyone could wrap the authority's key in a new certificate."""

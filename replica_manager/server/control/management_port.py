@@ -1,0 +1,272 @@
+"""The management port: the control protocol over mutual TLS, for operators on other machines.
+
+Operators and members have separate authorities, and a connection is verified against only one of them, which the client
+selects with the TLS server name. The members' authority can therefore never vouch for an operator.
+
+The port shares the event loop with the service, so every resource that a client can use is limited.
+"""
+
+import asyncio
+import contextlib
+import re
+import socket
+import ssl
+import time
+from collections.abc import Coroutine, Mapping
+from typing import Any
+
+import msgspec
+
+from agreement.identifiers import MemberId
+from replica_manager.config.key_files import MEMBER_SERVER_NAME, OPERATORS_AUTHORITY, member_name, revoked_keys
+from replica_manager.config.member_addresses import management_addresses, private_addresses
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.control_messages import (
+    REQUEST_BYTES_MAX,
+    RESPONSE_BYTES_MAX,
+    Failure,
+    Request,
+    Response,
+    encode,
+)
+from replica_manager.protocol.control_roles import ADMIN, MEMBER, UNAUTHORIZED, VIEWER
+from replica_manager.server.control.access import AccessControl, Caller
+from replica_manager.server.control.control_socket import ControlSocket, Handler, close_connection
+from replica_manager.server.control.key_store import KeyStore
+from replica_manager.server.peers.certificate_watch import Report
+from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
+from replica_manager.server.peers.expiry import expiry_in, key_id
+from replica_manager.server.peers.interface import PeerTransport
+from replica_manager.server.peers.tls import PeerTls, certificate_uri, peer_credentials
+from replica_manager.server.storage.audit_log import AuditLog
+from replica_manager.system.tcp import keep_alive
+
+ACCEPT_PAUSE_S = 0.01
+"""The pause after each accepted connection, which limits the CPU time of handshakes."""
+HANDSHAKES_MAX = 32
+"""Beyond this the oldest handshake is ended, so that idle connections cannot lock operators out."""
+HANDSHAKE_TIMEOUT_S = 10.0
+CONNECTIONS_MAX = 32
+"""The limit per role, so that viewers cannot lock admins out. One certificate may use half of it."""
+UPKEEP_S = 30.0
+"""The interval for fetching revocations from the other members, and for retrying a port that is in use."""
+FETCH_TIMEOUT_S = 3.0
+
+
+def management_socket(
+    config: Config,
+    member: MemberId,
+    handlers: Mapping[str, Handler],
+    *,
+    audit: AuditLog,
+    transport: PeerTransport,
+    report: Report,
+    stack: contextlib.AsyncExitStack,
+) -> ControlSocket:
+    """Start the management port of `member`, if it has one. Return the control socket, which the caller must open.
+
+    Both serve `handlers` and the methods of `KeyStore`. `stack` closes both.
+    """
+    paths, access = CellPaths.of(config), AccessControl(audit)
+    keys = KeyStore(paths.keys, config.cell.name, member)
+    control = ControlSocket(paths.member_socket(member), {**handlers, **keys.by_name()}, report, access)
+    stack.push_async_callback(control.close)
+    port = ManagementPort(config, member, control, keys, access, report)
+    stack.push_async_callback(port.close)
+
+    def on_revoked(holder: str) -> None:
+        report("key_revoked", {"holder": holder})
+        port.end_invalid()
+        for other in private_addresses(config):
+            if other != member and member_name(other) == holder:
+                transport.disconnect(other, RefusalReason.IDENTITY, "a key of this member was revoked")
+
+    keys.on_revoked = on_revoked
+    port.start()
+    return control
+
+
+class ManagementPort:
+    """Authenticates TLS clients and passes their connections to the control socket's dispatcher."""
+
+    def __init__(
+        self,
+        config: Config,
+        member: MemberId,
+        control: ControlSocket,
+        keys: KeyStore,
+        access: AccessControl,
+        report: Report,
+    ) -> None:
+        self._cell, self._control, self._keys = config.cell.name, control, keys
+        self._access, self._report = access, report
+        self._members = {member_name(one) for one in private_addresses(config)}
+        self._others = management_addresses(config)
+        self._address = self._others.pop(member, None)
+        self._credentials = peer_credentials(keys.directory, self._cell, member)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._handshakes: dict[asyncio.Task[None], None] = {}
+        self._callers: dict[asyncio.Task[Any], tuple[Caller, float]] = {}
+        """The authenticated connections, with the time at which their certificates expire."""
+        self._listener: socket.socket | None = None
+        self._problem = ""
+
+    def start(self) -> None:
+        """Start in the background. A port that cannot be opened is reported and retried, and never stops the member."""
+        if self._address is not None:
+            self._tls = PeerTls(self._credentials, says_hello=False)
+            self._spawn(self._keep_up(self._address))
+
+    async def close(self) -> None:
+        """Stop listening and close all connections."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._listener is not None:
+            self._listener.close()
+
+    def end_invalid(self) -> None:
+        """Close the connections whose certificates have been revoked or have expired."""
+        revoked = revoked_keys(self._keys.directory)
+        for task, (caller, expires_s) in self._callers.items():
+            if caller.key_id in revoked or expires_s < time.time():
+                task.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_done)
+        return task
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        """Report a failure without ending the member: the port holds none of the replicated state."""
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._report("management_unavailable", {"reason": repr(error)})
+
+    async def _keep_up(self, address: Address) -> None:
+        while True:
+            # Fetch before listening, so that a member that was down does not admit an operator revoked meanwhile.
+            await asyncio.gather(*map(self._fetch_revocations, self._others.values()))
+            self.end_invalid()
+            problem = await self._maybe_listen(address)
+            if not problem and not (self._keys.directory / OPERATORS_AUTHORITY).exists():
+                problem = f"{OPERATORS_AUTHORITY} is missing; run spare keys init, and spare deploy or copy the file"
+            if problem and problem != self._problem:
+                self._report("management_unavailable", {"reason": problem})
+            self._problem = problem
+            await asyncio.sleep(UPKEEP_S)
+
+    async def _fetch_revocations(self, address: Address) -> None:
+        """Store the revocations that the member at `address` has. Failures are normal: it may be down or older."""
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RequestRefused, TransportError):
+            async with asyncio.timeout(FETCH_TIMEOUT_S):
+                context = self._tls.context(is_dialer=True)
+                reader, writer = await asyncio.open_connection(
+                    *address, ssl=context, server_hostname=MEMBER_SERVER_NAME, limit=RESPONSE_BYTES_MAX
+                )
+                try:
+                    known = sorted(self._keys.applied)
+                    writer.write(encode(Request(1, "revocations", {"known": known})))
+                    line = await reader.readline()
+                finally:
+                    writer.transport.abort()
+            with contextlib.suppress(msgspec.DecodeError):
+                for revocation in msgspec.json.decode(line)["result"]["new"]:
+                    await self._keys.install_revocation({"revocation": revocation})
+
+    async def _maybe_listen(self, address: Address) -> str:
+        """Open the port unless it is open. Return the reason if that fails."""
+        if self._listener is None:
+            try:
+                found = await asyncio.get_running_loop().getaddrinfo(*address, type=socket.SOCK_STREAM)
+                self._listener = socket.create_server(found[0][4], family=found[0][0])
+            except OSError as error:
+                return f"{address.host}:{address.port} cannot be opened ({error.strerror}); set management_address"
+            self._listener.setblocking(False)
+            self._spawn(self._accept(self._listener))
+        return ""
+
+    async def _accept(self, listener: socket.socket) -> None:
+        while True:
+            with contextlib.suppress(OSError):  # such as too many open files
+                connection, (host, *_) = await asyncio.get_running_loop().sock_accept(listener)
+                if len(self._handshakes) >= HANDSHAKES_MAX:
+                    next(iter(self._handshakes)).cancel()
+                self._handshakes[self._spawn(self._serve(connection, host))] = None
+            await asyncio.sleep(ACCEPT_PAUSE_S)
+
+    async def _serve(self, connection: socket.socket, host: str) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        try:
+            reader, writer, is_operator = await self._handshake(connection)
+        except (OSError, TransportError) as error:
+            self._access.note_refusal(Caller("", "", host), "", getattr(error, "verify_message", "") or repr(error))
+            return
+        finally:
+            del self._handshakes[task]
+        try:
+            caller, expires_s = self._identify(writer.get_extra_info("ssl_object"), host, is_operator=is_operator)
+            if failure := self._objection(caller):
+                self._access.note_refusal(caller, "", failure.message)
+                writer.write(encode(Response(0, error=failure)))
+                # Closing with unread input resets the connection, and the client would not see the reason.
+                with contextlib.suppress(OSError):
+                    await asyncio.wait_for(reader.read(REQUEST_BYTES_MAX), FETCH_TIMEOUT_S)
+                return
+            self._callers[task] = caller, expires_s
+            await self._control.serve(reader, writer, caller)
+        finally:
+            self._callers.pop(task, None)
+            close_connection(writer)
+
+    async def _handshake(self, connection: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bool]:
+        """Return the streams, and whether the operators' authority has verified the client."""
+        try:
+            keep_alive(connection)
+            operators = self._tls.management_context(self._keys.directory / OPERATORS_AUTHORITY)
+        except (OSError, TransportError):
+            connection.close()
+            raise
+        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(REQUEST_BYTES_MAX)
+        protocol = asyncio.StreamReaderProtocol(reader)  # uvloop returns its own TLS protocol instead of this one
+        transport, _ = await loop.connect_accepted_socket(
+            lambda: protocol,
+            connection,
+            ssl=operators,
+            ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
+            ssl_shutdown_timeout=FETCH_TIMEOUT_S,
+        )
+        writer = asyncio.StreamWriter(transport, protocol, reader, loop)
+        tls = writer.get_extra_info("ssl_object")
+        if tls is None:
+            raise ConnectionResetError("the client has disconnected")
+        return reader, writer, tls.context is operators
+
+    def _identify(self, tls: ssl.SSLObject, host: str, *, is_operator: bool) -> tuple[Caller, float]:
+        """Return who the verified certificate names, without a role if it names no one, and when it expires."""
+        certificate = tls.getpeercert(binary_form=True) or b""
+        try:
+            name = certificate_uri(tls).removeprefix(f"spare://{self._cell}/")
+            key, expires_s = key_id(certificate), expiry_in(certificate).timestamp()
+        except (LinkRefused, ValueError):
+            return Caller("", "", host), 0
+        if is_operator and (found := re.fullmatch(f"operator/({VIEWER}|{ADMIN})/(.+)", name)):
+            return Caller(found[2], found[1], host, key), expires_s
+        is_member = not is_operator and name in self._members
+        return Caller(name, MEMBER, host, key) if is_member else Caller("", "", host), expires_s
+
+    def _objection(self, caller: Caller) -> Failure | None:
+        if not caller.role:
+            return Failure(UNAUTHORIZED, "the certificate names no operator of this cell")
+        if caller.key_id in revoked_keys(self._keys.directory):
+            hint = "get a new one with `spare keys operator add`"
+            return Failure(UNAUTHORIZED, f"the certificate of {caller.name} is revoked", hint)
+        keys = [one.key_id for one, _ in self._callers.values() if one.role == caller.role]
+        if len(keys) >= CONNECTIONS_MAX or keys.count(caller.key_id) >= CONNECTIONS_MAX // 2:
+            return Failure("busy", f"too many connections with the role {caller.role}", "try again later")
+        return None
