@@ -23,6 +23,8 @@ EVENTS_READ_MAX = 50_000
 REMEMBERED_MAX = 50_000
 SAME_CONDITION_US = 30_000_000
 """Reports of one condition by different servers are at most this far apart."""
+STARTUP_US = 10_000_000
+"""For this long after a member has started, it is normal that the others do not listen yet."""
 
 _AGREED = frozenset(
     """
@@ -65,6 +67,7 @@ _TEXTS = {
     "witness_started": "witness started",
     "keeper_started": "started",
     "keeper_stopping": "stopping",
+    "peer_unreachable": "cannot reach {member}: {detail}",
     "peer_down": "the link to {member} closed",
     "server_suspected": "server {suspect} is silent",
     "recovery_began": "{recovery} recovery {number} started",
@@ -131,6 +134,7 @@ class Timeline:
         """Start without knowledge of earlier events."""
         self._entries: dict[str, Entry] = {}
         """The newest entry for each agreed change and each condition."""
+        self._started_us: dict[str, int] = {}
         self._dispute: Entry | None = None
         self._convicted_at = 0
         """The position of the latest conviction. It settles the disputes on all earlier requests."""
@@ -142,6 +146,8 @@ class Timeline:
         kind, data, member = event["kind"], event.get("data") or {}, member_of(event)
         if kind == "manager_started" and data.get("standing") == "serving":
             self._forget()  # a new cell uses the same positions and names again
+        if kind in ("manager_started", "witness_started"):
+            self._started_us[member] = event["at_us"]
         identity = _identity(kind, data)
         earlier = self._dispute if kind in _DISPUTES else self._entries.get(identity)
         if earlier is not None and self._covers(earlier, event, data):
@@ -149,6 +155,8 @@ class Timeline:
             return None
         entry = _entry(event, data, is_of_cell=bool(identity) or kind in (*_DISPUTES, "repair_began"))
         self._follow_incident(entry, data)
+        if kind == "peer_unreachable" and entry.at_us - self._started_us.get(member, 0) < STARTUP_US:
+            entry.severity = "info"
         if identity:
             self._entries[identity] = entry
             if len(self._entries) > REMEMBERED_MAX:

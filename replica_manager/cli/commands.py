@@ -7,7 +7,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.cli.output import print_json, progress
+from replica_manager.cli.output import inert, print_json, progress
 from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
@@ -203,4 +203,4 @@ def _print_result(output: str, sentence: str, document: Mapping[str, Any]) -> No
     if output == "json":
         print_json(dict(document))
     else:
-        click.echo(sentence)
+        click.echo(inert(sentence, multiline=True))

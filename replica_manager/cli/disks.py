@@ -6,7 +6,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.cli.output import bytes_text, console, print_json, table
+from replica_manager.cli.output import bytes_text, console, inert, print_json, table
 from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
         print_json({"deleted": deleted, "kept": kept, "unknown": unknown})
     else:
         lines = [*(f"deleted {path}" for path in deleted), *(f"kept {path}: {why}" for path, why in kept.items())]
-        click.echo("\n".join(lines) or _nothing(unknown))
+        click.echo("\n".join(map(inert, lines)) or _nothing(unknown))
     return ExitCode.ERROR if paths and kept else ExitCode.OK
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.output import inert
 from replica_manager.cli.system_failures import system_failure
 from replica_manager.config.findings import ConfigError
 from replica_manager.protocol.control_errors import (
@@ -81,4 +82,5 @@ def _code_of(error: Exception) -> ExitCode:
 
 
 def _with_hint(sentence: str, hint: str) -> list[str]:
-    return [sentence, *(f"hint: {hint}".splitlines() if hint else [])]
+    """Return the lines, escaped: an error may quote a domain's console."""
+    return [inert(sentence, multiline=True), *map(inert, f"hint: {hint}".splitlines() if hint else [])]

@@ -8,7 +8,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.cli.output import console, print_json, progress, state_text, table
+from replica_manager.cli.output import console, inert, print_json, progress, state_text, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.protocol.reasons import display_reason
 
@@ -109,13 +109,18 @@ def show_roll_outs(rows: Sequence[Mapping[str, Any]]) -> None:
         for row in rows
     ]  # fmt: skip
     console().print(
-        table(("ROLL-OUT", "SEQUENCE", "OUTCOME", "IMAGES", "REASON"), cells, right=("ROLL-OUT", "SEQUENCE"))
+        table(
+            ("ROLL-OUT", "SEQUENCE", "OUTCOME", "IMAGES", "REASON"),
+            cells,
+            right=("ROLL-OUT", "SEQUENCE"),
+            optional=("SEQUENCE",),
+        )
     )
 
 
 def _images(row: Mapping[str, Any]) -> str:
     pairs = [f"s{server} {row['former'].get(server, '?')} → {image}" for server, image in row["images"].items()]
-    return "\n".join(pairs)
+    return ", ".join(pairs)
 
 
 def _why(row: Mapping[str, Any]) -> str:
@@ -131,7 +136,7 @@ def _show(output: str, ended: Mapping[str, Any]) -> int:
         on = ", ".join(f"server {server} {image}" for server, image in sorted(ended["images"].items()))
         click.echo(f"roll-out {ended['number']} is {ended['outcome']}" + (f": {on}" if is_complete else ""))
         if _why(ended):
-            click.echo(_why(ended), err=True)
+            click.echo(inert(_why(ended)), err=True)
     return ExitCode.OK if is_complete else ExitCode.ERROR
 
 

@@ -74,6 +74,13 @@ def paragraph(text: Any, prefix: Any = "") -> Any:
     return Paragraph(_cell(text), _cell(prefix))
 
 
+def print_service_output(data: bytes | str) -> None:
+    """Print what a service wrote: escaped on a terminal, and unchanged into a file or pipe."""
+    from replica_manager.admin.hostile_text import safe_text
+
+    click.echo(safe_text(data.expandtabs(), multiline=True) if sys.stdout.isatty() else data, nl=False)
+
+
 def report_missing(member: object, error: Exception) -> None:
     """Tell on standard error that the output lacks a member."""
     click.echo(inert(f"{member}: unknown: {error}"), err=True)

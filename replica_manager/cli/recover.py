@@ -4,7 +4,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import print_json, progress
+from replica_manager.cli.output import inert, print_json, progress
 from replica_manager.protocol.reasons import display_reason
 
 MARGIN_S = 300.0
@@ -40,5 +40,5 @@ def recover(settings: Settings, resilient: bool, timeout_s: float | None, output
         renewed = ", ".join(f"server {server}" for server in sorted(outcome["renewed"])) or "no server"
         click.echo(f"recovery {outcome['number']} ({outcome['recovery']}) renewed {renewed}")
         if left_out:
-            click.echo(f"skipped: {left_out}", err=True)
+            click.echo(f"skipped: {inert(left_out)}", err=True)
     return ExitCode.ERROR if outcome["given_up"] else ExitCode.OK

@@ -6,7 +6,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import print_json
+from replica_manager.cli.output import print_json, print_service_output
 
 COMMAND_BYTES_MAX = 48 * 1024
 """Limit for arguments and input together, encoded as JSON. A control socket request may have at most 64 KiB."""
@@ -49,7 +49,7 @@ def run(
     if output == "json":
         print_json(dict(result))
     else:
-        click.echo(result["output"], nl=False)
+        print_service_output(result["output"])
         if result["exit_status"]:
             click.echo(f"{name} exited with status {result['exit_status']}", err=True)
     return ExitCode.ERROR if result["exit_status"] else ExitCode.OK

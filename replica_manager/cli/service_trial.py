@@ -12,6 +12,7 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image import ProgressLine, directory_option, site_catalog
 from replica_manager.cli.options import Settings, config_option
+from replica_manager.cli.output import print_service_output
 
 if TYPE_CHECKING:
     from replica_manager.admin.services.instance import Instance
@@ -57,7 +58,7 @@ def get(settings: Settings, path: str, full_log: bool, place: Path, directory: P
         start_log = instance.console()
         head, _, body = wrapper.execute(_request(path, site.description.url)).reply.partition(b"\r\n\r\n")
         _print_stderr(head.decode(errors="replace") + "\n")
-        click.echo(body, nl=False)
+        print_service_output(body)
         _print_log(instance.console(), len(start_log), full_log)
         _print_stray_files(site, instance)
     return ExitCode.OK if int(head.split()[1]) < 400 else ExitCode.ERROR

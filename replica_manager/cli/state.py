@@ -7,7 +7,7 @@ import click
 from replica_manager.cli.cell import up
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.cli.output import bytes_text, print_json, progress, time_text
+from replica_manager.cli.output import bytes_text, inert, print_json, progress, time_text
 
 
 @click.group()
@@ -94,8 +94,8 @@ def show_command(file: Path, output: str) -> int:
         fields = ("cell", "service", "state_format", "part_bytes_max", "point", "at_us", "service_time_us")
         print_json({"file": str(file), **{field: getattr(head, field) for field in fields}, **totals})
         return ExitCode.OK
-    click.echo(f"state of cell {head.cell}, before sequence {head.point}, exported {time_text(head.at_us)}")
-    service = head.service or "unknown"
+    click.echo(f"state of cell {inert(head.cell)}, before sequence {head.point}, exported {time_text(head.at_us)}")
+    service = inert(head.service or "unknown")
     click.echo(f"service {service}, state format {head.state_format}, parts of at most {head.part_bytes_max} bytes")
     if head.service_time_us:
         click.echo(f"service clock {time_text(head.service_time_us)}")

@@ -54,7 +54,10 @@ def test_a_wrong_command_line_is_one_sentence_and_a_hint(cell: FakeCell) -> None
     result = cell.run("explain", "abc")
     assert result.exit_code == ExitCode.USAGE
     lines = result.output.splitlines()
-    assert lines == ["error: Invalid value for '[SEQUENCE]': 'abc' is not a valid integer.", "hint: spare explain --help"]
+    assert lines == [
+        "error: Invalid value for '[SEQUENCE]': 'abc' is not a valid integer.",
+        "hint: spare explain --help",
+    ]
 
 
 @pytest.mark.parametrize("words", [("--debug", "chaos", "no-such"), ("chaos", "no-such", "--debug")])

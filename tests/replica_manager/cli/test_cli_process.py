@@ -229,7 +229,7 @@ def test_a_cell_lives_from_check_to_purge(short_directory: Path) -> None:
         assert code == 0, err
         assert len(json.loads(out)["digests"]) == 4
         assert run("explain", "1", "-c", file)[0] == 0
-        assert "manager_started" in run("events", "-c", file)[1]
+        assert "manager_started" in run("events", "--all", "-c", file)[1]
         assert "is already running" in run("cell", "up", "-c", file)[2]
     finally:
         code, _, err = run("cell", "down", "-c", file)
