@@ -374,7 +374,8 @@ def _started_config(settings: Settings, runtime_dir: Path | None, *, purge: bool
 def _require_one_machine(config: "Config") -> None:
     if config.cell.kind != "one-machine":
         raise click.UsageError(
-            "this cell runs on several hosts: start each server on its host with `spare server run --id N`"
+            "this cell runs on several hosts: use `spare deploy` to start it, `spare deploy --stop` to stop it, and "
+            "`spare restore` to import a state; on a host, `spare server run --id N` runs one server"
         )
 
 
