@@ -24,6 +24,7 @@ from replica_manager.config.key_files import member_files
 from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.peer_messages import NOT_SYNCED, Links, LogReport
 from replica_manager.protocol.version import OLDEST_VERSION
 from replica_manager.records.audit.file import AuditFile
@@ -32,6 +33,7 @@ from replica_manager.records.events.log import EventLog
 from replica_manager.server.control.event_stream import events_handler
 from replica_manager.server.control.log_files import read_log_handler
 from replica_manager.server.control.management_port import management_socket
+from replica_manager.server.control.member_status import member_report
 from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.ordering.settings import agreement_settings, first_members
@@ -118,6 +120,13 @@ async def run_witness(
             await server.open()
             if events is not None:
                 await _open_endpoints(config, server, events, report, stack)
+            if address := next(one.admin_address for one in config.witness if one.id == witness_id):
+                # Imported late, so that a witness without this address does not load the Prometheus library.
+                from replica_manager.server.control.health_http import AdminServer
+
+                admin = AdminServer(parse_address(address), server.status, on_event=report)
+                await admin.open()
+                stack.push_async_callback(admin.close)
             reason = await server.ended
             report("witness_stopping", {"reason": reason})
         if server.has_failed or not server.older_copy:
@@ -256,14 +265,16 @@ class WitnessServer:
         return f"linked to {linked} of {len(self._others)} other members" if self._is_open else ""
 
     def status(self) -> dict[str, Any]:
-        """Return the witness's status, for `spare status`."""
+        """Return the witness's status, for `spare status`, `/metrics` and `/healthz`."""
         own, transport = self.core.identity.member, self.channel.transport
+        has_server = any(member.is_server and transport.is_up(member) for member in self._others)
         return {
             "witness": own.number,
             "release": release(),
             "cell": self._config.cell.name,
             "incarnation": self.core.identity.incarnation,
-            "links": {str(member): transport.is_up(member) for member in self._others},
+            "state": "serving" if has_server else "not_serving",
+            **member_report(self._config, own, transport, self.driver.counters.write_ms),
             "certificate": certificate_report(member_files(CellPaths.of(self._config).keys, own)),
             "uptime_s": round(time.monotonic() - self._started_s, 1),
         }

@@ -61,19 +61,23 @@ class HostsCell:
         """`extra` is added to the cell file after the keys of `[service]`."""
         self.root, self.workstation = root, root / "workstation"
         self.processes: dict[MemberId, subprocess.Popen[bytes]] = {}
-        text = TEMPLATE.format(python=sys.executable, adapter=adapter) + extra
-        for index, member in enumerate((S0, S1, W0)):
-            text += f"\n[[{'server' if member.is_server else 'witness'}]]\nid = {member.number}\nhost = '{member}'\n"
-            for key in ("private", "management", *(("public", "admin") if member.is_server else ())):
-                text += f'{key}_address = "127.0.0.{2 + index}:{free_port()}"\n'
         (self.workstation / "keys").mkdir(parents=True)
-        (self.workstation / "spare.toml").write_text(text)
+        (self.workstation / "spare.toml").write_text(self.cell_file(extra, adapter))
         self.config = load(self.workstation / "spare.toml")
         """The configuration as the workstation sees it."""
         self.keys = key_directory(self.config)
         ensure_keys(self.config, self.keys)
         for member in members_of(self.config):
             self.install(member)
+
+    def cell_file(self, extra: str, adapter: str) -> str:
+        """Return the text of the cell file."""
+        text = TEMPLATE.format(python=sys.executable, adapter=adapter) + extra
+        for index, member in enumerate((S0, S1, W0)):
+            text += f"\n[[{'server' if member.is_server else 'witness'}]]\nid = {member.number}\nhost = '{member}'\n"
+            for key in ("private", "management", *(("public", "admin") if member.is_server else ())):
+                text += f'{key}_address = "127.0.0.{2 + index}:{free_port()}"\n'
+        return text
 
     def host(self, member: MemberId) -> Config:
         """Return the configuration as the host of `member` sees it."""

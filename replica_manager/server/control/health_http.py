@@ -1,4 +1,4 @@
-"""Serves `/metrics` and `/healthz` on a server's admin address.
+"""Serves `/metrics` and `/healthz` on a member's admin address.
 
 A separate thread with its own event loop answers the requests. A scrape therefore never delays a vote, and if the
 replica manager's loop hangs, the health check reports that instead of hanging too.
@@ -28,6 +28,7 @@ SNAPSHOT_TIMEOUT_S = 2.0
 """If the replica manager's loop does not return its status within this time, the server counts as not serving."""
 SERVING_STATES = SERVES
 _HEALTH_KEYS = ("cell", "server", "leader", "delivered", "stable", "faults_tolerated_now", "conditions")
+_WITNESS_KEYS = ("cell", "witness", "links")
 
 _TEXT = "text/plain; charset=utf-8"
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
@@ -189,7 +190,8 @@ class AdminServer:
     async def _health(self) -> _Answer:
         status = await self._take_snapshot()
         state = "not_answering" if status is None else str(status.get("state", "not_serving"))
-        shown = {key: (status or {}).get(key) for key in _HEALTH_KEYS}
+        keys = _WITNESS_KEYS if status and "witness" in status else _HEALTH_KEYS
+        shown = {key: (status or {}).get(key) for key in keys}
         body = json.dumps({"state": state, **shown}, default=str).encode() + b"\n"
         code = HTTPStatus.OK if state in SERVING_STATES else HTTPStatus.SERVICE_UNAVAILABLE
         return _Answer(code, _JSON, body)
