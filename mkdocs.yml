@@ -34,6 +34,7 @@ nav:
   - Operating:
       - operations.md
       - images.md
+      - dashboard.md
       - health.md
       - runbook.md
   - Reference:

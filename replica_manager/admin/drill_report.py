@@ -102,9 +102,9 @@ def progress_lines(state: DrillState) -> Iterator[str]:
         yield "the cell has its full redundancy again"
 
 
-def summary_lines(report: DrillReport) -> list[str]:
-    """Return the report as lines for a terminal of 80 columns."""
-    rows = [
+def summary_rows(report: DrillReport) -> list[tuple[str, str]]:
+    """Return the findings, each with a label. The texts may quote a domain, and are not escaped."""
+    return [
         ("fault", _fault_text(report.kind, report.domain, report.sequence)),
         ("detected", _step_text(report.detected_ms, _SYMPTOMS[report.kind])),
         ("identified", _step_text(report.isolated_ms, display_reason(report.verdict))),
@@ -113,8 +113,12 @@ def summary_lines(report: DrillReport) -> list[str]:
         *(("note", note) for note in report.notes),
         *(("problem", problem) for problem in report.problems),
     ]
+
+
+def summary_lines(report: DrillReport) -> list[str]:
+    """Return the report as lines for a terminal of 80 columns."""
     lines = [f"Drill {report.id}: the {report.kind} was {'masked' if report.is_masked else 'NOT MASKED'}."]
-    for label, text in rows:
+    for label, text in summary_rows(report):
         first = f"  {label:<{_LABEL_WIDTH}}"
         # A reason may quote a domain.
         lines += textwrap.wrap(safe_text(text), LINE_WIDTH, initial_indent=first, subsequent_indent=" " * len(first))

@@ -1,0 +1,154 @@
+"""Turns the cumulative counters in the members' status into rates, latency quantiles and the CPU saving. No I/O."""
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from statistics import fmean
+from typing import Any, NamedTuple
+
+from agreement.identifiers import MemberId
+from replica_manager.api.models import CpuSaving, Sample
+
+WINDOW_READINGS = 4
+"""Rates span this many readings of a member. Servers measure their domains once a second, so two would be noisy."""
+SAVING_SAMPLES = 60
+SAVING_SAMPLES_MIN = 3
+METHOD = (
+    "Measured: the CPU time of all domains, replica managers and witnesses, including boots and refreshes. "
+    "Estimated: {count} times the mean of an active replica and of a manager, as measured here. "
+    "The estimate includes the work of producing updates, which such a cell would not do, so the saving is somewhat "
+    "overstated."
+)
+
+
+class Reading(NamedTuple):
+    """A member's status, and the monotonic time at which it arrived."""
+
+    at_s: float
+    status: Mapping[str, Any]
+
+
+class _Usage(NamedTuple):
+    """CPU use in cores."""
+
+    total: float
+    per_active_server: float
+    """One active replica and one manager."""
+    requests_per_s: float
+
+
+class Meter:
+    """Holds the last few readings of each member that responds."""
+
+    def __init__(self, server_count: int) -> None:
+        self._server_count = server_count
+        self._windows: dict[MemberId, deque[Reading]] = {}
+        self._usage: deque[_Usage | None] = deque(maxlen=SAVING_SAMPLES)
+
+    def record(self, at_us: int, readings: Mapping[MemberId, Reading]) -> Sample:
+        """Take the latest reading of every member that responds, and return the traffic since the earlier ones."""
+        self._windows = {member: self._extended(member, reading) for member, reading in readings.items()}
+        spans = self._server_spans()
+        rate = sum(_answered_per_s(first, last) for first, last in spans) if spans else None
+        self._usage.append(self._measure_usage(rate or 0.0) if len(spans) == self._server_count else None)
+        buckets = _latency_buckets(spans)
+        return Sample(
+            at_us=at_us,
+            requests_per_s=None if rate is None else round(rate, 2),
+            latency_p50_ms=_quantile_ms(buckets, 0.5),
+            latency_p99_ms=_quantile_ms(buckets, 0.99),
+        )
+
+    def cores(self) -> dict[str, float]:
+        """Return the CPU use of each member (`s0`, `w0`) and domain that has been measured twice."""
+        found = {}
+        for member, window in self._windows.items():
+            seconds = window[-1].at_s - window[0].at_s
+            before = _cpu_seconds(member, window[0])
+            for name, now in _cpu_seconds(member, window[-1]).items() if seconds else ():
+                found[name] = max(0.0, now - before.get(name, 0.0)) / seconds  # a new domain starts from 0
+        return found
+
+    def saving(self, f: int) -> CpuSaving | None:
+        """Return the saving in the last minute; None if there was no traffic while all servers responded."""
+        usage = [one for one in self._usage if one is not None]
+        if sum(one.requests_per_s > 0 for one in usage) < SAVING_SAMPLES_MIN:
+            return None
+        count = 2 * f + 1
+        measured = fmean(one.total for one in usage)
+        estimated = count * fmean(one.per_active_server for one in usage)
+        if not estimated:
+            return None
+        return CpuSaving(
+            measured_cores=round(measured, 4),
+            estimated_cores=round(estimated, 4),
+            share_saved=round(1 - measured / estimated, 3),
+            replicas_compared=count,
+            method=METHOD.format(count=count),
+        )
+
+    def _extended(self, member: MemberId, reading: Reading) -> deque[Reading]:
+        window = self._windows.get(member)
+        if window is None or _has_restarted(window[-1], reading):
+            return deque([reading], WINDOW_READINGS)
+        if reading.at_s > window[-1].at_s:
+            window.append(reading)
+        return window
+
+    def _server_spans(self) -> list[tuple[Reading, Reading]]:
+        return [(one[0], one[-1]) for member, one in self._windows.items() if member.is_server and len(one) > 1]
+
+    def _measure_usage(self, requests_per_s: float) -> _Usage | None:
+        cores = self.cores()
+        managers = [cores.get(str(member), 0.0) for member in self._windows if member.is_server]
+        # A replica that has just been activated was idle for part of the span, which would lower the mean.
+        names = [name for first, last in self._server_spans() for name in _active(first) & _active(last)]
+        active = [cores[name] for name in names if name in cores]
+        return _Usage(sum(cores.values()), fmean(active) + fmean(managers), requests_per_s) if active else None
+
+
+def _answered(reading: Reading) -> float:
+    return float(reading.status.get("counters", {}).get("answered", 0))
+
+
+def _answered_per_s(first: Reading, last: Reading) -> float:
+    return (_answered(last) - _answered(first)) / (last.at_s - first.at_s)
+
+
+def _has_restarted(earlier: Reading, later: Reading) -> bool:
+    """Counters start again from 0 when a server restarts or rejoins."""
+    is_younger: bool = later.status.get("uptime_s", 0) < earlier.status.get("uptime_s", 0)
+    return is_younger or _answered(later) < _answered(earlier)
+
+
+def _active(reading: Reading) -> set[str]:
+    return {row["domain"] for row in reading.status.get("domains", ()) if row["role"] == "active"}
+
+
+def _cpu_seconds(member: MemberId, reading: Reading) -> dict[str, float]:
+    """Only the rows of a server's own domains have measurements."""
+    found = {row["domain"]: row.get("cpu_seconds") for row in reading.status.get("domains", ())}
+    found[str(member)] = reading.status.get("cpu_seconds")
+    return {name: seconds for name, seconds in found.items() if seconds is not None}
+
+
+def _latency_buckets(spans: Sequence[tuple[Reading, Reading]]) -> dict[tuple[float, float], int]:
+    """Return the number of requests by latency range. Release 0.1.0 reports none."""
+    buckets: dict[tuple[float, float], int] = {}
+    for first, last in spans:
+        before, now = first.status.get("latency"), last.status.get("latency")
+        if before and now:
+            bounds = [0.0, *now["bounds_ms"], now["bounds_ms"][-1]]  # the unbounded bucket counts as its lower bound
+            for index, (old, new) in enumerate(zip(before["counts"], now["counts"], strict=True)):
+                key = (bounds[index], bounds[index + 1])
+                buckets[key] = buckets.get(key, 0) + max(0, new - old)
+    return buckets
+
+
+def _quantile_ms(buckets: Mapping[tuple[float, float], int], share: float) -> float | None:
+    ranges = sorted(key for key, count in buckets.items() if count)
+    rank = share * sum(buckets.values())
+    for (low, high), seen in zip(ranges, accumulate(buckets[key] for key in ranges), strict=True):
+        if seen >= rank:
+            return round(high - (high - low) * (seen - rank) / buckets[low, high], 3)
+    return None

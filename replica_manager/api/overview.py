@@ -1,0 +1,174 @@
+"""Describes a view of the cell for people: what it guarantees, its members, and the work in progress. No I/O."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from replica_manager.admin.cell_view import COMING, UNKNOWN, CellView
+from replica_manager.admin.drill_report import progress_lines
+from replica_manager.admin.hostile_text import masked_text
+from replica_manager.admin.recovery import merged_recovery
+from replica_manager.admin.rollout import roll_out_text
+from replica_manager.api.models import Cell, Condition, CpuSaving, Domain, Guarantee, Server, Step, Task, Witness
+from replica_manager.protocol.drills import DrillState
+from replica_manager.protocol.health import SERVES, Effect
+from replica_manager.protocol.identifiers import generation_of, server_of
+from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reason
+
+_REPAIR_STEPS = {
+    "boots": "is booting",
+    "waits for agreed state": "is waiting for the vote on a snapshot",
+    "takes its state": "is loading the agreed state",
+}
+
+
+def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: CpuSaving | None) -> Cell:
+    """Return the API's document for `view`. `cores` has the CPU use by name of member or domain."""
+    config = view.config
+    return Cell(
+        name=config.cell.name,
+        mode=config.cell.mode,
+        f=config.cell.f,
+        observed_at_us=at_us,
+        age_s=0.0,
+        state=view.state,
+        faults_tolerated_now=view.faults_tolerated_now,
+        votes_needed=view.newest.get("threshold"),
+        guarantee=guarantee(view),
+        conditions=[Condition(effect=effect, text=masked_text(text)) for effect, text in dict.fromkeys(_issues(view))],
+        servers=[_server(view, one.id, one.host, cores) for one in config.server],
+        witnesses=[
+            Witness(
+                id=one.id,
+                host=one.host,
+                state=view.witnesses.get(one.id, UNKNOWN),
+                problem=masked_text(str(view.witness_errors.get(one.id, ""))),
+            )
+            for one in config.witness
+        ],
+        progress=list(_tasks(view)),
+        cpu=saving if config.cell.mode == "spare" else None,
+    )
+
+
+def guarantee(view: CellView) -> Guarantee:
+    """Say what clients can rely on now. It never claims more than the servers report."""
+    state, tolerated, f = view.state, view.faults_tolerated_now, view.config.cell.f
+    if state == UNKNOWN or view.is_timeout:
+        detail = "The dashboard reaches no server that knows the state of the cell. Clients may still be served."
+        return Guarantee(level="unknown", headline="State unknown", detail=detail)
+    if state in COMING:
+        return Guarantee(level="warning", headline=f"Not serving yet: {state}", detail="Clients get no replies yet.")
+    if state not in SERVES:
+        return Guarantee(level="critical", headline="Not serving", detail="Clients get no replies.")
+    replies = _about_replies(view)
+    if tolerated is None:
+        detail = f"{replies} The servers' release does not report how many faults the cell tolerates."
+        return Guarantee(level="ok" if state == "serving" else "warning", headline="Serving", detail=detail)
+    if tolerated == 0:
+        detail = f"{replies} Another fault now could stop the service."
+        return Guarantee(level="warning", headline="Serving, but tolerates no further fault", detail=detail)
+    faults = "a server crash" if view.config.cell.mode == "crash" else "a server crash, or a replica that lies or hangs"
+    if state == "serving" and tolerated >= f:
+        headline = f"Serving, and tolerates {f} {'fault' if f == 1 else 'faults'}"
+        return Guarantee(level="ok", headline=headline, detail=f"{replies} A fault is {faults}.")
+    headline = f"Degraded, and tolerates {tolerated} of {f} {'fault' if f == 1 else 'faults'}"
+    return Guarantee(level="warning", headline=headline, detail=f"{replies} A fault is {faults}.")
+
+
+def _about_replies(view: CellView) -> str:
+    votes = view.newest.get("threshold", 1)
+    if votes < 2:
+        return "Replies come from one replica and are not compared."
+    if view.config.service.determinism == "best-effort":
+        return "Replicas vote on every reply, with best-effort determinism."
+    return f"Clients get only replies on which {votes} replicas agree."
+
+
+def _issues(view: CellView) -> Iterator[tuple[str, str]]:
+    for one in view.conditions():
+        yield one["effect"], one["text"]
+    for line in view.unreachable_lines():
+        yield UNKNOWN, line
+    for server, error in view.silent.items():
+        if server not in view.elsewhere:
+            yield UNKNOWN, f"server {server}: {error}" + (f"; {error.hint}" if error.hint else "")
+    for server, answer in sorted(view.answers.items()):
+        if outage := answer.get("outage"):
+            yield Effect.NOT_SERVING, f"server {server}: {outage['reason']}; {outage['hint']}"
+        if warning := (answer.get("certificate") or {}).get("warning"):
+            yield Effect.WARNING, f"server {server}: {warning}"
+
+
+def _server(view: CellView, server: int, host: str, cores: Mapping[str, float]) -> Server:
+    answer = view.answers.get(server, {})
+    rows = sorted((row for row in view.domains() if row["server"] == server), key=lambda r: generation_of(r["domain"]))
+    current = sorted((row for row in rows if row["role"] != "retired"), key=lambda row: row["role"] != "active")
+    faulty = [row for row in [row for row in rows if row["role"] == "retired"][-1:] if _is_proven_faulty(row)]
+    return Server(
+        id=server,
+        host=host,
+        state=view.state_of(server),
+        problem=masked_text(str(view.silent.get(server, ""))),
+        is_leader=bool(answer.get("is_leader")),
+        release=masked_text(answer.get("release") or ""),
+        cpu_cores=cores.get(f"s{server}"),
+        domains=[_domain(view, row, cores) for row in (*current, *faulty)],
+    )
+
+
+def _is_proven_faulty(row: Mapping[str, Any]) -> bool:
+    return str(row.get("reason")).startswith(PROVEN_FAULTY_PREFIX)
+
+
+def _domain(view: CellView, row: Mapping[str, Any], cores: Mapping[str, float]) -> Domain:
+    suspicion = next((one["reason"] for one in view.newest.get("suspected", ()) if one["domain"] == row["domain"]), "")
+    return Domain(
+        name=row["domain"],
+        role=row["role"],
+        reason=_reason(row.get("reason") or ""),
+        suspicion=_reason(suspicion),
+        is_proven_faulty=_is_proven_faulty(row),
+        is_drill=any(row["domain"] in (one.get("drills") or {}).get("domains", ()) for one in view.answers.values()),
+        image=row.get("image") or "",
+        cpu_cores=cores.get(row["domain"]),
+        memory_bytes=row.get("memory_bytes"),
+        waiting_updates=row.get("waiting_updates"),
+    )
+
+
+def _reason(recorded: str) -> str:
+    """A reason may quote a replica's own error message."""
+    return masked_text(display_reason(recorded))
+
+
+def _tasks(view: CellView) -> Iterator[Task]:
+    recovery = merged_recovery(view)
+    for server, answer in sorted(view.answers.items()):
+        if repair := answer.get("repair"):
+            text = f"{repair['domain']} {_REPAIR_STEPS.get(repair['step'], repair['step'])}"
+            step = Step(text=text, done=repair.get("parts") or 0, total=repair.get("parts_total") or 0)
+            yield Task(title=f"Fresh replica for server {server}", steps=[step])
+        drill = (answer.get("drills") or {}).get("latest")
+        if drill and not drill["outcome"] and server_of(drill["domain"]) == server:
+            steps = [Step(text=line) for line in progress_lines(msgspec.convert(drill, DrillState))]
+            yield Task(title=f"Drill: {drill['kind']} on {drill['domain']}", steps=steps)
+        if export := answer.get("export"):
+            step = Step(text="writing agreed parts", done=export["parts"], total=export["parts_agreed"] or 0)
+            yield Task(title=f"Export on server {server}", steps=[step])
+    if recovery:
+        yield Task(title=f"Recovery {recovery['number']} ({recovery['kind']})", steps=list(_recovery_steps(recovery)))
+    if roll_out := view.newest.get("roll_out"):
+        step = Step(text=masked_text(roll_out_text(view)), done=len(roll_out["proved"]), total=len(roll_out["images"]))
+        yield Task(title=f"Roll-out {roll_out['number']}", steps=[step])
+
+
+def _recovery_steps(recovery: Mapping[str, Any]) -> Iterator[Step]:
+    for row in recovery["servers"]:
+        yield Step(text=f"Server {row['server']}: {row['step']}")
+    for server, reason in recovery["given_up"].items():
+        yield Step(text=f"Server {server} is skipped: {_reason(reason)}")
+    done = len(recovery["renewed"])
+    total = done + len(recovery["servers"]) + len(recovery["given_up"])
+    yield Step(text=f"{done} of {total} servers renewed", done=done, total=total)

@@ -1,0 +1,83 @@
+"""Opens the dashboard's port and runs the web server."""
+
+import ipaddress
+import os
+import signal
+import socket
+import sys
+import threading
+from pathlib import Path
+
+import uvicorn
+from starlette.types import ASGIApp
+
+from replica_manager.intake.site_certificate import SiteCertificate
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import ProcessError
+
+CONNECTIONS_MAX = 256
+"""A browser opens up to six. Further connections get 503."""
+STOP_TIMEOUT_S = 2
+
+Tls = tuple[Path, Path]
+"""A certificate chain and its key."""
+
+
+def open_port(address: Address, tls: Tls | None) -> socket.socket:
+    """Return a listening socket.
+
+    Raises:
+        ProcessError: the port cannot be opened, or tokens would cross the network unencrypted.
+        CertificateUnusable: the files in `tls` cannot be used.
+    """
+    if tls is not None:
+        SiteCertificate(*tls)
+    try:
+        family, _, _, _, resolved = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
+        if tls is None and not ipaddress.ip_address(resolved[0]).is_loopback:
+            raise ProcessError(
+                f"{address.host} is not a loopback address, so the login token would travel unencrypted",
+                "add --tls-certificate and --tls-key, or use an SSH tunnel",
+            )
+        return socket.create_server(resolved, family=family)
+    except OSError as error:
+        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
+        raise ProcessError(
+            f"{address.host}:{address.port} cannot be opened: {reason}", "choose another address with --listen"
+        ) from error
+
+
+def url_of(listening: socket.socket, name: str, tls: Tls | None) -> str:
+    """Return the URL of the page under the host name or IP address `name`."""
+    host = "localhost" if name in ("0.0.0.0", "::") else f"[{name}]" if ":" in name else name  # noqa: S104
+    return f"{'https' if tls else 'http'}://{host}:{listening.getsockname()[1]}/"
+
+
+def serve(app: ASGIApp, listening: socket.socket, tls: Tls | None) -> None:
+    """Serve until SIGINT or SIGTERM. Requests are not logged."""
+    settings = uvicorn.Config(
+        app,
+        ssl_certfile=tls and tls[0],
+        ssl_keyfile=tls and tls[1],
+        http="h11",  # limits the size of a request's head
+        ws="none",
+        lifespan="off",
+        log_level="warning",
+        access_log=False,
+        proxy_headers=False,
+        server_header=False,
+        limit_concurrency=CONNECTIONS_MAX,
+        timeout_graceful_shutdown=STOP_TIMEOUT_S,
+    )
+    uvicorn.Server(settings).run([listening])
+
+
+def exit_with_stdin() -> None:
+    """Stop this process when its standard input ends, which happens when the parent exits for any reason."""
+
+    def wait() -> None:
+        while os.read(sys.stdin.fileno(), 1024):
+            pass
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=wait, daemon=True).start()

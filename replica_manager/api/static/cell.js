@@ -1,0 +1,97 @@
+// The panels that show the cell as it is now: guarantee, members, CPU and activity.
+
+import { h } from "./dom.js";
+import { bytes, count, empty, icon, percent, status, time } from "./parts.js";
+
+const CONDITION_LEVELS = { not_serving: "critical", degraded: "warning", warning: "info" };
+const STATE_LEVELS = { serving: "ok", running: "ok", degraded: "warning", not_serving: "critical", ended: "critical" };
+const JOINING = ["starting", "restarting", "returning", "learning"];
+const OPERATION_LEVELS = { running: "busy", succeeded: "ok", failed: "critical", refused: "warning" };
+
+export function guarantee({ level, headline, detail }, conditions) {
+  const item = ({ effect, text }) => h("li", { key: text }, status(CONDITION_LEVELS[effect] ?? "info", ""), text);
+  return [
+    icon(`shield-${level}`),
+    h("div", {}, h("h1", {}, headline), h("p", {}, detail), h("ul.conditions", {}, conditions.map(item))),
+  ];
+}
+
+export const members = (cell) => [
+  cell.servers.map(server),
+  cell.witnesses.length > 0 && h("div.witnesses", {}, cell.witnesses.map(witness)),
+];
+
+function state(name) {
+  const level = JOINING.includes(name) ? "busy" : (STATE_LEVELS[name] ?? "unknown");
+  return status(level, name.replace("_", " "));
+}
+
+function server(one) {
+  const facts = [one.host, one.cpu_cores != null && `manager CPU ${percent(one.cpu_cores)}`, one.release && `v${one.release}`];
+  return h("article.server", { key: one.id, "aria-label": `Server ${one.id}` },
+    h("header", {}, h("h3", {}, `Server ${one.id}`), one.is_leader && h("span.tag", {}, "leader"), state(one.state)),
+    h("p.note", {}, one.problem || facts.filter(Boolean).join(" · ")),
+    h("ul.domains", {}, one.domains.map((row) => domain(row, Boolean(one.problem)))));
+}
+
+/** Return a domain's style, icon, label and one line of detail. */
+function describe(one, isUnreachable) {
+  if (one.is_proven_faulty) return ["faulty", "critical", "proven faulty", one.is_drill ? "retired in a drill" : "retired"];
+  if (isUnreachable) return ["unreachable", "unknown", one.role, "as other servers report"];
+  if (one.suspicion) return ["suspected", "warning", "suspected", one.suspicion];
+  if (one.role === "active") return ["active", "active", "active", "executes and votes"];
+  if (one.role !== "passive") return ["starting", "busy", one.role, "not voting yet"];
+  return ["passive", "passive", "passive", `${count(one.waiting_updates ?? 0, "update")} behind`];
+}
+
+function domain(one, isUnreachable) {
+  const [style, symbol, label, detail] = describe(one, isUnreachable);
+  const title = [one.reason, one.image && `image ${one.image}`].filter(Boolean).join("\n");
+  const usage = one.cpu_cores != null && !one.is_proven_faulty;
+  return h(`li.domain.${style}`, { key: one.name, title },
+    icon(symbol),
+    h("div", {}, h("b", {}, one.name), " ", h("span.role", {}, label), !one.is_proven_faulty && h("small", {}, detail)),
+    one.is_proven_faulty && h("small", {}, detail),
+    usage && h("div.usage", {}, `CPU ${percent(one.cpu_cores)}`, h("small", {}, one.memory_bytes ? bytes(one.memory_bytes) : "")));
+}
+
+const witness = (one) =>
+  h("article.witness", { key: one.id, title: one.problem || null },
+    h("h3", {}, `Witness ${one.id}`),
+    h("span.note", {}, [one.host, "votes only while a server is silent"].filter(Boolean).join(" · ")),
+    state(one.state));
+
+export function cpu({ cpu: saving, mode }) {
+  if (mode !== "spare") return empty("Not applicable", `A cell in mode ${mode} has no passive replicas.`);
+  if (!saving) return empty("No figure yet", "It needs a few seconds of traffic, with every server answering.");
+  const { measured_cores: measured, estimated_cores: estimated, share_saved: share } = saving;
+  const bar = (style, label, cores) => h(`div.meter.${style}`, {},
+    h("span", {}, label), h("span", {}, `${cores.toFixed(2)} cores`),
+    h("progress", { value: cores, max: Math.max(measured, estimated), "aria-label": label }));
+  const others = `${saving.replicas_compared} active replicas`;
+  return [
+    h("p.figure", {}, h("b", {}, `${Math.round(Math.abs(share) * 100)}%`), ` ${share < 0 ? "more" : "less"} than ${others}`),
+    bar("own", "This cell, measured", measured),
+    bar("other", `${others}, estimated`, estimated),
+    h("details", {}, h("summary", {}, "Method"), h("p.note", {}, saving.method)),
+  ];
+}
+
+export function activity(progress, operations) {
+  // While the cell itself reports progress, a running operation would only repeat it.
+  const latest = operations.slice(0, 1).filter((one) => one.state !== "running" || !progress.length);
+  if (!progress.length && !latest.length) return empty("Nothing in progress", "Repairs, recoveries and roll-outs appear here.");
+  return [progress.map(task), latest.map(operation)];
+}
+
+function task({ title, steps }) {
+  const step = ({ text, done, total }) => h("li", {}, text, total > 0 && h("progress", { value: done, max: total, "aria-label": text }));
+  return h("article", { key: title }, h("h3", {}, status("busy", title)), h("ul", {}, steps.map(step)));
+}
+
+function operation(one) {
+  return h("article.operation", { key: one.id },
+    h("h3", {}, status(OPERATION_LEVELS[one.state], `${one.title}: ${one.state}`), time(one.started_at_us)),
+    one.state === "running" && h("ul", {}, h("li", {}, one.progress.at(-1))),
+    h("dl", {}, one.result.map(({ label, text }) => [h("dt", {}, label), h("dd", {}, text)])));
+}

@@ -1,0 +1,205 @@
+"""Polls the cell on behalf of all browsers, and keeps a bounded history in memory.
+
+Each member is polled by a thread of its own, so one that hangs delays nothing but its own status. The results are
+published by assigning immutable values, which readers use without a lock.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Self
+
+from agreement.identifiers import MemberId
+from replica_manager.admin.cell_view import ask_status, view_of
+from replica_manager.admin.connections import connect, members_of, own_role
+from replica_manager.admin.disputes import list_disputes, read_dispute
+from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.admin.hostile_text import masked_text
+from replica_manager.admin.members import in_parallel
+from replica_manager.admin.pki.errors import KeysError
+from replica_manager.admin.timeline import Entry, condense, member_of
+from replica_manager.api.diffs import with_diffs
+from replica_manager.api.measurements import Meter, Reading
+from replica_manager.api.models import Cell, DisputedVote, Event, Sample
+from replica_manager.api.overview import describe
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout
+from replica_manager.records.events.catalog import EVENT_KINDS
+from replica_manager.records.events.severity import STEP_KINDS
+
+INTERVAL_S = 1.0
+TIMEOUT_S = 3.0
+READING_S_MAX = 2 * TIMEOUT_S
+"""A status expires, because a name lookup can block a member's thread without any timeout."""
+SAMPLES_MAX = 3600
+REPORTS_MAX = 5000
+"""Events of single members, from which the timeline is condensed."""
+REPORTS_AT_ONCE = 1000
+EVENTS_MAX = 200
+DISPUTES_MAX = 50
+DISPUTES_AT_ONCE = 5
+"""Servers decode and mask evidence on request, so it is fetched slowly."""
+DISPUTES_SETTLE_S = 15.0
+"""Disputes are polled for this long after the latest sign of one, so that late votes and results are included."""
+_UNSETTLED = ("open", "diverged", "exceeded")
+_KINDS = sorted(EVENT_KINDS - STEP_KINDS)
+
+
+class Watcher:
+    """Observes one cell. Its threads run within a `with` block."""
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+        self.own_role = "viewer"
+        """The role of the operator certificate. The members enforce it too."""
+        self.samples: tuple[Sample, ...] = ()
+        self.events: tuple[Event, ...] = ()
+        self.disputes: Mapping[int, DisputedVote] = {}
+        """By sequence number, newest first."""
+        self._members = members_of(config)
+        self._stopped = threading.Event()
+        self._meter = Meter(len(config.server))
+        self._latest: dict[MemberId, Reading | ControlError] = {}
+        self._observed: tuple[float, Cell]
+        self._reports: dict[tuple[int, str, int], Mapping[str, Any]] = {}
+        self._reports_lock = threading.Lock()
+        self._files_read_with: set[MemberId] | None = None
+        self._dispute_counts: list[int] = []
+        self._disputes_until_s = 0.0
+
+    def __enter__(self) -> Self:
+        self._latest.update(in_parallel(self._members, self._read_status, READING_S_MAX))
+        self._observe()
+        jobs = [partial(self._poll, member) for member in self._members]
+        for job in (*jobs, self._observe, self._read_event_files, self._read_disputes):
+            threading.Thread(target=self._repeat, args=(job,), daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopped.set()
+
+    def cell(self) -> Cell:
+        """Return the latest observation, with its age."""
+        at_s, cell = self._observed
+        return cell.model_copy(update={"age_s": round(time.monotonic() - at_s, 1)})
+
+    def _repeat(self, job: Callable[[], None]) -> None:
+        """Run `job` until the watcher stops. Each distinct bug is logged once; `age_s` shows a lasting failure."""
+        logged = ""
+        while not self._stopped.wait(INTERVAL_S):
+            try:
+                job()
+            except Exception as error:
+                if repr(error) != logged:
+                    logging.getLogger(__name__).exception("polling the cell failed")
+                logged = repr(error)
+
+    # -- status ------------------------------------------------------------------------------------------------
+
+    def _poll(self, member: MemberId) -> None:
+        """Poll a member until it fails. One connection spares it a TLS handshake per second.
+
+        The next connection may reach a new process, so each one starts with the newest events.
+        """
+        try:
+            with connect(self.config, member, TIMEOUT_S) as client:
+                newest_id = -1
+                while True:
+                    status = client.call("status")
+                    self._latest[member] = Reading(time.monotonic(), status)
+                    reports = client.call("events", since_id=newest_id, limit=REPORTS_AT_ONCE, kinds=_KINDS)
+                    newest_id = reports[-1]["id"] if reports else newest_id
+                    self._merge({**one, "member": str(member)} for one in reports)
+                    if self._stopped.wait(INTERVAL_S):
+                        return
+        except ControlError as error:
+            self._latest[member] = error
+
+    def _read_status(self, member: MemberId) -> Reading | ControlError:
+        answer = ask_status(self.config, member, TIMEOUT_S)
+        return answer if isinstance(answer, ControlError) else Reading(time.monotonic(), answer)
+
+    def _observe(self) -> None:
+        now_s, now_us = time.monotonic(), time.time_ns() // 1000
+        latest = {member: _unless_expired(member, self._latest[member], now_s) for member in self._members}
+        readings = {member: one for member, one in latest.items() if isinstance(one, Reading)}
+        view = view_of(
+            self.config, {key: one.status if isinstance(one, Reading) else one for key, one in latest.items()}
+        )
+        self.samples = (*self.samples[1 - SAMPLES_MAX :], self._meter.record(now_us, readings))
+        self._observed = now_s, describe(view, now_us, self._meter.cores(), self._meter.saving(self.config.cell.f))
+        counts = [answer.get("incidents", {}).get("disputes", 0) for answer in view.answers.values()]
+        if any(counts) and counts != self._dispute_counts:  # release 0.1.0 has neither counts nor evidence
+            self._disputes_until_s = now_s + DISPUTES_SETTLE_S
+        self._dispute_counts = counts
+        try:
+            self.own_role = own_role(self.config)
+        except KeysError:  # the members' errors show the reason
+            self.own_role = "viewer"
+
+    # -- events ------------------------------------------------------------------------------------------------
+
+    def _read_event_files(self) -> None:
+        """Add what running members do not hold in memory: events of earlier processes, and of the supervisor.
+
+        That is expensive, so it is repeated only when a member stops or starts responding.
+        """
+        responding = {member for member in self._members if isinstance(self._latest[member], Reading)}
+        if responding != self._files_read_with:
+            self._files_read_with = responding
+            servers, witnesses = [one.id for one in self.config.server], [one.id for one in self.config.witness]
+            with suppress(ControlError):
+                self._merge(read_events(self.config, servers, EventQuery(REPORTS_MAX, _KINDS), witnesses))
+
+    def _merge(self, reports: Iterable[Mapping[str, Any]]) -> None:
+        by_key = {(one["at_us"], member_of(one), one["id"]): one for one in reports}
+        with self._reports_lock:
+            if by_key.keys() <= self._reports.keys():
+                return
+            self._reports = dict(sorted({**by_key, **self._reports}.items())[-REPORTS_MAX:])
+            entries = [one for one in condense(self._reports.values()) if one.severity != "debug"][-EVENTS_MAX:]
+            self.events = tuple(map(_event, reversed(entries)))
+
+    # -- disputes ----------------------------------------------------------------------------------------------
+
+    def _read_disputes(self) -> None:
+        """Fetch new and changed evidence. It stays available here after the servers have forgotten it."""
+        if time.monotonic() > self._disputes_until_s:
+            return
+        with suppress(ControlError):
+            summaries = list_disputes(self.config, DISPUTES_MAX, TIMEOUT_S)
+            if any(one.outcome in _UNSETTLED for one in summaries):
+                self._disputes_until_s = time.monotonic() + DISPUTES_SETTLE_S
+            known = {one.evidence.summary for one in self.disputes.values() if _is_complete(one)}
+            for summary in [one for one in summaries if one not in known][:DISPUTES_AT_ONCE]:
+                if dispute := read_dispute(self.config, summary.sequence, TIMEOUT_S):
+                    votes = {**self.disputes, summary.sequence: with_diffs(dispute)}.values()
+                    newest = sorted(votes, key=lambda one: (one.evidence.summary.at_us, one.sequence), reverse=True)
+                    self.disputes = {one.sequence: one for one in newest[:DISPUTES_MAX]}
+
+
+def _event(entry: Entry) -> Event:
+    text = entry.text.removeprefix("drill: ").removesuffix(f" (spare explain {entry.sequence})")
+    return Event(
+        key=entry.key,
+        at_us=entry.at_us,
+        severity=entry.severity,
+        kind=entry.kind,
+        text=masked_text(text if entry.is_of_cell or entry.is_drill else f"{entry.members[0]}: {text}"),
+        members=entry.members,
+        sequence=entry.sequence,
+        is_drill=entry.is_drill,
+    )
+
+
+def _is_complete(vote: DisputedVote) -> bool:
+    return all(result.reply is not None for result in vote.evidence.results)
+
+
+def _unless_expired(member: MemberId, result: Reading | ControlError, now_s: float) -> Reading | ControlError:
+    if isinstance(result, Reading) and now_s - result.at_s > READING_S_MAX + INTERVAL_S:
+        return ControlTimeout(f"{member} did not respond in time")
+    return result

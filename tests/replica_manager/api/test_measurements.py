@@ -1,0 +1,61 @@
+"""Rates, quantiles and the CPU saving, from made-up counters whose results can be computed by hand."""
+
+import pytest
+
+from agreement.identifiers import MemberId
+from replica_manager.api.measurements import Meter, Reading
+
+SERVERS = (MemberId.server(0), MemberId.server(1))
+
+
+def reading(server: int, second: int, per_s: int = 50, uptime_s: int | None = None) -> Reading:
+    """A server whose manager uses 0.1 cores, its active replica 0.4, and its passive replica 0.025."""
+    age = second if uptime_s is None else uptime_s
+    domains = [(f"s{server}.g1", "active", 0.4), (f"s{server}.g2", "passive", 0.025)]
+    status = {
+        "uptime_s": age,
+        "cpu_seconds": 0.1 * age,
+        "counters": {"answered": per_s * age},
+        "latency": {"bounds_ms": [10, 20], "counts": [per_s * age * 4 // 5, per_s * age // 5, 0]},
+        "domains": [{"domain": name, "role": role, "cpu_seconds": cores * age} for name, role, cores in domains],
+    }
+    return Reading(second, status)
+
+
+def metered(seconds: int, per_s: int = 50, servers: tuple[MemberId, ...] = SERVERS) -> Meter:
+    meter = Meter(2)
+    for second in range(seconds):
+        meter.record(second, {one: reading(one.number, second, per_s) for one in servers})
+    return meter
+
+
+def test_rates_add_up_and_quantiles_are_interpolated() -> None:
+    sample = metered(5).record(5, {one: reading(one.number, 5) for one in SERVERS})
+    assert (sample.requests_per_s, sample.latency_p50_ms, sample.latency_p99_ms) == (100, 6.25, 19.5)
+
+
+def test_the_saving_compares_everything_measured_with_three_active_servers() -> None:
+    saving = metered(10).saving(1)
+    assert saving is not None
+    assert (saving.measured_cores, saving.estimated_cores, saving.share_saved) == (1.05, 1.5, 0.3)
+
+
+@pytest.mark.parametrize("meter", [metered(2), metered(10, per_s=0), metered(10, servers=SERVERS[:1])])
+def test_no_saving_is_claimed_without_traffic_on_all_servers(meter: Meter) -> None:
+    assert meter.saving(1) is None
+
+
+def test_without_an_answer_the_rate_is_unknown_and_not_zero() -> None:
+    assert metered(5).record(5, {}).requests_per_s is None
+    assert metered(5, per_s=0).record(5, {SERVERS[0]: reading(0, 5, per_s=0)}).requests_per_s == 0
+
+
+def test_a_restart_gives_no_negative_rate() -> None:
+    sample = metered(5).record(5, {SERVERS[0]: reading(0, 5), SERVERS[1]: reading(1, 5, uptime_s=1)})
+    assert sample.requests_per_s == 50
+
+
+def test_a_release_without_histograms_still_has_a_rate() -> None:
+    meter = Meter(1)
+    samples = [meter.record(at, {SERVERS[0]: Reading(at, {"counters": {"answered": 7 * at}})}) for at in range(2)]
+    assert (samples[-1].requests_per_s, samples[-1].latency_p50_ms) == (7, None)

@@ -1,0 +1,67 @@
+"""The page never claims more than the servers report, and shows work in progress."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replica_manager.admin.cell_view import CellView
+from replica_manager.api.overview import describe, guarantee
+from replica_manager.config.schema import Config
+from replica_manager.lab.cell import loopback_members, write_config
+from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable
+from tests.replica_manager.api.live_dashboard import STOPPED_CELL
+
+WHOLE = {"state": "serving", "faults_tolerated_now": 1, "threshold": 2}
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Config:
+    return write_config(tmp_path / "cell.toml", STOPPED_CELL + loopback_members())
+
+
+@pytest.mark.parametrize(
+    ("answers", "level", "headline"),
+    [
+        ([WHOLE, WHOLE], "ok", "Serving, and tolerates 1 fault"),
+        ([WHOLE, {**WHOLE, "faults_tolerated_now": 0}], "warning", "Serving, but tolerates no further fault"),
+        ([WHOLE], "warning", "Degraded, and tolerates 1 of 1 fault"),
+        ([{"state": "serving", "threshold": 2}] * 2, "ok", "Serving"),
+        ([{"state": "restarting"}], "warning", "Not serving yet: restarting"),
+        ([{"state": "not_serving"}] * 2, "critical", "Not serving"),
+    ],
+)
+def test_the_guarantee_follows_the_weakest_report(
+    config: Config, answers: list[Any], level: str, headline: str
+) -> None:
+    found = guarantee(CellView(config, dict(enumerate(answers)), {}))
+    assert (found.level, found.headline) == (level, headline)
+
+
+def test_unreachable_servers_are_unknown_and_not_an_outage(config: Config) -> None:
+    remote = CellView(config, {}, dict.fromkeys((0, 1), ControlUnavailable("no route", "check it")), elsewhere=[0, 1])
+    hung = CellView(config, {}, dict.fromkeys((0, 1), ControlTimeout("timed out")))
+    assert [guarantee(view).level for view in (remote, hung)] == ["unknown", "unknown"]
+    assert [one.text for one in describe(remote, 0, {}, None).conditions] == ["s0, s1: no route", "hint: check it"]
+
+
+def test_a_single_vote_is_not_called_agreement(config: Config) -> None:
+    alone = {"state": "degraded", "faults_tolerated_now": 0, "threshold": 1}
+    assert "not compared" in guarantee(CellView(config, {0: alone}, {})).detail
+
+
+def test_a_repair_and_a_roll_out_show_their_progress(config: Config) -> None:
+    repair = {"domain": "s0.g3", "step": "takes its state", "parts": 2, "parts_total": 5}
+    roll_out = {"number": 4, "step": "s1 boots", "halted": "", "proved": [0], "images": {"0": "new", "1": "new"}}
+    cell = describe(CellView(config, {0: {**WHOLE, "repair": repair, "roll_out": roll_out}}, {}), 0, {}, None)
+    assert [(task.title, step.text, step.done, step.total) for task in cell.progress for step in task.steps] == [
+        ("Fresh replica for server 0", "s0.g3 is loading the agreed state", 2, 5),
+        ("Roll-out 4", "s1 boots", 1, 2),
+    ]
+
+
+def test_a_reason_that_quotes_a_replica_is_escaped_and_masked(config: Config) -> None:
+    row = {"domain": "s0.g1", "server": 0, "role": "retired", "reason": "convicted: \x1b[2J password=hunter22"}
+    (domain,) = describe(CellView(config, {0: {**WHOLE, "domains": [row]}}, {}), 0, {}, None).servers[0].domains
+    assert domain.is_proven_faulty
+    assert domain.reason.startswith("proven faulty: \\x1b[2J password=[masked")
