@@ -73,8 +73,6 @@ _TEXTS = {
     "recovery_began": "{recovery} recovery {number} started",
     "recovery_complete": "{recovery} recovery {number} finished",
     "checkpoint_complete": "checkpoint at position {point} finished",
-    "drill_began": "{fault} on {domain} started",
-    "drill_ended": "{fault} on {domain} ended: {outcome}",
 }
 
 

@@ -8,12 +8,12 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import console, inert, is_wide, print_json, state_text, table, time_text
+from replica_manager.cli.output import console, inert, is_wide, print_json, report_missing, state_text, table, time_text
 from replica_manager.cli.streams import end_with_reader
 from replica_manager.protocol.reasons import display_reason
 
 if TYPE_CHECKING:
-    from replica_manager.admin.audit.verification import Verification
+    from replica_manager.admin.audit.verification import Verification, VerifiedLog
     from replica_manager.config.schema import Config
     from replica_manager.records.audit.chain import Chain
     from replica_manager.records.events.severity import Severity
@@ -97,14 +97,14 @@ def events(
     "--verify",
     "is_verified",
     is_flag=True,
-    help="Verify the audit logs instead. The exit code is 1 if they are not intact.",
+    help="Verify the audit logs instead. The exit code is 1 if they are not intact, and 3 if one cannot be fetched.",
 )
 @click.pass_obj
 def history(settings: Settings, output: str, limit: int, is_verified: bool) -> int:
     """Show role and membership changes from the audit logs.
 
-    Lists the changes with their evidence, oldest first, and each server's domain generations. It reads the audit logs
-    on this machine, so the cell need not be running.
+    Lists the changes with their evidence, oldest first, and each server's domain generations. Logs on this machine
+    are read even if the cell is down.
 
     Each audit log is a hash chain. --verify reports the first modified record of a log, missing records (also at the
     end), and positions in the agreed log at which servers contradict each other.
@@ -114,7 +114,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool) -> i
     config = settings.load()
     if is_verified:
         return _verify(config, output)
-    chains = read_chains(config)
+    chains = read_chains(config, report_missing)
     broken = [server for server, chain in chains.items() if chain.first_break]
     if output == "json":
         _print_history(chains, limit)
@@ -202,31 +202,49 @@ def _verify(config: "Config", output: str) -> int:
 
     found = verify(config, time.time_ns() // 1000)
     if output == "json":
-        logs = [
-            {
-                "server": log.server,
-                "file": str(log.file),
-                "records": log.record_count,
-                "head": log.head,
-                "problems": list(log.problems),
-                "notes": list(log.notes),
-            }
-            for log in found.logs
-        ]
-        print_json({"ok": found.is_intact, "logs": logs, "contradictions": list(found.contradictions)})
+        document = {
+            "ok": found.is_intact,
+            "logs": [_log_document("server", log) for log in found.logs],
+            "contradictions": list(found.contradictions),
+            "witness_logs": [_log_document("witness", log) for log in found.witness_logs],
+            "unknown": _unknown_logs(found),
+        }
+        print_json(document)
     else:
         _show_verification(found)
-    return ExitCode.OK if found.is_intact else ExitCode.ERROR
+    if not found.is_intact:
+        return ExitCode.ERROR
+    return ExitCode.OK if found.is_complete else ExitCode.DEGRADED
+
+
+def _log_document(member: str, log: "VerifiedLog") -> dict[str, object]:
+    return {
+        member: log.server,
+        "file": str(log.file),
+        "records": log.record_count,
+        "head": log.head,
+        "problems": list(log.problems),
+        "notes": list(log.notes),
+        "host": log.host or None,
+    }
+
+
+def _unknown_logs(found: "Verification") -> dict[str, str]:
+    errors = {"s": found.unknown, "w": found.unknown_witnesses}
+    return {f"{letter}{number}": str(error) for letter, some in errors.items() for number, error in some.items()}
 
 
 def _show_verification(found: "Verification") -> None:
-    for log in found.logs:
-        state = "BROKEN" if log.problems else "intact"
-        click.echo(f"server {log.server}: {state}: {log.record_count} records in {log.file}; head {log.head or 'none'}")
-        for line in log.problems:
-            click.echo(f"  {inert(line)}")
-        for line in log.notes:
-            click.echo(f"  note: {inert(line)}")
+    for member, logs in (("server", found.logs), ("witness", found.witness_logs)):
+        for log in logs:
+            state, place = "BROKEN" if log.problems else "intact", f"{log.host}:{log.file}" if log.host else log.file
+            click.echo(
+                f"{member} {log.server}: {state}: {log.record_count} records in {place}; head {log.head or 'none'}"
+            )
+            for line in (*log.problems, *(f"note: {note}" for note in log.notes)):
+                click.echo(f"  {inert(line)}")
+    for name, error in _unknown_logs(found).items():
+        click.echo(f"{name}: unknown: {inert(error)}")
     for line in found.contradictions:
         click.echo(f"CONTRADICTION: {inert(line)}")
     if not found.logs:
