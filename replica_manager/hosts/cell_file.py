@@ -153,4 +153,4 @@ def _require_valid(text: str) -> None:
         _, report = examine(Path(file.name))
     for finding in report.in_file_order():
         if finding.severity == "error":
-            raise DeployError(f"the cell file would be invalid: {finding.message}", finding.hint)
+            raise DeployError(f"the cell file would be invalid: {finding.message}", finding.suggestion)

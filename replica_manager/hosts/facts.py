@@ -70,7 +70,7 @@ class HostFacts(msgspec.Struct, frozen=True):
     missing_packages: list[str] = []
     cell_text: str = ""
     keys: dict[str, str] = {}
-    """The key directory by file name. The content of private keys is left out."""
+    """The key directory by file name: the text of certificates, and the SHA-256 of everything else."""
     digests: dict[str, str] = {}
     """SHA-256 of the files that the cell file refers to, by path."""
     missing_directories: list[str] = []

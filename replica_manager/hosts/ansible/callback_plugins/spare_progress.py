@@ -14,6 +14,11 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
     CALLBACK_TYPE = "aggregate"
     CALLBACK_NAME = "spare_progress"
 
+    def v2_playbook_on_task_start(self, task: Any, is_conditional: bool) -> None:
+        """Announce a task that takes long."""
+        if line := task.vars.get("spare_begun"):
+            _append(line=line, is_repeated=True)
+
     def v2_runner_on_ok(self, result: Any) -> None:
         """Report a finished task, if it has something to say."""
         task, values = _parts(result)
@@ -50,6 +55,9 @@ def _parts(result: Any) -> tuple[Any, Any]:
 
 def _write(result: Any, **fields: Any) -> None:
     host = result.host if hasattr(result, "host") else result._host
-    name = "" if _parts(result)[0].action == "spare_controller" else host.name
+    _append(host="" if _parts(result)[0].action == "spare_controller" else host.name, **fields)
+
+
+def _append(**fields: Any) -> None:
     with open(os.environ["SPARE_PROGRESS_FILE"], "a", encoding="utf-8") as file:
-        file.write(json.dumps({"host": name, **fields}) + "\n")
+        file.write(json.dumps(fields) + "\n")

@@ -121,7 +121,7 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
         "build": installed(PACKAGE, "Spare-Build"),
         "missing_packages": [name for name in layout["packages"] if not installed(name)],
         "cell_text": read(CELL_FILE),
-        "keys": {str(one.relative_to(keys)): read(one) if one.suffix == ".crt" else digest(one) for one in key_files},
+        "keys": {str(one.relative_to(keys)): public_text(one) or digest(one) for one in key_files},
         "digests": {path: digest(Path(path)) for path in layout["files"] if os.path.isfile(path)},
         "missing_directories": [path for path in layout["directories"] if not os.path.isdir(path)],
         "images": [path.name for path in entries(catalog)],
@@ -132,6 +132,12 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
         "members": {name: inspect_member(name, member) for name, member in layout["members"].items()},
     }
     return {"host": host}
+
+
+def public_text(path: Path) -> str:
+    """Return the text of a file that has only certificates; otherwise nothing."""
+    text = read(path)
+    return text if set(re.findall("BEGIN ([A-Z ]+)", text)) == {"CERTIFICATE"} else ""
 
 
 def is_scheduled(timer: str) -> bool:

@@ -18,23 +18,8 @@
   vars:
     spare_done: copied keys
 
-# The workstation has verified the images, and the module verifies the transfer. It skips files that an interrupted run
-# has already copied.
 - name: Copy images
-  ansible.builtin.copy:
-    src: "{{ item.source }}/"
-    dest: "{{ spare_own.incoming }}/{{ item.target | basename }}/"
-    mode: preserve
-    directory_mode: "{{ item.mode }}"
-    owner: root
-  loop: "{{ spare_work.images }}"
-  diff: false
-
-- name: Add the images to the catalog
-  spare_host:
-    operation: publish
-    layout: "{{ spare_own }}"
-    names: "{{ spare_work.images | map(attribute='target') | list }}"
+  ansible.builtin.include_tasks: images.yml
   when: spare_work.images | length > 0
 
 # Approvals come after their images.

@@ -12,3 +12,5 @@
     operation: install
     layout: "{{ spare_own }}"
     names: "{{ ([spare_copied.dest] if spare_installs_release | bool else []) + spare_other_packages }}"
+  vars:
+    spare_begun: installing packages

@@ -1,0 +1,120 @@
+"""The steps of the role that run on the control machine, through `spare deploy --role-step`."""
+
+import dataclasses
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from replica_manager.config.loader import load, read_text
+from replica_manager.config.schema import Config
+from replica_manager.hosts import workstation
+from replica_manager.hosts.cell_file import sections
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.facts import HostFacts, Request, Supplies, Survey
+from replica_manager.hosts.host_keys import HostKeys
+from replica_manager.hosts.layout import host_config, layout_of, require_deployable
+from replica_manager.hosts.planner import Plan, make_plan
+from replica_manager.hosts.safety import check, unreachable_error
+from replica_manager.system.durable_files import replace_file
+
+PROGRESS_VARIABLE = "SPARE_PROGRESS_FILE"
+
+
+class _Question(msgspec.Struct):
+    request: Request
+    hosts: dict[str, HostFacts]
+
+
+def answer(step: str, question: bytes) -> Any:
+    """Return the result of a step, as JSON values.
+
+    Args:
+        step: `layout` describes the hosts, `plan` plans and prepares the workstation, and `finish` fails if a host
+            was left out.
+        question: JSON with the role's variables, and what it found on each host of the play.
+
+    Raises:
+        ConfigError, DeployError, ImageError, KeysError: the deployment is refused.
+    """
+    try:
+        asked = msgspec.json.decode(question, type=_Question)
+    except msgspec.DecodeError as error:
+        raise DeployError(f"a variable of the role is invalid: {error}", "see its defaults/main.yml") from error
+    request, local = asked.request, load(Path(asked.request.cell_file))
+    catalog = workstation.catalog_directory(request, local)
+    survey = _survey(request, asked.hosts, catalog)
+    if step == "layout":
+        workstation.find_package(request)
+        hosts = {name: layout_of(survey.config, request, name) for name in survey.hosts}
+        timeout_s = request.timeout_s or 2 * survey.config.timeouts.boot_ms // 1000
+        return {"hosts": hosts, "text": survey.text, "timeout_s": timeout_s}
+    if step == "finish":
+        if missing := [name for name in survey.hosts if name not in survey.reachable]:
+            raise unreachable_error(survey, missing)
+        return {}
+    return _plan(survey, local, catalog)
+
+
+def _survey(request: Request, hosts: dict[str, HostFacts], catalog: Path) -> Survey:
+    text = request.cell_text or str(read_text(Path(request.cell_file)))
+    texts = {text, *(one.cell_text for host in hosts.values() for one in (host, *host.members.values()))}
+    configs = {one: config for one in filter(None, texts) if (config := host_config(one, catalog)) is not None}
+    require_deployable(configs[text], text)
+    wanted = list(dict.fromkeys(one.host for one in (*configs[text].server, *configs[text].witness)))
+    if set(wanted) != set(hosts):
+        message = f"the play has the hosts {', '.join(hosts)}, but the cell file has {', '.join(wanted)}"
+        raise DeployError(message, "apply the role to all hosts of the cell, and set spare_host where names differ")
+    if bool(request.state_file) != bool(request.state_digest):
+        raise DeployError("spare_state_file and spare_state_digest must be set together", "see `spare state show`")
+    return Survey(request, text, configs[text], {name: hosts[name] for name in wanted}, configs)
+
+
+def _plan(survey: Survey, local: Config, catalog: Path) -> Any:
+    check(survey)
+    keys = HostKeys(survey, local)
+    keys.require_same_authority()
+    is_installing = survey.request.action in ("deploy", "replace")
+    supplies = _supplies(survey, keys, catalog) if is_installing else Supplies()
+    plan = make_plan(survey, supplies)
+    steps, package = plan.steps, supplies.package.path if supplies.package else ""
+    _report(steps=steps, notes=plan.notes, goal=plan.goal)
+    if is_installing and not survey.request.dry_run:
+        plan = _prepare_workstation(survey, keys, catalog, plan)
+    return {**msgspec.to_builtins(plan), "steps": plan.steps or steps, "package": package}
+
+
+def _supplies(survey: Survey, keys: HostKeys, catalog: Path) -> Supplies:
+    copies = {name: keys.copies(name) for name in {sections(survey.config)[one].host for one in survey.members}}
+    return dataclasses.replace(workstation.gather(survey, catalog), keys=copies, issues_keys=keys.must_issue)
+
+
+def _prepare_workstation(survey: Survey, keys: HostKeys, catalog: Path, first: Plan) -> Plan:
+    """Create what the plan needs on this machine, and return the plan that uses it."""
+    workstation.build_images(survey, catalog, first.build, lambda line: _report(line=line))
+    # The former key is revoked before the cell file changes, so an interruption cannot leave it valid.
+    keys.issue()
+    if survey.request.cell_text:
+        _rewrite(Path(survey.request.cell_file).resolve(), survey.text)
+    plan = make_plan(survey, _supplies(survey, keys, catalog))
+    if plan.build:
+        raise DeployError(f"the image {plan.build[0]} is not approved", "run `spare image approve`")
+    for source in {copy.source for work in plan.hosts.values() for copy in work.images}:
+        workstation.verify_image(survey.config, Path(source))
+    return plan
+
+
+def _rewrite(path: Path, text: str) -> None:
+    staged = path.with_name(f".{path.name}.new")
+    replace_file(staged, text.encode())
+    shutil.copymode(path, staged)
+    staged.replace(path)
+
+
+def _report(**fields: Any) -> None:
+    if path := os.environ.get(PROGRESS_VARIABLE):
+        with open(path, "a", encoding="utf-8") as file:
+            file.write(json.dumps(fields) + "\n")

@@ -1,0 +1,103 @@
+"""The operations on a cell of hosts. Each can be repeated after a failure, and continues where it stopped."""
+
+from pathlib import Path
+from typing import Any
+
+from agreement.identifiers import MemberId
+from replica_manager.config.key_files import member_name
+from replica_manager.config.loader import read_text
+from replica_manager.config.schema import Config
+from replica_manager.hosts.cell_file import Host, move_member, sections, title
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.facts import Request
+from replica_manager.hosts.layout import host_config, require_deployable
+from replica_manager.hosts.playbook import Options, Report, run_role
+from replica_manager.records.state_files.fitting import ImportedState
+
+__all__ = ["Options", "deploy", "replace_member", "start_member", "stop_cell"]
+
+
+def deploy(
+    config: Config,
+    options: Options,
+    report: Report,
+    *,
+    imported: ImportedState | None = None,
+    discard_state: bool = False,
+    dry_run: bool = False,
+) -> bool:
+    """Make the hosts run the cell in `config`, and wait until it serves. Return whether there was anything to do.
+
+    Args:
+        config: the loaded cell file.
+        options: where the supplies are, and how to reach the hosts.
+        report: receives the plan and the progress.
+        imported: a verified state file with its digest, from which to bootstrap.
+        discard_state: set any existing state aside, and bootstrap again.
+        dry_run: only report the plan.
+
+    Raises:
+        DeployError: the deployment was refused, or a step failed.
+    """
+    state = {"state_file": str(imported.path.resolve()), "state_digest": imported.digest} if imported else {}
+    return _run(config, options, report, discard_state=discard_state, dry_run=dry_run, **state)
+
+
+def stop_cell(config: Config, options: Options, report: Report, *, dry_run: bool = False) -> bool:
+    """Stop all members, witnesses first. Return whether any was running. They start again with their hosts.
+
+    Raises:
+        DeployError: a host cannot be reached. The members on the other hosts have stopped.
+    """
+    return _run(config, options, report, action="stop", dry_run=dry_run)
+
+
+def start_member(config: Config, options: Options, member: MemberId, report: Report) -> None:
+    """Start one member. For a server, wait until it serves.
+
+    Raises:
+        DeployError: it is not installed, or does not start.
+    """
+    _run(config, options, report, action="start", member=member_name(member))
+
+
+def replace_member(
+    config: Config,
+    options: Options,
+    member: MemberId,
+    host: Host,
+    report: Report,
+    *,
+    private_address: str = "",
+    public_address: str = "",
+    dry_run: bool = False,
+) -> None:
+    """Set a lost member up on `host`, with a new key, and record that in the cell file. See `move_member`.
+
+    Raises:
+        DeployError: the member is alive, no other server is serving, or a step failed.
+    """
+    former = _deployable_text(config)
+    if member not in sections(config):
+        raise DeployError(f"the cell has no {title(member)}", "see `spare topology`")
+    text = move_member(former, member, host, private_address, public_address)
+    moved = host_config(text, Path(config.hypervisor.image_dir))
+    assert moved is not None
+    change = {"action": "replace", "member": member_name(member), "cell_text": "" if text == former else text}
+    run_role(moved, _request(config, options, dry_run=dry_run, **change), options, report)
+
+
+def _run(config: Config, options: Options, report: Report, **fields: Any) -> bool:
+    _deployable_text(config)
+    return run_role(config, _request(config, options, **fields), options, report)
+
+
+def _deployable_text(config: Config) -> str:
+    text = str(read_text(config.path))
+    require_deployable(host_config(text, Path(config.hypervisor.image_dir)) or config, text)
+    return text
+
+
+def _request(config: Config, options: Options, **fields: Any) -> Request:
+    package, images = (str(path.resolve()) if path else "" for path in (options.package, options.images))
+    return Request(str(config.path), package=package, images=images, timeout_s=options.timeout_s, **fields)

@@ -1,0 +1,135 @@
+"""Compares the workstation's keys with those on the hosts, and lists the files that each host needs.
+
+Hosts renew their certificates and exchange revocations, so their files may be newer than the workstation's. Nothing
+newer is overwritten, and nothing is deleted.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from cryptography import x509
+
+from agreement.identifiers import MemberId
+from images.manifest import file_digest
+from replica_manager.admin.connections import key_directory
+from replica_manager.admin.pki.cell_keys import ensure_keys, host_files, replace_member_key
+from replica_manager.admin.pki.certificates import key_id_of
+from replica_manager.admin.pki.pem_files import load_certificate
+from replica_manager.config.key_files import OPERATORS_AUTHORITY, REVOKED, member_files
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.hosts.cell_file import sections, title
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.facts import Copy, Survey
+
+AUTHORITIES = ("authority.crt", OPERATORS_AUTHORITY)
+
+
+class HostKeys:
+    """The workstation's key directory, for one deployment."""
+
+    def __init__(self, survey: Survey, local: Config) -> None:
+        """`local` is the cell file as this machine reads it."""
+        self._survey, found = survey, key_directory(local)
+        self._directory = found if (found / AUTHORITIES[0]).exists() else local.path.parent / "keys"
+        self._to_revoke = survey.subject if survey.request.action == "replace" and not self._is_resumed() else None
+
+    def _is_resumed(self) -> bool:
+        """Return whether an earlier attempt has already given the new host its key."""
+        member = self._survey.subject
+        assert member is not None
+        return not self._survey.request.cell_text and self._has_same_key(member)
+
+    def _has_same_key(self, member: MemberId) -> bool:
+        key = member_files(self._directory, member).key
+        return key.exists() and self._there(member).get(key.name) == file_digest(key)
+
+    def _there(self, member: MemberId) -> Mapping[str, str]:
+        return self._survey.hosts[self._survey.host_of(member)].keys
+
+    @property
+    def must_issue(self) -> bool:
+        """Whether `issue` has anything to create."""
+        files = [path for member in self._survey.members for path in host_files(self._directory, member)]
+        return self._to_revoke is not None or not all(path.exists() for path in files)
+
+    def require_same_authority(self) -> None:
+        """Refuse hosts whose keys come from another key directory.
+
+        Raises:
+            DeployError: with the first such host.
+        """
+        hint = f"copy the key directory with which the cell was set up to {self._directory}"
+        for name, host in self._survey.reachable.items():
+            for file in (self._directory / one for one in AUTHORITIES if one in host.keys):
+                if not file.exists():
+                    raise DeployError(f"{name} has keys of this cell, but {file} does not exist", hint)
+                if not _is_same_key(_certificate(file.read_text()), _certificate(host.keys[file.name])):
+                    raise DeployError(f"{name} trusts another certificate authority than {file}", hint)
+
+    def issue(self) -> None:
+        """Create the missing keys, and replace that of a replaced member.
+
+        Raises:
+            KeysError: the key directory cannot be used.
+        """
+        is_new = not self._directory.exists()
+        ensure_keys(self._survey.config, self._directory)
+        if is_new:
+            (self._directory / ".gitignore").write_text("*\n")
+        if self._to_revoke is not None:
+            replace_member_key(self._survey.config, self._directory, self._to_revoke)
+            self._to_revoke = None
+
+    def copies(self, host: str) -> Sequence[Copy]:
+        """Return the files to copy to `host`.
+
+        Raises:
+            DeployError: another workstation has revoked a key that would be installed.
+        """
+        members = [member for member, section in sections(self._survey.config).items() if section.host == host]
+        names = dict.fromkeys(name for member in members for name in self._needed(member))
+        target = CellPaths.of(self._survey.config).keys
+        return [Copy(str(self._directory / name), str(target / name), "0600") for name in names]
+
+    def _needed(self, member: MemberId) -> Iterator[str]:
+        there, own = self._there(member), member_files(self._directory, member)
+        if self._needs_identity(member):
+            yield from (own.key.name, own.certificate.name)
+        for path in host_files(self._directory, member):
+            name = str(path.relative_to(self._directory))
+            if name not in there or (name in AUTHORITIES and _is_newer(path, there[name])):
+                yield name
+
+    def _needs_identity(self, member: MemberId) -> bool:
+        there, own = self._there(member), member_files(self._directory, member)
+        if not own.certificate.exists():
+            return True
+        certificate, installed = load_certificate(own.certificate), there.get(own.certificate.name, "")
+        revocation = f"{REVOKED}/{key_id_of(certificate)}.pem"
+        if any(revocation in host.keys for host in self._survey.hosts.values()):
+            # Another workstation has replaced this member, and only it knows the key that is valid now.
+            if member != self._to_revoke and installed and own.key.name in there and not self._has_same_key(member):
+                return False
+            if not (self._directory / revocation).exists():
+                message = f"the key of {title(member)} in {self._directory} has been revoked"
+                raise DeployError(message, "copy the key directory from the machine that revoked it")
+        if member == self._to_revoke or not self._has_same_key(member):
+            return True
+        return not _is_same_key(certificate, _certificate(installed)) or _is_newer(own.certificate, installed)
+
+
+def _certificate(text: str) -> x509.Certificate | None:
+    try:
+        return x509.load_pem_x509_certificate(text.encode())
+    except ValueError:
+        return None
+
+
+def _is_same_key(one: x509.Certificate | None, other: x509.Certificate | None) -> bool:
+    return one is not None and other is not None and one.public_key() == other.public_key()
+
+
+def _is_newer(path: Path, installed: str) -> bool:
+    own, there = _certificate(path.read_text()), _certificate(installed)
+    return own is not None and (there is None or own.not_valid_after_utc > there.not_valid_after_utc)

@@ -1,0 +1,117 @@
+"""New cell files, the move of a member in one, and what a workstation reads for a deployment."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from agreement.identifiers import MemberId
+from replica_manager.cli.init import init
+from replica_manager.config.loader import examine
+from replica_manager.hosts.cell_file import Host, move_member
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.layout import referenced_files, require_deployable
+from replica_manager.hosts.workstation import read_package
+from tests.replica_manager.hosts.fake_hosts import TEXT, config_of
+
+SERVER = MemberId.server(1)
+
+
+def run_init(directory: Path, *words: str) -> str:
+    return CliRunner().invoke(init, [str(directory), *words], catch_exceptions=False).output
+
+
+@pytest.mark.parametrize("service", ["key-value", "rubis-mariadb", "dokuwiki"])
+@pytest.mark.parametrize("driver", ["libvirt", "subprocess"])
+@pytest.mark.parametrize("hosts", [(), ("--hosts", "a,b,c")])
+def test_a_new_cell_file_has_no_findings(tmp_path: Path, service: str, driver: str, hosts: tuple[str, ...]) -> None:
+    output = run_init(tmp_path / "Shop 1", "--service", service, "--driver", driver, *hosts)
+    config, report = examine(tmp_path / "Shop 1" / "spare.toml")
+    assert (report.findings, config.cell.name, config.service.image) == ([], "shop-1", service)
+    assert ("spare deploy" if hosts else "spare cell up") in output
+
+
+def test_five_hosts_in_any_notation_tolerate_two_faults(tmp_path: Path) -> None:
+    run_init(tmp_path, "--service", "key-value", "--hosts", "A.example, ops@192.0.2.1,2001:db8::1,me@[2001:db8::2],e,")
+    config, _ = examine(tmp_path / "spare.toml")
+    assert config.cell.f == 2
+    assert [(one.private_address, one.ssh) for one in (*config.server, *config.witness)] == [
+        ("a.example:7800", ""),
+        ("192.0.2.1:7800", "ops@192.0.2.1"),
+        ("[2001:db8::1]:7800", ""),
+        ("[2001:db8::2]:7800", "me@2001:db8::2"),
+        ("e:7800", ""),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "cause"),
+    [
+        ("a", "at least 3; got 1"),
+        ("a,b,c,d", "odd number"),
+        (",", "names no host"),
+        ("a,b,root@A", "a is listed twice"),
+        ("a:22,b,c", "has a port"),
+        ("-oX@a,b,c", "not a valid user"),
+        ('a",b,c', "not a valid host"),
+        ("localhost,b,c", "cannot be reached from other hosts"),
+    ],
+)
+def test_unsuitable_hosts_leave_no_file(tmp_path: Path, hosts: str, cause: str) -> None:
+    with pytest.raises(DeployError, match=cause):
+        run_init(tmp_path / "new", "--service", "dokuwiki", f"--hosts={hosts}")
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_an_existing_cell_file_is_kept(tmp_path: Path) -> None:
+    (tmp_path / "spare.toml").write_text("mine")
+    with pytest.raises(DeployError, match="already exists"):
+        run_init(tmp_path, "--service", "key-value")
+    assert (tmp_path / "spare.toml").read_text() == "mine"
+
+
+def test_a_move_keeps_comments_ports_local_addresses_and_the_user() -> None:
+    text = TEXT.replace('host = "b"', 'host = "b"  # rack 2\nssh = "ops@b"\nadmin_address = "127.0.0.1:1"')
+    moved = move_member(text, SERVER, Host("2001:db8::7"))
+    assert moved == text.replace('"b:', '"[2001:db8::7]:').replace('b"', '2001:db8::7"')
+    assert move_member(moved, SERVER, Host("2001:db8::7")) == moved
+
+
+def test_a_server_on_two_networks_needs_both_new_addresses() -> None:
+    text = TEXT.replace("b:7700", "192.0.2.2:80")
+    with pytest.raises(DeployError, match="different addresses"):
+        move_member(text, SERVER, Host("d"))
+    moved = config_of(move_member(text, SERVER, Host("d"), "10.0.0.4", "192.0.2.4")).server[1]
+    assert (moved.host, moved.private_address, moved.public_address) == ("d", "10.0.0.4:7800", "192.0.2.4:80")
+
+
+def test_a_move_to_the_address_of_another_member_is_refused() -> None:
+    with pytest.raises(DeployError, match="is also used by"):
+        move_member(TEXT, SERVER, Host("c"))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "cause"),
+    [
+        ('"/var/lib/spare/shop"', '"~/shop"', "state_dir must be an absolute path"),
+        ('image_dir = "/var/lib/spare/images"', "", "image_dir must be an absolute path"),
+        ('kind = "hosts"', "", "one-machine cell"),
+        ("[cell]", '[cell]\nruntime_dir = "/tmp/x"', "below /run/spare"),
+    ],
+)
+def test_a_cell_file_that_the_units_cannot_run_is_refused(old: str, new: str, cause: str) -> None:
+    text = TEXT.replace(old, new)
+    with pytest.raises(DeployError, match=cause):
+        require_deployable(config_of(text), text)
+
+
+def test_only_files_with_relative_paths_are_copied() -> None:
+    text = TEXT + '[http]\ntls_certificate = "/etc/ssl/a.pem"\ntls_key = "tls/key.pem"\n[alarm]\ncommand = ["./page"]\n'
+    assert referenced_files(config_of(text)) == [Path("tls/key.pem"), Path("page")]
+
+
+@pytest.mark.parametrize("content", [b"", b"text", b"!<arch>\n", b"!<arch>\n" + (b" " * 48 + b"0".ljust(12)) * 2])
+def test_a_file_that_is_no_package_is_refused(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "x.deb").write_bytes(content)
+    with pytest.raises(DeployError, match=r"x\.deb cannot be deployed"):
+        read_package(tmp_path / "x.deb")

@@ -1,0 +1,238 @@
+"""Plans for first deployments, upgrades and replacements, and the requests that are refused."""
+
+import dataclasses
+import itertools
+
+import pytest
+
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.facts import HostFacts, Package, Supplies
+from tests.replica_manager.hosts.fake_hosts import FRESH, IMAGE, TEXT, FakeHosts
+
+DOWN = HostFacts(error="ssh: connect to host: No route to host")
+CHANGED = TEXT + "[timeouts]\nlag_ms = 20000\n"
+MOVED = TEXT.replace('"b', '"d')
+IN_TURN = ["restart witness-0", "restart server-1", "restart server-0"]
+
+
+def deployed(text: str = TEXT) -> FakeHosts:
+    cell = FakeHosts(text)
+    cell.deploy()
+    cell.log.clear()
+    return cell
+
+
+def test_a_second_deployment_does_nothing() -> None:
+    plan = deployed().plan()
+    assert (plan.steps, plan.goal) == ([], "")
+
+
+@pytest.mark.parametrize("count", range(19))
+def test_a_first_deployment_resumes_after_any_step_and_never_bootstraps_after_a_reply(count: int) -> None:
+    cell = FakeHosts()
+    list(itertools.islice(cell.steps(), count))
+    assert cell.plan().bootstrap != any(host.has_served for host in cell.hosts.values())
+    cell.deploy()
+    assert (len(cell.running()), cell.plan().steps) == (3, [])
+
+
+@pytest.mark.parametrize("count", range(16))
+def test_an_upgrade_resumes_after_any_step_and_restarts_each_member_once(count: int) -> None:
+    cell = deployed()
+    cell.build, cell.text = "2", CHANGED
+    for _ in itertools.chain(itertools.islice(cell.steps(), count), cell.steps()):
+        assert len(cell.running()) >= 2
+    assert [line.split()[1] for line in cell.log] == ["witness-0", "server-1", "server-0"]
+    assert cell.plan().steps == []
+
+
+def test_a_host_gets_no_package_or_cell_file_before_its_turn() -> None:
+    cell = deployed()
+    cell.build, cell.text = "2", CHANGED
+    plan = cell.plan()
+    assert not any(work.package or work.cell_file for work in plan.hosts.values())
+    assert all(turn.package and turn.cell_file for turn in plan.turns)
+
+
+def test_members_with_current_files_but_an_old_configuration_restart() -> None:
+    cell = deployed()
+    cell.text = CHANGED
+    for name in cell.hosts:
+        cell.change(name, cell_text=CHANGED)
+    assert {turn.reason for turn in cell.plan().turns} == {"timeouts.lag_ms"}
+
+
+@pytest.mark.parametrize(
+    ("text", "restarts"),
+    [
+        ("# a comment\n" + TEXT, []),
+        (TEXT + 'ssh = "admin@c"\n[backup]\ndirectory = "/backup"\n', []),
+        (TEXT.replace("b:7700", "b:80"), ["restart server-1"]),
+        (CHANGED, IN_TURN),
+    ],
+)
+def test_only_the_members_that_read_a_changed_key_restart(text: str, restarts: list[str]) -> None:
+    cell = deployed()
+    cell.text = text
+    cell.deploy()
+    assert cell.log == restarts
+    assert {host.cell_text for host in cell.hosts.values()} == {text}
+
+
+def test_a_new_image_is_copied_but_not_rolled_out() -> None:
+    cell = deployed()
+    cell.image = "kv-ffffffffffff"
+    assert "spare image roll" in cell.plan().notes[0]
+    cell.deploy()
+    assert ([host.images for host in cell.hosts.values()], cell.log) == ([[IMAGE, cell.image]] * 2 + [[]], [])
+
+
+def test_an_image_is_built_only_for_a_cell_that_has_none() -> None:
+    bare = Supplies(FakeHosts().supplies().package)
+    assert (FakeHosts().plan(bare).build, deployed().plan(bare).build) == (["kv"], [])
+
+
+def test_a_wiped_server_joins_instead_of_bootstrapping() -> None:
+    cell = deployed()
+    cell.hosts["b"] = FRESH
+    cell.deploy()
+    assert cell.log == ["start server-1"]
+
+
+def test_a_bootstrap_mark_proves_nothing_if_another_server_has_lost_its_disk() -> None:
+    cell = deployed()
+    cell.deploy(action="stop")
+    cell.change("a", bootstrap_mark="", has_served=False)
+    cell.hosts["b"] = FRESH
+    assert not cell.plan().bootstrap
+
+
+def test_a_stopped_cell_that_has_served_is_started_even_if_its_marks_remain() -> None:
+    cell = deployed()
+    cell.deploy(action="stop")
+    cell.change("a", bootstrap_mark="", has_served=False)
+    cell.change("b", bootstrap_mark="")
+    assert not cell.plan().bootstrap
+
+
+def test_an_unfinished_restore_is_not_turned_into_an_empty_cell() -> None:
+    cell, restore = FakeHosts(), {"state_file": "f", "state_digest": "ab"}
+    next(step for step in cell.steps(**restore) if cell.running())
+    with pytest.raises(DeployError, match="restore of this cell did not finish"):
+        cell.plan()
+    assert cell.plan(**restore).bootstrap
+
+
+def test_a_restore_needs_consent_to_discard_state() -> None:
+    cell, restore = deployed(), {"state_file": "f", "state_digest": "ab"}
+    with pytest.raises(DeployError, match="already has state on c, a, b"):
+        cell.plan(**restore)
+    assert cell.plan(discard_state=True, **restore).stop_first
+
+
+@pytest.mark.parametrize(
+    ("hosts", "cause"),
+    [
+        ({"c": DOWN}, "c cannot be used: ssh: connect"),
+        ({"a": FRESH, "b": FRESH}, "a witness has the state of a cell, but no server"),
+        ({"b": HostFacts()}, "b does not run Debian"),
+        ({"b": HostFacts(architecture="amd64", cell_text="[")}, "cannot be read"),
+        ({"b": HostFacts(architecture="amd64", cell_text=TEXT.replace("shop", "mail"))}, "belongs to the cell mail"),
+        ({"b": HostFacts(architecture="arm64")}, "is for amd64, but b is arm64"),
+    ],
+)
+def test_unsuitable_hosts_are_refused(hosts: dict[str, HostFacts], cause: str) -> None:
+    cell = deployed()
+    cell.hosts |= hosts
+    with pytest.raises(DeployError, match=cause):
+        cell.plan()
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ({"status": {"state": "serving"}}, "was not started by systemd"),
+        ({"foreign_unit": "/etc/systemd/system/spare-server@.service"}, "installed by hand"),
+        ({"is_enabled": True}, "has run on a, but /var/lib/spare/shop is empty"),
+        ({"address": "127.0.1.1"}, "which other hosts cannot reach"),
+        ({"address_error": "Name or service not known"}, "cannot listen on a:7800"),
+    ],
+)
+def test_a_host_without_state_is_not_always_ready_for_a_bootstrap(fields: dict[str, object], cause: str) -> None:
+    cell = FakeHosts()
+    cell.change_member("a", "server-0", **fields)
+    with pytest.raises(DeployError, match=cause):
+        cell.plan()
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        (TEXT.replace("[service]", "[service]\nclock_start_us = 5"), "clock_start_us cannot change: it is 0 on a"),
+        (TEXT.replace("[service]", '[service]\ndeterminism = "best-effort"'), "determinism cannot change"),
+        (TEXT.replace("spare/shop", "spare/other"), "state_dir cannot change"),
+        (TEXT.replace("id = 1", 'id = 1\nstorage = ["/x", "/y"]'), "storage of server 1 cannot change"),
+        (TEXT + "[limits]\nstate_part_bytes_max = 4096\n", "cannot change while the cell runs"),
+        (MOVED, "moves server 1 from b to d"),
+    ],
+)
+def test_impossible_changes_are_refused(text: str, cause: str) -> None:
+    cell = deployed()
+    cell.text, cell.hosts["d"] = text, FRESH
+    with pytest.raises(DeployError, match=cause):
+        cell.plan()
+
+
+def test_the_part_size_changes_while_the_cell_is_stopped() -> None:
+    cell = deployed()
+    cell.deploy(action="stop")
+    cell.text += "[limits]\nstate_part_bytes_max = 4096\n"
+    cell.deploy()
+    assert cell.log == ["start server-0", "start server-1", "start witness-0"]
+
+
+def test_a_fresh_host_needs_a_package_and_the_running_image() -> None:
+    cell = deployed()
+    cell.hosts["b"] = FRESH
+    with pytest.raises(DeployError, match="b needs the package"):
+        cell.plan(dataclasses.replace(cell.supplies(), package=None))
+    with pytest.raises(DeployError, match=f"b needs the image {IMAGE}"):
+        cell.plan(Supplies(Package("spare.deb", "1.0", "1", "all")))
+
+
+def moved(text: str = TEXT) -> FakeHosts:
+    cell = deployed(text)
+    cell.text, cell.hosts["d"] = text.replace('"b', '"d'), FRESH
+    return cell
+
+
+@pytest.mark.parametrize("count", range(8))
+def test_a_replacement_resumes_and_restarts_no_other_member(count: int) -> None:
+    cell, request = moved(), {"action": "replace", "member": "server-1"}
+    cell.hosts["b"], cell.build = DOWN, "2"
+    list(itertools.islice(cell.steps(**request), count))
+    cell.deploy(**request)
+    assert cell.log == ["start server-1"]
+    assert [(cell.hosts[name].cell_text, cell.hosts[name].build) for name in "acd"] == [(MOVED, one) for one in "112"]
+
+
+def test_a_member_that_is_alive_is_not_replaced() -> None:
+    with pytest.raises(DeployError, match="server 1 is still alive"):
+        moved().plan(action="replace", member="server-1")
+    with pytest.raises(DeployError, match="witness 0 is alive on c"):
+        deployed().plan(action="replace", member="witness-0")
+
+
+def test_a_member_that_may_hold_the_only_copy_is_not_replaced() -> None:
+    cell = moved()
+    cell.hosts["b"] = DOWN
+    cell.stop("c", "witness-0")
+    with pytest.raises(DeployError, match="may hold the only copy"):
+        cell.plan(action="replace", member="server-1")
+
+
+def test_without_witnesses_the_other_server_restarts_to_learn_which_host_to_fence() -> None:
+    cell = moved(TEXT.partition("[[witness]]")[0].replace("[cell]", '[cell]\nwitnesses = 0\nfencing = "off"'))
+    cell.hosts["b"] = DOWN
+    cell.deploy(action="replace", member="server-1")
+    assert cell.log == ["start server-1", "restart server-0"]
