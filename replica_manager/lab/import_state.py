@@ -1,4 +1,4 @@
-"""Imports a state file into a new one-machine cell: validates the file before the start, and the domains after it."""
+"""Imports a state file into a new cell: validates the file before the start, and the domains after it."""
 
 import time
 from collections.abc import Sequence
@@ -59,6 +59,7 @@ def confirm_import(config: Config, imported: ImportedState, report: Reporter) ->
     if not taken.is_equal or not (has_clients or imported.digest in taken.digests.values()):
         # A cell that has served clients is no longer new, so another import needs --fresh.
         again = "spare cell up --fresh --import" if has_clients else "spare cell up --import"
+        again = again if config.cell.kind == "one-machine" else "spare restore --fresh"
         raise ImportFailed(_mismatch_message(taken, imported), f"see spare events, then retry with {again}")
     compared = "equal to each other (clients have already connected)" if has_clients else f"equal to {imported.path}"
     report(f"{len(taken.digests)} domains hold the imported state: {compared}, digest {imported.digest}")
