@@ -38,7 +38,7 @@ def parse_since(text: str, now: datetime) -> int:
     with suppress(ValueError, OverflowError):
         if not re.match(r"\d\d?:", text):
             return round(datetime.fromisoformat(text).timestamp() * 1e6)
-        today = datetime.combine(now.date(), time_of_day.fromisoformat(text if text[2] == ":" else f"0{text}"))
+        today = datetime.combine(now.date(), time_of_day.fromisoformat(text if text[1] != ":" else f"0{text}"))
         return round((today if today.timestamp() <= now.timestamp() else today - timedelta(days=1)).timestamp() * 1e6)
     expected = "a duration such as 15m or 1h30m, or a time such as 14:30 or '2025-03-01 14:30'"
     raise click.BadParameter(f"{text!r} is not {expected}", param_hint="--since")
