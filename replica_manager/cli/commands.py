@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from replica_manager.cli.deploy import host_options, wrapped_progress
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
 from replica_manager.cli.output import inert, print_json, progress
@@ -12,6 +13,7 @@ from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
     from replica_manager.config.schema import Config
+    from replica_manager.hosts.deployment import Options
 
 RESOLVED_MAX = 10_000
 """Maximum number of requests per `resolve`, so that a typo cannot keep the cell busy for hours."""
@@ -159,29 +161,55 @@ def leave_command(settings: Settings, server_id: int, output: str, yes: bool, dr
 @click.command("join")
 @click.argument("server_id", metavar="N", type=int)
 @click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: boot_ms plus two minutes]")
+@host_options
 @config_option
 @output_option
 @click.pass_obj
-def join_command(settings: Settings, server_id: int, timeout_s: float | None, output: str) -> int:
+def join_command(settings: Settings, server_id: int, timeout_s: float | None, options: "Options", output: str) -> int:
     """Bring server N back into the running cell.
 
-    Starts the server if necessary and waits until it serves. For one-machine cells only.
+    Starts the server if necessary, on another host over SSH, and waits until it serves.
     """
     config = settings.load()
     require_server(config, server_id)
-    if config.cell.kind != "one-machine":
-        raise click.UsageError(
-            f"start it on its host: systemctl start spare-server@{server_id}; it then joins automatically"
-        )
-    from replica_manager.lab.directories import require_own
-    from replica_manager.lab.membership import join
-    from replica_manager.lab.network.cell_network import network_of
-
-    require_own(config)
     limit_s = timeout_s or config.timeouts.boot_ms / 1000 + JOIN_MARGIN_S
-    join(config, server_id, network_of(config), progress(), limit_s)
+    if config.cell.kind == "one-machine":
+        from replica_manager.lab.directories import require_own
+        from replica_manager.lab.membership import join
+        from replica_manager.lab.network.cell_network import network_of
+
+        require_own(config)
+        join(config, server_id, network_of(config), progress(), limit_s)
+    else:
+        _join_on_host(config, server_id, options, limit_s)
     _print_result(output, f"server {server_id} serves", {"server": server_id, "state": "serving"})
     return ExitCode.OK
+
+
+def _join_on_host(config: "Config", server: int, options: "Options", limit_s: float) -> None:
+    from dataclasses import replace
+
+    from agreement.identifiers import MemberId
+    from replica_manager.admin.cell_view import ask_status
+    from replica_manager.admin.connections import is_local
+    from replica_manager.admin.maintenance import wait_until_joined
+    from replica_manager.hosts.deployment import start_member
+    from replica_manager.hosts.errors import DeployError
+    from replica_manager.protocol.control_errors import AccessDenied, ControlError, ProcessError
+
+    member, by_hand = MemberId.server(server), f"start it on its host: systemctl start spare-server@{server}"
+    status = ask_status(config, member)
+    if isinstance(status, ControlError):
+        if is_local(config, member):
+            raise click.UsageError(f"{by_hand}; it then joins automatically")
+        if isinstance(status, AccessDenied):
+            raise AccessDenied(str(status), f"{by_hand}\n{status.hint}") from status
+        try:
+            options = replace(options, timeout_s=options.timeout_s or round(limit_s))
+            start_member(config, options, member, wrapped_progress())
+        except DeployError as error:
+            raise ProcessError(str(error), f"{error.hint}\nor {by_hand}".lstrip()) from error
+    wait_until_joined(config, server, progress(), limit_s)
 
 
 def require_server(config: "Config", server: int) -> None:
