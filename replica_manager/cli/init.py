@@ -46,6 +46,7 @@ def init(directory: Path, service: str, driver: str, hosts: tuple[str, ...]) -> 
     build = f"spare image build {'.' if service in template_names() else service}"
     steps = ("spare deploy --dry-run", "spare deploy") if hosts else (build, "spare cell up")
     click.echo("\nNext, as root:" if not hosts else "\nNext (building the image needs root):")
-    for step in (f"cd {shlex.quote(str(directory))}", *steps, "spare status"):
+    enter = [] if directory.samefile(".") else [f"cd {shlex.quote(str(directory))}"]
+    for step in (*enter, *steps, "spare status"):
         click.echo(f"  {step}")
     return ExitCode.OK

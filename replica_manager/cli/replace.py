@@ -27,7 +27,7 @@ def replace_command(kind: str) -> click.Command:
     @plan_options
     @click.pass_obj
     def replace(
-        settings: Settings, options: "Options", number: int, host: str, yes: bool, dry_run: bool, **addresses: str
+        settings: Settings, /, options: "Options", number: int, host: str, yes: bool, dry_run: bool, **addresses: str
     ) -> int:
         from replica_manager.hosts.cell_file import Host
         from replica_manager.hosts.deployment import replace_member

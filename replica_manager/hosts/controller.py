@@ -61,10 +61,11 @@ def answer(step: str, question: bytes) -> Any:
 
 def _survey(request: Request, hosts: dict[str, HostFacts], catalog: Path) -> Survey:
     text = request.cell_text or str(read_text(Path(request.cell_file)))
-    texts = {text, *(one.cell_text for host in hosts.values() for one in (host, *host.members.values()))}
+    texts = {text, *(host.cell_text for host in hosts.values())}
+    texts |= {one.cell_text for host in hosts.values() for one in host.members.values()}
     configs = {one: config for one in filter(None, texts) if (config := host_config(one, catalog)) is not None}
     require_deployable(configs[text], text)
-    wanted = list(dict.fromkeys(one.host for one in (*configs[text].server, *configs[text].witness)))
+    wanted = list(dict.fromkeys(one.host for one in sections(configs[text]).values()))
     if set(wanted) != set(hosts):
         message = f"the play has the hosts {', '.join(hosts)}, but the cell file has {', '.join(wanted)}"
         raise DeployError(message, "apply the role to all hosts of the cell, and set spare_host where names differ")

@@ -31,7 +31,7 @@ class ActionModule(ActionBase):  # type: ignore[misc]
         request["timeout_s"], request["dry_run"] = int(variable("timeout_s")), task_vars["ansible_check_mode"]
         everyone = [(name, task_vars["hostvars"][name]) for name in task_vars["ansible_play_hosts"]]
         step = self._task.args["step"]
-        hosts = {str(own.get("spare_host", name)): {} if step == "layout" else _facts(own) for name, own in everyone}
+        hosts = {str(own.get("spare_host", name)): _facts(own) for name, own in everyone}
         command = [*map(str, variable("command")), "deploy", "--role-step", step]
         question = json.dumps({"request": request, "hosts": hosts})
         try:
@@ -48,6 +48,8 @@ class ActionModule(ActionBase):  # type: ignore[misc]
 
 
 def _facts(variables: Any) -> Any:
+    if "spare_found" not in variables:
+        return {}
     login, found = variables["spare_login"], variables["spare_found"]
     if "host" in found:
         return found["host"]

@@ -17,6 +17,7 @@
       changed_when: false
       failed_when: false
       ignore_unreachable: true
+      any_errors_fatal: false
       register: spare_login
 
     - name: Make a plan

@@ -4,6 +4,7 @@
     layout: "{{ spare_layout.hosts[spare_host] }}"
   when: "'has-python' in spare_login.stdout_lines | default([])"
   ignore_unreachable: true
+  any_errors_fatal: false
   ignore_errors: true # The planner decides whether the host is needed.
   register: spare_found
 
