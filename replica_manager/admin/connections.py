@@ -1,6 +1,7 @@
 """Connects to a member: through its control socket if it runs on this machine, and otherwise over mutual TLS."""
 
 import contextlib
+import datetime
 import os
 import socket
 import ssl
@@ -12,7 +13,14 @@ from typing import cast
 from agreement.identifiers import MemberId
 from replica_manager.admin.control_client import ANSWER_TIMEOUT_S, ControlClient
 from replica_manager.config.address_plan import Endpoint
-from replica_manager.config.key_files import DEFAULT_OPERATOR, OPERATORS, OPERATORS_AUTHORITY, identity_uri, member_name
+from replica_manager.config.key_files import (
+    DEFAULT_OPERATOR,
+    OPERATORS,
+    OPERATORS_AUTHORITY,
+    identity_uri,
+    member_name,
+    revoked_keys,
+)
 from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
@@ -27,6 +35,7 @@ from replica_manager.protocol.control_errors import (
     Unreachable,
 )
 from replica_manager.protocol.control_roles import ADMIN, VIA, VIEWER
+from replica_manager.system.certificate_fields import expiry_in, key_id
 from replica_manager.system.tcp import keep_alive
 
 OPERATOR_VARIABLE = "SPARE_OPERATOR"
@@ -111,11 +120,26 @@ def connect(config: Config, member: MemberId, timeout_s: float = ANSWER_TIMEOUT_
             raise
     else:
         return _introduce(client) if _via.get() else client
+    return connect_tls(config, member, operator_context(config), timeout_s)
+
+
+def operator_context(config: Config) -> ssl.SSLContext:
+    """Return a TLS context that presents the operator's certificate.
+
+    Raises:
+        AccessDenied: the certificate is missing (`NoCertificate`), damaged or expired.
+    """
     file = operator_file(config)
     if not os.path.exists(file):
         hint = f"create one with `spare keys operator add`, or select one with {OPERATOR_VARIABLE}"
         raise NoCertificate(f"there is no operator certificate {file}", hint)
-    return connect_tls(config, member, client_context(file, file, file), timeout_s)
+    context = client_context(file, file, file)
+    with contextlib.suppress(ValueError):  # the member decides about a file in another layout
+        first, end, _ = file.read_text().partition(ssl.PEM_FOOTER)
+        if (expires := expiry_in(ssl.PEM_cert_to_DER_cert(first + end))) < datetime.datetime.now(datetime.UTC):
+            hint = "renew it with `spare keys operator add NAME`"
+            raise AccessDenied(f"the certificate {file} expired on {expires:%Y-%m-%d}", hint)
+    return context
 
 
 def client_context(certificate: Path, key: Path, authority: Path) -> ssl.SSLContext:
@@ -150,11 +174,9 @@ def connect_tls(
         raise ControlUnavailable(f"{member_name(member)} has no management address", hint)
     place = f"{member_name(member)} at {Endpoint(*address)}"
     connection = _handshake(place, address, context, min(timeout_s, CONNECT_TIMEOUT_S), server_name)
-    names = cast(tuple[tuple[str, str], ...], (connection.getpeercert() or {}).get("subjectAltName", ()))
-    found = [value for kind, value in names if kind == "URI"]
-    if found != [identity_uri(config.cell.name, member)]:
+    if objection := _objection(config, member, connection):
         connection.close()
-        raise AccessDenied(f"{place} identifies itself as {found}", "check the addresses in the cell file")
+        raise AccessDenied(f"{place} {objection}", "check the addresses in the cell file")
     try:
         return _introduce(ControlClient(place, timeout_s, connection))
     except (AccessDenied, ControlTimeout):
@@ -163,8 +185,20 @@ def connect_tls(
         raise ControlUnavailable(f"{place}: {error}", error.hint) from error
     except ControlUnavailable as error:
         # In TLS 1.3 the server checks the client's certificate after the client has completed the handshake.
-        hint = f"it may have expired (see `spare keys operator list`), or the member may lack {OPERATORS_AUTHORITY}"
+        hint = f"the member needs this cell's {OPERATORS_AUTHORITY} among its keys: run `spare deploy`"
         raise AccessDenied(f"{place} did not accept the certificate", hint) from error
+
+
+def _objection(config: Config, member: MemberId, connection: ssl.SSLSocket) -> str:
+    """Return why the verified certificate of `connection` does not stand for `member`; empty if it does."""
+    names = cast(tuple[tuple[str, str], ...], (connection.getpeercert() or {}).get("subjectAltName", ()))
+    found = [value for kind, value in names if kind == "URI"]
+    if found != [identity_uri(config.cell.name, member)]:
+        return f"identifies itself as {', '.join(found)!r}"
+    with contextlib.suppress(PermissionError):  # the directory of a member that runs as another user
+        if key_id(connection.getpeercert(binary_form=True) or b"") in revoked_keys(key_directory(config)):
+            return "uses a revoked key: it is a host that was replaced"
+    return ""
 
 
 def _handshake(

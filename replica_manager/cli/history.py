@@ -13,6 +13,7 @@ from replica_manager.cli.streams import end_with_reader
 from replica_manager.protocol.reasons import display_reason
 
 if TYPE_CHECKING:
+    from replica_manager.admin.audit.commands import Command
     from replica_manager.admin.audit.verification import Verification, VerifiedLog
     from replica_manager.config.schema import Config
     from replica_manager.records.audit.chain import Chain
@@ -99,30 +100,34 @@ def events(
     is_flag=True,
     help="Verify the audit logs instead. The exit code is 1 if they are not intact, and 3 if one cannot be fetched.",
 )
+@click.option("--all", "is_all", is_flag=True, help="Also show routine reads, such as status.")
 @click.pass_obj
-def history(settings: Settings, output: str, limit: int, is_verified: bool) -> int:
-    """Show role and membership changes from the audit logs.
+def history(settings: Settings, output: str, limit: int, is_verified: bool, is_all: bool) -> int:
+    """Show changes and operators' commands from the audit logs.
 
-    Lists the changes with their evidence, oldest first, and each server's domain generations. Logs on this machine
-    are read even if the cell is down.
+    Lists role and membership changes with their evidence, each server's domain generations, and who gave which
+    command. Logs on this machine are read even if the cell is down.
 
     Each audit log is a hash chain. --verify reports the first modified record of a log, missing records (also at the
     end), and positions in the agreed log at which servers contradict each other.
     """
-    from replica_manager.admin.audit.verification import read_chains
+    from replica_manager.admin.audit.commands import commands_of
+    from replica_manager.admin.audit.verification import read_chains, read_witness_chains
 
     config = settings.load()
     if is_verified:
         return _verify(config, output)
     chains = read_chains(config, report_missing)
-    broken = [server for server, chain in chains.items() if chain.first_break]
+    witnesses = read_witness_chains(config, report_missing)
+    commands = [one for one in commands_of(chains, witnesses) if is_all or not one.is_routine][-limit:]
     if output == "json":
-        _print_history(chains, limit)
+        _print_history(chains, commands, limit)
     else:
         _show_history(chains, limit)
-    if broken:
-        names = ", ".join(f"server {server}" for server in broken)
-        click.echo(f"the audit log of {names} is broken; run spare history --verify", err=True)
+        _show_commands(commands)
+    logs = (("server", chains), ("witness", witnesses))
+    if broken := [f"{kind} {number}" for kind, some in logs for number, chain in some.items() if chain.first_break]:
+        click.echo(f"the audit log of {', '.join(broken)} is broken; run spare history --verify", err=True)
     return ExitCode.OK
 
 
@@ -155,14 +160,30 @@ def explain(settings: Settings, sequence: int | None, output: str) -> int:
     return ExitCode.OK
 
 
-def _print_history(chains: "Mapping[int, Chain]", limit: int) -> None:
+def _show_commands(commands: "list[Command]") -> None:
+    rows = [
+        [
+            time_text(one.at_us)[: None if is_wide() else -len(".000")],
+            one.member,
+            one.caller,
+            one.address or None,
+            one.summary,
+        ]
+        for one in commands
+    ]
+    if rows:
+        console().print()
+        console().print(table(("TIME", "TO", "BY", "FROM", "COMMAND"), rows, wide=("FROM",)))
+
+
+def _print_history(chains: "Mapping[int, Chain]", commands: "list[Command]", limit: int) -> None:
     from replica_manager.admin.audit.changes import changes_of, generations_of
 
     generations = {
         str(server): [one._asdict() for one in domains] for server, domains in generations_of(chains).items()
     }
     changes = [change._asdict() for change in changes_of(chains)[-limit:]]
-    print_json({"changes": changes, "generations": generations})
+    print_json({"changes": changes, "generations": generations, "commands": [one._asdict() for one in commands]})
 
 
 def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:

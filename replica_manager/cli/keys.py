@@ -98,12 +98,16 @@ def show(settings: Settings, output: str) -> int:
     """
     from replica_manager.admin.pki.distribution import expiry_in_use
     from replica_manager.admin.pki.keys import show as read_certificates
+    from replica_manager.config.key_files import member_name
 
     config = settings.load()
     rows = {
         one.name: [one.identity, one.expires.strftime(TIME_FORMAT)] for one in read_certificates(_directory(config))
     }
-    in_use = expiry_in_use(config) if config.cell.kind == "hosts" else {}
+    answers = expiry_in_use(config) if config.cell.kind == "hosts" else {}
+    in_use = {member_name(member): one if isinstance(one, str) else None for member, one in answers.items()}
+    for problem in dict.fromkeys(str(one) for one in answers.values() if not isinstance(one, str)):
+        click.echo(f"warning: {inert(problem)}", err=True)
     if output == "json":
         found = [{"name": name, "identity": identity, "expires": at} for name, (identity, at) in rows.items()]
         print_json({"certificates": found, "in_use": in_use})

@@ -15,7 +15,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from replica_manager.records.audit.chain import Chain
-from replica_manager.records.audit.record import AGREED_KINDS, CHANGES_DROPPED, LOG_OPENED, ROLES_READ, AuditRecord
+from replica_manager.records.audit.record import (
+    AGREED_KINDS,
+    CHANGES_DROPPED,
+    COMMAND_KINDS,
+    LOG_OPENED,
+    ROLES_READ,
+    AuditRecord,
+)
 
 GRACE_US = 10_000_000
 """The longest time by which a running server may record a change later than another server."""
@@ -69,7 +76,9 @@ def runs_of(chain: Chain) -> Sequence[CellRun]:
     for record in chain.records:
         if record.is_bootstrap:
             runs.append(CellRun())
-        runs[-1].add(record)
+        # A command says nothing about agreed changes. As the last record, it would make them look unsettled.
+        if record.kind not in COMMAND_KINDS:
+            runs[-1].add(record)
     *former, present = runs
     return [present, *(run for run in reversed(former) if run.positions)]
 

@@ -5,7 +5,6 @@ On a workstation this acts as the operator. On a server it acts as that server, 
 
 import datetime
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from cryptography import x509
 from agreement.identifiers import MemberId
 from replica_manager.admin import connections
 from replica_manager.admin.control_client import ANSWER_TIMEOUT_S, ControlClient
+from replica_manager.admin.members import in_parallel
 from replica_manager.admin.pki.certificates import is_due, key_id_of
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.keys import recertify
@@ -21,7 +21,7 @@ from replica_manager.admin.pki.pem_files import certificate_bytes, load_certific
 from replica_manager.config.key_files import MEMBER_SERVER_NAME, REVOKED, member_files, member_name, revoked_keys
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, NoCertificate
+from replica_manager.protocol.control_errors import ControlError
 
 _IGNORE_EXPIRY = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME. A member that was off for months needs renewal most of all."""
@@ -60,19 +60,14 @@ def renew_members(config: Config, *, always: bool = False, now: datetime.datetim
     return _visit_all(config, renew)
 
 
-def expiry_in_use(config: Config) -> dict[str, str | None]:
-    """Return when the certificate that each member uses expires, by member name; `None` if it does not answer."""
+def expiry_in_use(config: Config) -> dict[MemberId, str | ControlError]:
+    """Return when the certificate that each member uses expires, or why that is unknown."""
 
-    def ask(member: MemberId) -> str | None:
-        try:
-            with connections.connect(config, member) as client:
-                return (client.call("status").get("certificate") or {}).get("expires")
-        except ControlError:
-            return None
+    def ask(member: MemberId) -> str:
+        with connections.connect(config, member) as client:
+            return str((client.call("status").get("certificate") or {}).get("expires", "unknown"))
 
-    members = connections.members_of(config)
-    with ThreadPoolExecutor(len(members)) as pool:
-        return dict(zip(map(member_name, members), pool.map(ask, members), strict=True))
+    return in_parallel(connections.members_of(config), ask)
 
 
 def _visit_all(config: Config, act: Callable[[MemberId, ControlClient], bool]) -> list[Delivery]:
@@ -80,38 +75,35 @@ def _visit_all(config: Config, act: Callable[[MemberId, ControlClient], bool]) -
 
     def visit(member: MemberId) -> Delivery:
         try:
-            with _connect(config, directory, member) as client:
-                _exchange_revocations(directory, client)
+            with _connect(config, member) as client:
+                _send_missing(directory, client)
                 return Delivery(member, is_renewed=act(member, client))
-        except (ControlError, KeysError, OSError, ValueError) as error:
+        except (KeysError, OSError, ValueError) as error:
             return Delivery(member, str(error))
 
-    members = connections.members_of(config)
-    with ThreadPoolExecutor(len(members)) as pool:
-        return list(pool.map(visit, members))
+    results = in_parallel(connections.members_of(config), visit)
+    return [one if isinstance(one, Delivery) else Delivery(member, str(one)) for member, one in results.items()]
 
 
-def _connect(config: Config, directory: Path, member: MemberId) -> ControlClient:
+def _connect(config: Config, member: MemberId) -> ControlClient:
     if connections.is_local(config, member):
         return connections.connect(config, member)
-    file, server_name = connections.operator_file(config), None
+    server_name = None
     own = next((one for one in connections.members_of(config) if connections.is_local(config, one)), None)
     if own is not None:
         files, server_name = member_files(CellPaths.of(config).keys, own), MEMBER_SERVER_NAME
         context = connections.client_context(files.certificate, files.key, files.authority)
-    elif file.exists():
-        context = connections.client_context(file, file, file)
     else:
-        raise NoCertificate(f"there is no operator certificate {file}")
+        context = connections.operator_context(config)
     context.verify_flags |= _IGNORE_EXPIRY
     return connections.connect_tls(config, member, context, ANSWER_TIMEOUT_S, server_name)
 
 
-def _exchange_revocations(directory: Path, client: ControlClient) -> None:
+def _send_missing(directory: Path, client: ControlClient) -> None:
     own = revoked_keys(directory)
     theirs = client.call("revocations", known=sorted(own))
     for key in sorted(own - set(theirs["keys"])):
-        client.call("install_revocation", revocation=(directory / REVOKED / f"{key}.pem").read_text())
+        client.call("install_revocation", key=key, revocation=(directory / REVOKED / f"{key}.pem").read_text())
 
 
 def _renew(

@@ -1,4 +1,4 @@
-"""The format of the audit log: a per-server hash chain of role, membership and image changes with their evidence.
+"""The format of the audit log: a per-member hash chain of commands and of role, membership and image changes.
 
 In:     records to append; the bytes of an audit log, which may be damaged or tampered with.
 Out:    `audit-N.log`, and `audit-N.head`, which names the newest durable record; the parsed chain and its breaks.

@@ -2,7 +2,7 @@
 
 The file is never rotated, because a chain without its beginning proves nothing about the missing part. It stays small:
 role changes are rare and take about 300 bytes each. A cell that replaced all its domains every hour would write 30 MiB
-per year.
+per year. Repeated reads and refusals are recorded only once an hour.
 """
 
 import os

@@ -43,6 +43,7 @@ counts the same caller's calls of that method since the previous record.
 """
 COMMAND_REFUSED = "command_refused"
 """The member refused a call or a connection for `reason`. The other data is as for a read in `COMMAND`."""
+COMMAND_KINDS = frozenset((COMMAND, COMMAND_REFUSED))
 
 GENESIS = bytes(32)
 HASH_CHARACTERS = 64

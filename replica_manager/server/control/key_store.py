@@ -20,8 +20,8 @@ from replica_manager.config.key_files import OPERATORS_AUTHORITY, REVOKED, ident
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.peers.errors import LinkRefused
-from replica_manager.server.peers.expiry import expiry_in, key_id
 from replica_manager.server.peers.tls import certificate_uri
+from replica_manager.system.certificate_fields import expiry_in, key_id
 from replica_manager.system.durable_files import replace_file, sync_directory
 
 
@@ -64,8 +64,9 @@ class KeyStore:
         return {"installed": True}
 
     async def install_revocation(self, parameters: dict[str, Any]) -> dict[str, bool]:
-        """Store `revocation`, and close the connections that use the revoked key."""
-        key, holder = await self._verified(self._store_revocation, str(parameters.get("revocation")))
+        """Store `revocation`, and close the connections that use the revoked key. `key` names it for the audit log."""
+        revocation, stated = str(parameters.get("revocation")), str(parameters.get("key", ""))
+        key, holder = await self._verified(self._store_revocation, revocation, stated)
         if is_new := key not in self.applied:
             self.applied.add(key)
             self.on_revoked(holder)
@@ -93,11 +94,11 @@ class KeyStore:
         for path, text in files.items():
             replace_file(path, text.encode())
 
-    def _store_revocation(self, revocation: str) -> tuple[str, str]:
+    def _store_revocation(self, revocation: str, stated_key: str) -> tuple[str, str]:
         identity = self._identity(revocation, None, (self.directory / OPERATORS_AUTHORITY).read_text())
         found = re.fullmatch(rf"spare://{self._cell}/revoked/([0-9a-f]+)/(.+)", identity)
-        if found is None:
-            raise ValueError("it is not a revocation of this cell")
+        if found is None or stated_key not in ("", found[1]):
+            raise ValueError("it is not a revocation of this key in this cell")
         path = self.directory / REVOKED / f"{found[1]}.pem"
         if not path.exists():
             path.parent.mkdir(mode=0o700, exist_ok=True)

@@ -38,10 +38,10 @@ from replica_manager.server.control.control_socket import ControlSocket, Handler
 from replica_manager.server.control.key_store import KeyStore
 from replica_manager.server.peers.certificate_watch import Report
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
-from replica_manager.server.peers.expiry import expiry_in, key_id
 from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.server.peers.tls import PeerTls, certificate_uri, peer_credentials
 from replica_manager.server.storage.audit_log import AuditLog
+from replica_manager.system.certificate_fields import expiry_in, key_id
 from replica_manager.system.tcp import keep_alive
 
 ACCEPT_PAUSE_S = 0.01
@@ -205,7 +205,7 @@ class ManagementPort:
         try:
             reader, writer, is_operator = await self._handshake(connection)
         except (OSError, TransportError) as error:
-            self._access.note_refusal(Caller("", "", host), "", getattr(error, "verify_message", "") or repr(error))
+            self._access.note_refusal(Caller("", "", host), "", _handshake_failure(error))
             return
         finally:
             del self._handshakes[task]
@@ -270,3 +270,9 @@ class ManagementPort:
         if len(keys) >= CONNECTIONS_MAX or keys.count(caller.key_id) >= CONNECTIONS_MAX // 2:
             return Failure("busy", f"too many connections with the role {caller.role}", "try again later")
         return None
+
+
+def _handshake_failure(error: Exception) -> str:
+    """Return the reason in a few words, such as `certificate has expired`."""
+    reason = getattr(error, "verify_message", "") or getattr(error, "reason", "") or error
+    return str(reason).replace("_", " ").lower() or "no TLS handshake"

@@ -1,20 +1,10 @@
-"""Reads a certificate's expiry date and key without the `cryptography` library, which members avoid loading.
-
-Source: RFC 5280, 4.1; X.690 (tags and lengths).
-"""
+"""Reads the expiry date of a certificate file."""
 
 import datetime
 import ssl
-from collections.abc import Iterator
-from hashlib import sha256
 from pathlib import Path
-from typing import Final
 
-_UTC_TIME: Final = 0x17
-"""The tag of a time with a two-digit year, 1950 to 2049. The other form has four digits."""
-_VALIDITY: Final = 4
-"""The index of the validity field. It follows version, serial number, algorithm and issuer."""
-_PUBLIC_KEY: Final = 6
+from replica_manager.system.certificate_fields import expiry_in
 
 
 def expiry_of(path: Path) -> datetime.datetime:
@@ -25,38 +15,3 @@ def expiry_of(path: Path) -> datetime.datetime:
         ValueError: the file does not contain a certificate of the kind that a cell issues.
     """
     return expiry_in(ssl.PEM_cert_to_DER_cert(path.read_text()))
-
-
-def expiry_in(der: bytes) -> datetime.datetime:
-    """Return when a DER certificate expires, in UTC. Raises `ValueError` if it is not a certificate."""
-    _, (tag, last) = _field(der, _VALIDITY)
-    digits = last.decode()
-    if tag == _UTC_TIME:
-        digits = ("20" if digits < "50" else "19") + digits
-    return datetime.datetime.strptime(digits, "%Y%m%d%H%M%SZ").replace(tzinfo=datetime.UTC)
-
-
-def key_id(der: bytes) -> str:
-    """Return the id of the public key in a DER certificate. Raises `ValueError` if it is not a certificate."""
-    _, (_, bits) = _field(der, _PUBLIC_KEY)
-    return sha256(bits[1:]).hexdigest()[:32]  # the first byte of a bit string counts its unused bits
-
-
-def _field(der: bytes, index: int) -> list[tuple[int, bytes]]:
-    """Return the values within one field of the signed part of a certificate."""
-    try:
-        (certificate,) = _values(der)
-        return list(_values(list(_values(next(_values(certificate[1]))[1]))[index][1]))
-    except (IndexError, StopIteration) as error:
-        raise ValueError("not a certificate") from error
-
-
-def _values(der: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield the tag and the content of consecutive DER values."""
-    while der:
-        tag, length, begin = der[0], der[1], 2
-        if length & 0x80:
-            begin += length & 0x7F
-            length = int.from_bytes(der[2:begin])
-        yield tag, der[begin : begin + length]
-        der = der[begin + length :]

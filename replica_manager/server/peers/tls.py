@@ -13,8 +13,8 @@ from typing import cast
 from agreement.identifiers import MemberId
 from replica_manager.config.key_files import MEMBER_SERVER_NAME, identity_uri, member_files, revoked_keys
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
-from replica_manager.server.peers.expiry import key_id
 from replica_manager.server.peers.hello import HELLO_PROTOCOL
+from replica_manager.system.certificate_fields import key_id
 
 
 @dataclass(frozen=True, slots=True)

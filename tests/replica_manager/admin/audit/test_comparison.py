@@ -210,3 +210,15 @@ def test_records_of_any_content_are_read(
     compare(chains, LATER_US)
     changes_of(chains)
     generations_of(chains)
+
+
+def test_a_recent_command_does_not_hide_a_contradiction(logs: list[ServerLog]) -> None:
+    """Fetching a log is itself a recorded command, so the newest record is often one."""
+    logs[0].run(RETIRED)
+    logs[1].run(DEMOTED)
+    chains = {log.server: log.chain for log in logs[:2]}
+    before = compare(chains, LATER_US)
+    for server, chain in chains.items():
+        chain.records.append(AuditRecord(99, LATER_US, server, "command", 0, {"method": "read_log"}))
+    assert before
+    assert compare(chains, LATER_US)[: len(before)] == before
