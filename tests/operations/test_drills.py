@@ -16,12 +16,14 @@ import pytest
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.disputes import read_dispute
 from replica_manager.admin.drills import DrillReport, plan_drill, run_drill
+from replica_manager.admin.pki.operators import add_operator
 from replica_manager.lab.cell import LocalCell, kill_and_wait, spare_command, wait_until, write_config
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.drills import DrillKind
 from replica_manager.records.events.alarms import alarm_of
 from tests.operations.live_cell import LiveCell
 from tests.replica_manager.client.web_cell import TIMEOUT_S, WebCell, web_cell
+from tests.replica_manager.hosts_cell import S1, running_hosts_cell
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -285,3 +287,24 @@ def test_a_cell_that_repairs_only_in_recoveries_gets_one(make_cell: Callable[...
     report = run_drill(cell.config, "crash")
     assert report.problems == []
     assert report.notes == ['the drill started a recovery, since repair = "next-recovery"']
+
+
+@pytest.mark.long
+def test_a_real_fault_ends_a_freeze(framed: LiveCell) -> None:
+    with _begun(framed, "hang") as domain:
+        kill_and_wait([framed.domain_process(framed.domain(0, "passive"))])
+        state = _await_end(framed)
+    assert (state["outcome"], "s0.g2 was retired" in state["disturbance"]) == ("cancelled", True)
+    framed.put_and_get()
+    assert framed.rows()[domain]["role"] == "active"
+
+
+@pytest.mark.long
+def test_from_a_workstation_only_an_admin_can_drill() -> None:
+    with running_hosts_cell(ENABLED) as cell:
+        viewer = add_operator(cell.keys, cell.config.cell.name, "visitor", "viewer")
+        assert cell.spare("drill", "crash", "--dry-run", SPARE_OPERATOR=str(viewer)).returncode == 0
+        assert cell.spare("drill", "crash", "--yes", SPARE_OPERATOR=str(viewer)).returncode == 1
+        assert cell.call(S1, "status")["drills"]["latest"] is None
+        done = cell.spare("drill", "crash", "--yes")
+    assert (done.returncode, "the crash was masked" in done.stdout) == (0, True), done.stderr

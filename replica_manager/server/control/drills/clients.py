@@ -14,6 +14,8 @@ from replica_manager.server.tally import Tally
 
 IDLE_S = 0.25
 """A cell that has ordered no request for this long gets a probe."""
+PAUSE_FACTOR, PAUSE_S_MAX = 4, 10.0
+"""After a probe, the pause is this multiple of its response time, so that probes do not saturate a slow service."""
 
 
 class ClientMeter:
@@ -46,12 +48,13 @@ async def probe_while_idle(server: ReplicaServer, path: str, on_probe: Callable[
     """Request `path`, one request at a time, whenever no client of any server has sent one. Runs until cancelled."""
     request = f"GET {path} HTTP/1.1\r\nHost: localhost\r\nUser-Agent: spare-drill\r\n\r\n".encode()
     client: ClientId | None = None
+    pause_s = 0.0
     for number in itertools.count(1):
         newest_us = server.core.cell.last_timestamp_us
-        await asyncio.sleep(IDLE_S)
-        if server.core.cell.last_timestamp_us != newest_us:
+        await asyncio.sleep(max(IDLE_S, pause_s))
+        if server.core.cell.last_timestamp_us != newest_us or server.core.faults.lowest_open() is not None:
             continue
-        sink = OneRequest()
+        sink, sent_s = OneRequest(), time.monotonic()
         if client is None:
             server.open_client(sink, 0)
             client = await sink.opened
@@ -59,4 +62,5 @@ async def probe_while_idle(server: ReplicaServer, path: str, on_probe: Callable[
             server.submit(sink, Submission(client, number, request))
             outcome, _ = await sink.answered
             on_probe()
+            pause_s = min(PAUSE_S_MAX, PAUSE_FACTOR * (time.monotonic() - sent_s))
             client = None if outcome is Outcome.UNKNOWN_CLIENT else client
