@@ -1,5 +1,6 @@
 """`spare demo`: a complete cell on this machine, under load."""
 
+import sys
 from pathlib import Path
 from typing import Literal
 
@@ -38,7 +39,9 @@ from replica_manager.cli.output import print_json, progress
     show_default=True,
     help="libvirt: virtual machines; lxc: containers, less isolated; subprocess: not isolated.",
 )
-@click.option("--publish", default="", metavar="ADDRESS:PORT", help="Also serve the site here, for a browser.")
+@click.option("--publish", default="", metavar="ADDRESS:PORT", help="Serve the site here.  [default: a free port]")
+@click.option("--dashboard", default="127.0.0.1:0", metavar="ADDRESS:PORT", help="Serve the dashboard here.")
+@click.option("--stay/--no-stay", default=None, help="Keep serving until Ctrl-C.  [default: on a terminal]")
 def demo(
     service: str,
     directory: Path,
@@ -51,12 +54,14 @@ def demo(
     driver: Literal["libvirt", "lxc", "subprocess"],
     publish: str,
     output: str,
+    dashboard: str = "127.0.0.1:0",
+    stay: bool | None = None,
 ) -> None:
     """Serve a sample site from a cell, under load.
 
-    Builds the image if needed, starts two servers, a witness and four domains on this machine, runs emulated users,
-    compares the state of all domains, writes report.json and stops everything. RUBiS gets its bidding mix; on the
-    other sites, users log in, create, edit, upload 5 MB, search and read. Needs root.
+    Builds the image if needed, and starts a cell of four domains and its dashboard on this machine. Under emulated
+    users, a replica lies and is replaced, a recovery runs, and a session is measured. Then all states are compared
+    and report.json is written. Needs root.
     """
     from benchmarks.demo.run import RUBIS, DemoSettings, run_demo
     from benchmarks.sites import demo_site
@@ -72,6 +77,8 @@ def demo(
         publish=publish,
         cell_name=cell_name,
         service=service,
+        dashboard=dashboard,
+        stays_up=sys.stdin.isatty() and sys.stdout.isatty() if stay is None else stay,
     )
     document = run_demo(settings, progress())
     if output == "json":

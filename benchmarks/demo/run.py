@@ -1,44 +1,47 @@
-"""`spare demo`: serves a site from a one-machine cell to emulated users.
+"""`spare demo`: serves a site from a one-machine cell to emulated users, and shows a fault being masked.
 
-The demo builds the image if needed and starts a cell with f = 1: two servers, a witness and four domains. It compares
-the states of all domains at a checkpoint before the load and at another after it. Then it stops everything and writes
-`report.json` and `summary.txt`.
+The demo builds the image if needed, and starts the dashboard and a cell with f = 1: two servers, a witness and four
+domains. Then, each under load:
 
+1. A replica lies, and is outvoted and replaced. This comes first, since it is what a visitor has come to see.
+2. A proactive recovery runs.
+3. A session is measured, with the same four domains throughout.
+4. With `stays_up`, the cell serves until Ctrl-C.
+
+The states of all domains are compared before and afterwards. Then the demo stops everything and writes its report.
 The site is RUBiS, or one of the example services, whose users are in `benchmarks.sites`.
 """
 
+import contextlib
 import threading
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any, Literal
+from dataclasses import replace
+from typing import Any
 
-from benchmarks.demo.session_window import Moment, look_now, window_figures
+from benchmarks.demo.faults import Milestones, await_redundancy, show_lie, show_recovery, unplanned_faults
+from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures
+from benchmarks.demo.session_window import look_now, window_figures
+from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
+from benchmarks.demo.verdict import FULL_SESSION_S, REFRESHES_MIN, WRITES_MIN, conclude
 from benchmarks.harness.cell import DATA_SET_START_US
 from benchmarks.harness.environment import environment
 from benchmarks.harness.image_building import build_image
 from benchmarks.harness.machine_traces import left_behind, machine_traces
-from benchmarks.harness.report import Report, write_report
+from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.sites import demo_site
-from benchmarks.sites.users import UserSettings, run_users
-from replica_manager.admin.checkpoint import take_checkpoint
-from replica_manager.lab.cell import LocalCell
-from replica_manager.records.events.alarms import alarm_of
-from replica_manager.system.event_loop import run as run_event_loop
-from replica_manager.system.host_load import slowdown
-from rubis_adapter.client_emulator.emulation import run_emulation
-from rubis_adapter.client_emulator.settings import DEFAULT_TIMEOUT_S, EmulatorSettings, Phase, Progress
+from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.api.process import running_dashboard
+from replica_manager.lab.cell import LocalCell, ignore
+from replica_manager.lab.loopback_ports import free_port
 
-RUBIS = "rubis"
+__all__ = ["POLL_S", "RUBIS", "USERS_TIMEOUT_S", "DemoFailed", "DemoSettings", "needs_longer_session", "run_demo"]
+
 IMAGE = "rubis-mariadb"
 CHECKPOINT_TIMEOUT_S = 600.0
-POLL_S = 0.2
-USERS_TIMEOUT_S = 5.0
-"""How long to wait for the users to stop after an interruption. They check for it once a second."""
-FULL_SESSION_S = 120
-WRITES_MIN, REFRESHES_MIN = 100, 3
-"""A full-length session must have this many writes, and this many refreshes of each passive replica."""
+OPEN_ENDED_S = 86_400.0
+"""The session length of users that the demo stops itself."""
+FAULTS_SEED, AFTERWARDS_SEED = 1_000_000, 2_000_000
+"""Added to the seed. New users are named after the seed, and a name can be registered only once."""
 SESSION_S_MAX = 1800.0
 """A session with too few writes is repeated for longer, up to this length."""
 DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "groups of child processes"}
@@ -60,6 +63,9 @@ image_dir = "%(images)s"
 [updates]
 refresh_updates_max = %(refresh_updates_max)d
 
+[drills]
+enabled = true
+
 [[server]]
 id = 0
 %(publish)s
@@ -67,33 +73,6 @@ id = 0
 id = 1
 """
 CELL_FILE = _CELL_FILE.replace("%(service)s", f'image = "{IMAGE}"\nclock_start_us = {DATA_SET_START_US}\n')
-
-
-class DemoFailed(Exception):
-    """Raised when the demo ran but failed one of its checks. The report lists the problems."""
-
-
-@dataclass(frozen=True)
-class DemoSettings:
-    """The settings of one demo."""
-
-    directory: Path
-    images: Path
-    clients: int = 50
-    session_s: float = 240.0
-    up_ramp_s: float = 20.0
-    think_time_scale: float = 0.5
-    seed: int = 1
-    refresh_updates_max: int = 20
-    """Updates per refresh of a passive replica."""
-    driver: Literal["libvirt", "lxc", "subprocess"] = "libvirt"
-    """Virtual machines, containers that run at the host's speed, or child processes without isolation."""
-    publish: str = ""
-    """An `address:port` of this machine at which a browser can reach the site while the demo runs."""
-    cell_name: str = "demo"
-    """Demos with different cell names and directories can run at the same time."""
-    service: str = RUBIS
-    """`RUBIS`, or an example service from `demo_site.TITLES`. The users of example services have no up-ramp."""
 
 
 def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
@@ -104,36 +83,47 @@ def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
         DirectoryInUse: another demo is running in this directory.
         ControlError, ImageError, NetworkError: the cell cannot be started; nothing is left behind.
     """
+    milestones = Milestones()
+    settings = replace(settings, publish=settings.publish or f"127.0.0.1:{free_port()}")
     settings.directory.mkdir(parents=True, exist_ok=True)
     with alone_in(settings.directory):
         if settings.service == RUBIS:
             image = build_image(IMAGE, settings.images, report)
         else:
             image = demo_site.build_example(settings.service, settings.images, report)
-        return _conclude(settings, _run(settings, image, report))
+        milestones.note("image_ready")
+        return conclude(settings, _run(settings, image, milestones, report))
 
 
-def _run(settings: DemoSettings, image: str, report: Report) -> dict[str, Any]:
+def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Report) -> dict[str, Any]:
     cell = LocalCell(replace_cell(settings.directory, _cell_text(settings, image), report))
     traces = machine_traces(str(settings.directory), settings.cell_name)
     try:
-        cell.up(report)
-        document = _serve(settings, cell, report)
+        # The dashboard starts first, so that a visitor can open it while the domains boot.
+        with running_dashboard(cell.config, settings.dashboard) as login_url:
+            site_url = f"http://{settings.publish}/"
+            report(f"dashboard: {login_url}")
+            cell.up(report)
+            milestones.note("serving")
+            document = _serve(settings, cell, milestones, [f"site:      {site_url}", f"dashboard: {login_url}"], report)
     finally:
         report("stopping the cell")
         cell.down(report)
-    document["left_behind"] = left_behind(traces, machine_traces(str(settings.directory), settings.cell_name))
-    return document
+    return document | {
+        "site_url": site_url,
+        "dashboard_url": login_url.partition("#")[0],  # the fragment is the login token
+        "times_s": milestones.times_s,
+        "left_behind": left_behind(traces, machine_traces(str(settings.directory), settings.cell_name)),
+    }
 
 
 def _cell_text(settings: DemoSettings, image: str) -> str:
-    publish = f'publish = "{settings.publish}"\n' if settings.publish else ""
     values = {
         "name": settings.cell_name,
         "images": settings.images,
         "driver": settings.driver,
         "refresh_updates_max": settings.refresh_updates_max,
-        "publish": publish,
+        "publish": f'publish = "{settings.publish}"\n',
     }
     hypervisor = 'isolation = "none"\n' if settings.driver == "subprocess" else ""
     if settings.service == RUBIS:
@@ -147,32 +137,64 @@ def _cell_text(settings: DemoSettings, image: str) -> str:
 # -- under load ------------------------------------------------------------------------------------------------
 
 
-def _serve(settings: DemoSettings, cell: LocalCell, report: Report) -> dict[str, Any]:
-    before = environment()
-    first = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
-    report(f"checkpoint at position {first.point}: {'all states are identical' if first.is_equal else 'STATES DIFFER'}")
-    emulation, window = _run_load(settings, cell, report)
-    while needs_longer_session(settings, emulation | window):
-        # New users are named after the seed, and a name can be registered only once.
-        factor = max(2.0, 1.3 * WRITES_MIN / emulation["modifying_requests"])
-        settings = replace(settings, session_s=min(SESSION_S_MAX, factor * settings.session_s), seed=settings.seed + 1)
-        report(f"this machine is busy and served too few writes; repeating the session for {settings.session_s:.0f} s")
-        emulation, window = _run_load(settings, cell, report)
-    last = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
-    report(f"checkpoint at position {last.point}: {'all states are identical' if last.is_equal else 'STATES DIFFER'}")
+def _serve(
+    settings: DemoSettings, cell: LocalCell, milestones: Milestones, urls: list[str], report: Report
+) -> dict[str, Any]:
+    for line in urls:
+        report(line)
+    before, first = environment(), _compare_states(cell, report)
+    # Half of the users leave enough processor time for the replacements to boot.
+    with _background_users(settings, cell, settings.clients // 2, FAULTS_SEED).running() as load:
+        faults = show_lie(cell, milestones, report) | show_recovery(cell, milestones, report)
+        other_loads = {"faults": failure_figures(load.result(stop=True))}
+    session, is_interrupted = _measure(settings, cell, report)
+    if settings.stays_up:
+        other_loads["afterwards"] = _stay_up(settings, cell, [] if is_interrupted else urls, report)
+    last = _compare_states(cell, report)
     return {
         **before,
-        **emulation,
-        **window,
+        **session,
         "service": settings.service,
-        **_faults(cell),
+        **unplanned_faults(cell, None if settings.stays_up else faults["drill"]["id"]),
         "replica_state_digests": dict(last.digests),
         "replica_state_digests_at_start": dict(first.digests),
         "checkpoints": [first.point, last.point],
         "refresh_updates_max": settings.refresh_updates_max,
         "domains": DOMAINS[settings.driver],
         "load_average_after": environment()["load_average"],
+        **faults,
+        "other_loads": other_loads,
     }
+
+
+def _compare_states(cell: LocalCell, report: Report) -> Checkpoint:
+    found = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
+    report(f"checkpoint at position {found.point}: {'all states are identical' if found.is_equal else 'STATES DIFFER'}")
+    return found
+
+
+def _background_users(settings: DemoSettings, cell: LocalCell, clients: int, seed_offset: int) -> Load:
+    changed = replace(
+        settings,
+        clients=max(1, clients),
+        session_s=OPEN_ENDED_S,
+        up_ramp_s=min(settings.up_ramp_s, 2.0),
+        seed=settings.seed + seed_offset,
+    )
+    return Load(changed, cell, ignore)
+
+
+def _measure(settings: DemoSettings, cell: LocalCell, report: Report) -> tuple[dict[str, Any], bool]:
+    """Return the figures of the measured session, and whether a visitor has ended it with Ctrl-C."""
+    ending = "; Ctrl-C ends the demo with its report" if settings.stays_up else ""
+    report(f"measuring for {settings.session_s:.0f} s{ending}")
+    figures, is_interrupted = _run_session(settings, cell, report)
+    while not figures["is_session_disturbed"] and needs_longer_session(settings, figures):
+        factor = max(2.0, 1.3 * WRITES_MIN / figures["modifying_requests"])
+        settings = replace(settings, session_s=min(SESSION_S_MAX, factor * settings.session_s), seed=settings.seed + 1)
+        report(f"this machine is busy and served too few writes; repeating the session for {settings.session_s:.0f} s")
+        figures, is_interrupted = _run_session(settings, cell, report)
+    return figures, is_interrupted
 
 
 def needs_longer_session(settings: DemoSettings, figures: dict[str, Any]) -> bool:
@@ -183,192 +205,31 @@ def needs_longer_session(settings: DemoSettings, figures: dict[str, Any]) -> boo
     return bool(is_short and figures["modifying_requests"] > 0 and figures["failed_requests"] == 0)
 
 
-def _faults(cell: LocalCell) -> dict[str, list[str]]:
-    """Return the domains that were proven faulty, and the requests on which replicas disagreed."""
-    changes, disputes = cell.events("role_changed"), cell.events("request_disputed")
-    return {
-        "convictions": sorted({event["data"]["domain"] for event in changes if alarm_of(event["kind"], event["data"])}),
-        "disputed_requests": list({event["data"]["sequence"]: event["text"] for event in disputes}.values()),
-    }
-
-
-class _Abandoned(Exception):
-    """Raised inside the emulation to stop it when the demo is interrupted."""
-
-
-class _Phases:
-    """Tracks the emulation's progress, so that the main thread can sample the cell at both ends of the session."""
-
-    def __init__(self, report: Report) -> None:
-        self._report = report
-        self.session_began = threading.Event()
-        self.session_ended = threading.Event()
-        self.is_abandoned = False
-        """Set by the main thread to stop the users."""
-        self._reported_s = -10.0
-
-    def on_progress(self, progress: Progress) -> None:
-        """Receive the progress; the emulation calls this once a second."""
-        if self.is_abandoned:
-            raise _Abandoned
-        if progress.phase is not Phase.UP_RAMP:
-            self.session_began.set()
-        if progress.phase not in (Phase.UP_RAMP, Phase.RUNTIME_SESSION):
-            self.session_ended.set()
-        if progress.elapsed_s - self._reported_s >= 10 or progress.phase is Phase.FINISHING:
-            self._reported_s = progress.elapsed_s
-            self._report(
-                f"{progress.phase}: {progress.elapsed_s:.0f} of {progress.total_s:.0f} s, "
-                f"{progress.running_clients} users, {progress.requests} requests, "
-                f"{progress.requests_per_s:.0f}/s, {progress.failed_requests} failed"
-            )
-
-
-def _run_load(settings: DemoSettings, cell: LocalCell, report: Report) -> tuple[dict[str, Any], dict[str, Any]]:
-    phases = _Phases(report)
-    outcome: dict[str, Any] = {}
-
-    def emulate() -> None:
+def _run_session(settings: DemoSettings, cell: LocalCell, report: Report) -> tuple[dict[str, Any], bool]:
+    began, is_interrupted = look_now(cell), False
+    with Load(settings, cell, report).running() as load:
         try:
-            outcome["report"] = cell.among_clients(lambda: _emulate(settings, cell, phases.on_progress))
-        except _Abandoned:
-            pass
-        finally:
-            phases.session_began.set()
-            phases.session_ended.set()
-
-    thread = threading.Thread(target=emulate, name="emulated-users", daemon=True)
-    thread.start()
-    try:
-        began = _look_after(phases.session_began, cell)
-        ended = _look_after(phases.session_ended, cell)
-        while thread.is_alive():
-            thread.join(POLL_S)
-    except BaseException:
-        # Stop the users first, also on Ctrl-C. Otherwise they would report the cell's shutdown as failed requests.
-        phases.is_abandoned = True
-        thread.join(USERS_TIMEOUT_S)
-        raise
-    if "report" not in outcome:
-        raise DemoFailed("the client emulator exited without a report; see the output above")
-    return outcome["report"], window_figures(began, ended)
+            await_event(load.session_began)
+            began = look_now(cell)
+            await_event(load.session_ended)
+        except KeyboardInterrupt:
+            if not settings.stays_up:
+                raise
+            is_interrupted = True
+        ended = look_now(cell)
+        users = load.result(stop=is_interrupted)
+    # A visitor may cut the session short, or replace domains from the dashboard. It is then not representative.
+    is_disturbed = settings.stays_up and (is_interrupted or began.domains.keys() != ended.domains.keys())
+    return users | window_figures(began, ended) | {"is_session_disturbed": is_disturbed}, is_interrupted
 
 
-def _emulate(settings: DemoSettings, cell: LocalCell, on_progress: Callable[[Progress], None]) -> dict[str, Any]:
-    addresses = tuple(cell.client_addresses)
-    if settings.service != RUBIS:
-        users = UserSettings(
-            settings.service, addresses, settings.clients, settings.session_s, settings.think_time_scale, settings.seed
-        )
-        return run_users(users, demo_site.administrator_password(settings.service, settings.images), on_progress)
-    emulator = EmulatorSettings(
-        addresses=addresses,
-        clients=settings.clients,
-        think_time_scale=settings.think_time_scale,
-        up_ramp_s=settings.up_ramp_s,
-        session_s=settings.session_s,
-        down_ramp_s=5.0,
-        seed=settings.seed,
-        timeout_s=DEFAULT_TIMEOUT_S * slowdown(),  # every user queues behind all others
-    )
-    return run_event_loop(run_emulation(emulator, on_progress)).to_json()
-
-
-def _look_after(event: threading.Event, cell: LocalCell) -> Moment:
-    while not event.wait(POLL_S):
-        pass
-    return look_now(cell)
-
-
-# -- checks and summary ----------------------------------------------------------------------------------------
-
-
-def _conclude(settings: DemoSettings, document: dict[str, Any]) -> dict[str, Any]:
-    problems = list(_problems(document))
-    document["problems"] = problems
-    write_report(settings.directory, document)
-    summary = "\n".join(_summary_lines(document)) + "\n"
-    (settings.directory / "summary.txt").write_text(summary)
-    document["summary"] = summary
-    if problems:
-        raise DemoFailed(f"{summary}\nthe demo failed: {'; '.join(problems)}")
-    return document
-
-
-def _problems(document: dict[str, Any]) -> "list[str]":
-    digests = set(document["replica_state_digests"].values())
-    start = set(document["replica_state_digests_at_start"].values())
-    checks = {
-        f"{document['failed_requests']} requests failed": document["failed_requests"] == 0,
-        "the states of the domains differ": len(digests) == 1 and len(start) == 1,
-        "the load did not change the state": digests != start,
-        f"only {len(document['replica_state_digests'])} of 4 domains sent a snapshot": len(
-            document["replica_state_digests"]
-        )
-        == 4,
-        f"domains were proven faulty: {', '.join(document['convictions'])}": not document["convictions"],
-        f"replicas disagreed on requests: {document['disputed_requests'][:3]}": not document["disputed_requests"],
-        f"the cell left resources on this machine: {document['left_behind']}": not document["left_behind"],
-    }
-    if document["service"] != RUBIS:
-        checks |= demo_site.checks(document)
-    elif document["settings"]["session_s"] >= FULL_SESSION_S:
-        checks |= _load_checks(document)
-    return [problem for problem, is_good in checks.items() if not is_good]
-
-
-def _load_checks(document: dict[str, Any]) -> dict[str, bool]:
-    """Return the checks that only a full-length session is expected to pass."""
-    expected, visited = document["expected_interactions"], document["interactions"]
-    missed = sorted(name for name, count in expected.items() if count >= 10 and not visited.get(name))
-    return {
-        f"the users never visited these pages: {', '.join(missed)}": not missed,
-        f"{document['sorry_share']:.0%} of the pages had an empty result": document["sorry_share"] <= 0.2,
-        f"only {document['modifying_requests']} requests changed the database": document["modifying_requests"]
-        >= WRITES_MIN,
-        f"the passive replicas were refreshed too rarely: {document['refreshes']}": min(document["refreshes"].values())
-        >= REFRESHES_MIN,
-        f"passive replicas used {document['passive_cpu_share']:.1%} of the CPU time of active ones": document[
-            "passive_cpu_share"
-        ]
-        < 0.05,
-    }
-
-
-def _rubis_lines(document: dict[str, Any]) -> "list[str]":
-    rate = f"{document['requests']} in {document['settings']['session_s']:.0f} s ({document['throughput_rps']:.1f}/s)"
-    counts = f"{document['failed_requests']} failed, {document['modifying_requests']} changed the database"
-    return [
-        f"  requests            {rate}, {counts}",
-        f"  empty results       {100 * document['sorry_share']:.1f} % of the pages",
-    ]
-
-
-def _summary_lines(document: dict[str, Any]) -> "list[str]":
-    is_rubis, users = document["service"] == RUBIS, document["settings"]["clients"]
-    title = "RUBiS" if is_rubis else demo_site.TITLES[document["service"]]
-    digests = sorted(set(document["replica_state_digests"].values()))
-    equality = f"identical (digest {digests[0][:16]})" if len(digests) == 1 else "DIFFERENT"
-    percentiles = ", ".join(f"{name} {document['latency_ms'][name]:.0f} ms" for name in ("p50", "p90", "p99"))
-    lines = [
-        (
-            f"{title} on a cell of 2 servers, 1 witness and 4 domains ({document['domains']}), with {users} emulated "
-            "users"
-        ),
-        *(_rubis_lines(document) if is_rubis else demo_site.summary_lines(document)),
-        f"  latency             {percentiles}",
-        (
-            f"  {'databases' if is_rubis else 'states':<20}{len(document['replica_state_digests'])} domains compared, "
-            f"{equality}"
-        ),
-        f"  faulty domains      {len(document['convictions'])}",
-        f"  disputed requests   {len(document['disputed_requests'])}",
-        f"  passive replicas    used {100 * document['passive_cpu_share']:.1f} % of the CPU time of the active ones",
-    ]
-    for name, role in sorted(document["roles"].items()):
-        paused_s = document["suspended_seconds"].get(name)
-        paused = f", paused for {paused_s:.0f} of {document['window_s']:.0f} s" if paused_s is not None else ""
-        lines.append(f"    {name} {role:<8} {document['cpu_seconds'][name]:7.1f} s of CPU time{paused}")
-    for server, count in sorted(document["refreshes"].items()):
-        lines.append(f"    {server} refreshed its passive replica {count} times")
-    return lines if document["problems"] else [*lines, "All checks passed."]
+def _stay_up(settings: DemoSettings, cell: LocalCell, urls: list[str], report: Report) -> dict[str, Any]:
+    """Serve a light load: until Ctrl-C if there are `urls` to visit, and then until a visitor's drill has ended."""
+    with _background_users(settings, cell, settings.clients // 10, AFTERWARDS_SEED).running() as load:
+        with contextlib.suppress(KeyboardInterrupt):
+            if urls:
+                for line in (*urls, "the cell keeps serving; press Ctrl-C to stop it and see the report"):
+                    report(line)
+                await_event(threading.Event())
+        await_redundancy(cell)
+        return failure_figures(load.result(stop=True))

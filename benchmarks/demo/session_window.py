@@ -19,8 +19,8 @@ class Moment:
 
     @property
     def domains(self) -> dict[str, dict[str, Any]]:
-        """The status of each domain, as reported by its own server."""
-        return own_domains(self.statuses)
+        """The status of each domain that is not retired, as reported by its own server."""
+        return {name: row for name, row in own_domains(self.statuses).items() if row["role"] != "retired"}
 
 
 def look_now(cell: LocalCell) -> Moment:

@@ -6,6 +6,7 @@ import signal
 import subprocess
 from pathlib import Path
 from typing import Any, Literal
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
@@ -19,7 +20,7 @@ from tests.vm.waiting import BOOT_PATIENCE_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
-ACTIVE, PASSIVE = {"s0.g1", "s1.g1"}, {"s0.g2", "s1.g2"}
+FIRST_DOMAINS = {"s0.g1", "s0.g2", "s1.g1", "s1.g2"}
 PASSIVE_CPU_SHARE_MAX = 0.05
 """CPU time of the passive domains over that of the active ones."""
 SORRY_SHARE_MAX = 0.2
@@ -33,15 +34,15 @@ Report = dict[str, Any]
 def test_a_short_demo_reports_what_a_cell_shows(
     directory: Path, catalog: Catalog, rubis_image: Image, driver: Literal["libvirt", "lxc"]
 ) -> None:
-    """No request fails, the databases change and are equal, sleepers are refreshed and use next to no CPU time."""
+    """A lie is masked, no request fails, the databases change and are equal, and passive replicas use little CPU."""
     settings = DemoSettings(
         directory / f"report-{driver}",
         catalog.directory,
         clients=20,
-        session_s=40.0,
-        up_ramp_s=5.0,
+        session_s=30.0,
+        up_ramp_s=2.0,
         think_time_scale=0.2,
-        refresh_updates_max=12,
+        refresh_updates_max=8,
         cell_name=CELL_NAME,
         driver=driver,
     )
@@ -52,6 +53,7 @@ def test_a_short_demo_reports_what_a_cell_shows(
 
     report = json.loads((settings.directory / "report.json").read_text())
     assert (report["problems"], report["left_behind"]) == ([], {})
+    _require_faults(report, lines)
     _require_load(report)
     _require_latencies(report)
     _require_equal_databases(report)
@@ -61,6 +63,30 @@ def test_a_short_demo_reports_what_a_cell_shows(
     assert (settings.directory / "summary.txt").read_text() == document["summary"]
     assert any("runtime session" in line for line in lines), "progress is shown"
     assert lines.index(f"image {rubis_image.image_id}") < lines.index("stopping the cell")
+
+
+def _in_role(report: Report, role: str) -> set[str]:
+    """Return the domains that had `role` in the measured session: one on each server."""
+    names = {name for name, found in report["roles"].items() if found == role}
+    assert sorted(name[:2] for name in names) == ["s0", "s1"]
+    return names
+
+
+def _require_faults(report: Report, lines: list[str]) -> None:
+    """The lie was shown and masked under load, a recovery followed, and the login token is only on the terminal."""
+    assert (report["drill"]["domain"], report["drill"]["is_masked"]) == ("s1.g1", True)
+    assert (report["convictions"], report["disputed_requests"]) == ([], [])
+    request, agreed, said = report["lie"]["lines"]
+    assert re.match("request +(GET|POST) /", request)
+    assert agreed.removeprefix("agreed").strip() != said.removeprefix("s1.g1 said").strip()
+    assert f"  {said}" in lines
+    assert sorted(report["recovery"]["renewed"]) == [0, 1]
+    assert not {"s0.g1", "s1.g1"} & set(report["roles"])
+    assert report["other_loads"]["faults"]["requests"] > 0
+    assert list(report["times_s"]) == ["image_ready", "serving", "lie_visible", "restored", "recovered"]
+    assert f"site:      {report['site_url']}" in lines
+    token = next(line for line in lines if line.startswith(f"dashboard: {report['dashboard_url']}#")).split("#")[1]
+    assert token not in json.dumps(report)
 
 
 def _require_load(report: Report) -> None:
@@ -86,7 +112,7 @@ def _require_latencies(report: Report) -> None:
 def _require_equal_databases(report: Report) -> None:
     """One digest per domain at the agreed position before the load, and one after it."""
     start, end = report["replica_state_digests_at_start"], report["replica_state_digests"]
-    assert set(start) == set(end) == ACTIVE | PASSIVE
+    assert (set(start), set(end)) == (FIRST_DOMAINS, set(report["roles"]))
     (digest_at_start,), (digest,) = set(start.values()), set(end.values())
     assert re.fullmatch("[0-9a-f]{64}", digest)
     assert digest != digest_at_start
@@ -96,18 +122,17 @@ def _require_equal_databases(report: Report) -> None:
 
 def _require_sleepers(report: Report) -> None:
     """Passive domains were woken for refreshes, and slept otherwise."""
-    assert {name for name, role in report["roles"].items() if role == "active"} == ACTIVE
-    assert {name for name, role in report["roles"].items() if role == "passive"} == PASSIVE
+    active, passive = _in_role(report, "active"), _in_role(report, "passive")
     assert set(report["refreshes"]) == {"s0", "s1"}
     assert all(count >= 1 for count in report["refreshes"].values())
     cpu_s = report["cpu_seconds"]
-    assert set(cpu_s) == ACTIVE | PASSIVE | {"manager 0", "manager 1"}
+    assert set(cpu_s) == active | passive | {"manager 0", "manager 1"}
     assert all(seconds > 0 for seconds in cpu_s.values())
-    share = sum(cpu_s[name] for name in PASSIVE) / sum(cpu_s[name] for name in ACTIVE)
+    share = sum(cpu_s[name] for name in passive) / sum(cpu_s[name] for name in active)
     assert share < PASSIVE_CPU_SHARE_MAX
     assert report["passive_cpu_share"] == pytest.approx(share, abs=0.001)
     assert report["window_s"] >= report["settings"]["session_s"] / 2
-    assert set(report["suspended_seconds"]) == PASSIVE
+    assert set(report["suspended_seconds"]) == passive
     for name, seconds in report["suspended_seconds"].items():
         assert report["window_s"] / 2 < seconds <= report["window_s"] + 1, name
 
@@ -115,7 +140,7 @@ def _require_sleepers(report: Report) -> None:
 def _require_writes(report: Report) -> None:
     """Every domain has written what changed; a passive one in fewer and larger transactions."""
     written = report["written_bytes"]
-    assert set(written) == ACTIVE | PASSIVE
+    assert set(written) == set(report["roles"])
     assert all(0 < count < 1 << 30 for count in written.values())
 
 
@@ -175,4 +200,29 @@ def test_after_kill_9_of_a_whole_demo_down_leaves_nothing(
         assert len(cell.kill_everything()) >= 5
     assert {"namespaces", "mounts"} <= set(left_behind(before, traces_of(cell)))
     cell.spare("cell", "down")
+    require_nothing_left(cell, before)
+
+
+@pytest.mark.long
+def test_a_demo_that_stays_up_serves_until_ctrl_c_and_then_reports(
+    directory: Path, catalog: Catalog, rubis_image: Image
+) -> None:
+    """A visitor's own drill does not fail the demo."""
+    place, log = directory / "staying", directory / "staying.log"
+    before = _traces_without_demo(place)
+    options = ("--driver", "lxc", "--stay", "--clients", "10", "--session-s", "10", "--think-time-scale", "0.2")
+    with start_spare(log, *_words(place, catalog), *options) as command:
+        until(lambda: "press Ctrl-C" in log.read_text() or command.poll() is not None, "it stays up", BOOT_PATIENCE_S)
+        assert command.poll() is None, log.read_text()
+        for name, text in (("site", b"RUBiS"), ("dashboard", b"SPARE")):
+            url = re.findall(rf"{name}: +(http://127[^\s#]+)", log.read_text())[-1]
+            with build_opener(ProxyHandler({})).open(url, timeout=BOOT_PATIENCE_S) as page:
+                assert text in page.read()
+        cell = OperatedCell(place / "cell.toml")
+        cell.spare("drill", "lie", "--yes")
+        press_ctrl_c(command)
+        assert command.wait(BOOT_PATIENCE_S) == 0, log.read_text()
+    report = json.loads((place / "report.json").read_text())
+    assert (report["problems"], report["other_loads"]["afterwards"]["failed_requests"]) == ([], 0)
+    assert rubis_image.image_id in log.read_text()
     require_nothing_left(cell, before)

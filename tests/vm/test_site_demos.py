@@ -11,6 +11,7 @@ from images.catalog import Catalog
 from replica_manager.admin.services.instance import Instance
 from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import spare_command
+from replica_manager.protocol.reasons import DISSENT
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -44,7 +45,10 @@ def test_users_are_served_and_all_states_are_equal(
     assert set(report["interactions"]) == set(STEPS)
     assert report["large_uploads"] == 2
     start, end = report["replica_state_digests_at_start"], report["replica_state_digests"]
-    assert set(start) == set(end) == {"s0.g1", "s0.g2", "s1.g1", "s1.g2"}
+    assert set(start) == {"s0.g1", "s0.g2", "s1.g1", "s1.g2"}
+    assert (len(end), {"s0.g1", "s1.g1"} & set(end)) == (4, set())
+    assert report["drill"]["verdict"] == DISSENT
+    assert report["lie"]["lines"][2] in done.stderr
     assert len(set(start.values())) == len(set(end.values())) == 1
     assert start != end
     assert (place / "summary.txt").read_text() in done.stdout

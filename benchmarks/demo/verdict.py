@@ -1,0 +1,141 @@
+"""Checks the figures of a demo, and writes `report.json` and `summary.txt`."""
+
+from typing import Any
+
+from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
+from benchmarks.harness.report import write_report
+from benchmarks.sites import demo_site
+
+FULL_SESSION_S = 120
+WRITES_MIN, REFRESHES_MIN = 100, 3
+"""A full-length session must have this many writes, and this many refreshes of each passive replica."""
+OTHER_LOADS = {"faults": "during the lie and the recovery", "afterwards": "after the session"}
+
+
+def conclude(settings: DemoSettings, document: dict[str, Any]) -> dict[str, Any]:
+    """Check the figures, write the report and the summary, and return the report.
+
+    Raises:
+        DemoFailed: a check failed.
+    """
+    problems = problems_of(document)
+    document["problems"] = problems
+    write_report(settings.directory, document)
+    summary = "\n".join(_summary_lines(document)) + "\n"
+    (settings.directory / "summary.txt").write_text(summary)
+    document["summary"] = summary
+    if problems:
+        raise DemoFailed(f"{summary}\nthe demo failed: {'; '.join(problems)}")
+    return document
+
+
+def problems_of(document: dict[str, Any]) -> list[str]:
+    """Return a message for each check that the report fails."""
+    digests = set(document["replica_state_digests"].values())
+    start = set(document["replica_state_digests_at_start"].values())
+    checks = {
+        f"{document['failed_requests']} requests failed": document["failed_requests"] == 0,
+        "the states of the domains differ": len(digests) == 1 and len(start) == 1,
+        "the load did not change the state": digests != start,
+        f"only {len(document['replica_state_digests'])} of 4 domains sent a snapshot": len(
+            document["replica_state_digests"]
+        )
+        == 4,
+        f"domains were proven faulty: {', '.join(document['convictions'])}": not document["convictions"],
+        f"replicas disagreed on requests: {document['disputed_requests'][:3]}": not document["disputed_requests"],
+        f"the cell left resources on this machine: {document['left_behind']}": not document["left_behind"],
+    }
+    checks |= _fault_checks(document) | ({} if document["is_session_disturbed"] else _session_checks(document))
+    return [problem for problem, is_good in checks.items() if not is_good]
+
+
+def _fault_checks(document: dict[str, Any]) -> dict[str, bool]:
+    skipped = document["recovery"]["given_up"]
+    checks = {
+        f"the lie was not masked: {', '.join(document['drill']['problems'])}": document["drill"]["is_masked"],
+        "the servers have no evidence of the lie": document["lie"] is not None,
+        f"the recovery skipped servers: {skipped}": not skipped,
+    }
+    for name, load in document["other_loads"].items():
+        failed = load["failed_requests"]
+        checks[f"{failed} requests failed {OTHER_LOADS[name]}: {load['failures']}"] = failed == 0
+    return checks
+
+
+def _session_checks(document: dict[str, Any]) -> dict[str, bool]:
+    """Return the checks that the session was a representative load."""
+    if document["service"] != RUBIS:
+        return demo_site.checks(document)
+    return _load_checks(document) if document["settings"]["session_s"] >= FULL_SESSION_S else {}
+
+
+def _load_checks(document: dict[str, Any]) -> dict[str, bool]:
+    """Return the checks that only a full-length session is expected to pass."""
+    expected, visited = document["expected_interactions"], document["interactions"]
+    missed = sorted(name for name, count in expected.items() if count >= 10 and not visited.get(name))
+    return {
+        f"the users never visited these pages: {', '.join(missed)}": not missed,
+        f"{document['sorry_share']:.0%} of the pages had an empty result": document["sorry_share"] <= 0.2,
+        f"only {document['modifying_requests']} requests changed the database": document["modifying_requests"]
+        >= WRITES_MIN,
+        f"the passive replicas were refreshed too rarely: {document['refreshes']}": min(document["refreshes"].values())
+        >= REFRESHES_MIN,
+        f"passive replicas used {document['passive_cpu_share']:.1%} of the CPU time of active ones": document[
+            "passive_cpu_share"
+        ]
+        < 0.05,
+    }
+
+
+def _rubis_lines(document: dict[str, Any]) -> list[str]:
+    rate = f"{document['requests']} in {document['settings']['session_s']:.0f} s ({document['throughput_rps']:.1f}/s)"
+    counts = f"{document['failed_requests']} failed, {document['modifying_requests']} changed the database"
+    return [
+        f"  requests            {rate}, {counts}",
+        f"  empty results       {100 * document['sorry_share']:.1f} % of the pages",
+    ]
+
+
+def _fault_lines(document: dict[str, Any]) -> list[str]:
+    drill, times_s, load = document["drill"], document["times_s"], document["other_loads"]["faults"]
+    restored_s, recovery_s = (drill["restored_ms"] or 0) / 1000, times_s["recovered"] - times_s["restored"]
+    outcome = f"was outvoted, and replaced within {restored_s:.0f} s" if drill["is_masked"] else "was NOT MASKED"
+    lines = [f"  lie                 {drill['domain']} {outcome}"]
+    if document["lie"] is not None:
+        lines.append(f"    visible in the dashboard {times_s['lie_visible']:.0f} s after the start of the demo")
+    return [
+        *lines,
+        f"  recovery            renewed {len(document['recovery']['renewed'])} servers in {recovery_s:.0f} s",
+        f"    {load['requests']} requests during the lie and the recovery, {load['failed_requests']} failed",
+    ]
+
+
+def _summary_lines(document: dict[str, Any]) -> list[str]:
+    is_rubis, users = document["service"] == RUBIS, document["settings"]["clients"]
+    title = "RUBiS" if is_rubis else demo_site.TITLES[document["service"]]
+    digests = sorted(set(document["replica_state_digests"].values()))
+    equality = f"identical (digest {digests[0][:16]})" if len(digests) == 1 else "DIFFERENT"
+    percentiles = ", ".join(f"{name} {document['latency_ms'][name]:.0f} ms" for name in ("p50", "p90", "p99"))
+    lines = [
+        (
+            f"{title} on a cell of 2 servers, 1 witness and 4 domains ({document['domains']}), with {users} emulated "
+            "users"
+        ),
+        *_fault_lines(document),
+        *(_rubis_lines(document) if is_rubis else demo_site.summary_lines(document)),
+        f"  latency             {percentiles}",
+        (
+            f"  {'databases' if is_rubis else 'states':<20}{len(document['replica_state_digests'])} domains compared, "
+            f"{equality}"
+        ),
+        f"  faulty domains      {len(document['convictions'])} outside drills",
+        f"  disputed requests   {len(document['disputed_requests'])} outside drills",
+        f"  passive replicas    used {100 * document['passive_cpu_share']:.1f} % of the CPU time of the active ones",
+    ]
+    for name, role in sorted(document["roles"].items()):
+        paused_s = document["suspended_seconds"].get(name)
+        paused = f", paused for {paused_s:.0f} of {document['window_s']:.0f} s" if paused_s is not None else ""
+        lines.append(f"    {name} {role:<8} {document['cpu_seconds'][name]:7.1f} s of CPU time{paused}")
+    for server, count in sorted(document["refreshes"].items()):
+        lines.append(f"    {server} refreshed its passive replica {count} times")
+    return lines if document["problems"] else [*lines, "All checks passed."]

@@ -1,0 +1,69 @@
+"""The demo fails on every fault except the lie that it has planned."""
+
+from typing import Any, cast
+
+import pytest
+
+from benchmarks.demo.faults import unplanned_faults
+from benchmarks.demo.verdict import problems_of
+from replica_manager.lab.cell import LocalCell
+
+
+class RecordedCell:
+    def __init__(self, *events: tuple[str, dict[str, Any]]) -> None:
+        self._events = [{"kind": kind, "text": f"{kind} {data.get('sequence')}", "data": data} for kind, data in events]
+
+    def events(self, kind: str) -> list[dict[str, Any]]:
+        return [event for event in self._events if event["kind"] == kind]
+
+
+def _lie(drill: str, domain: str, sequence: int) -> list[tuple[str, dict[str, Any]]]:
+    return [
+        ("drill_injected", {"drill": drill, "fault": "lie", "domain": domain, "sequence": sequence}),
+        ("request_disputed", {"sequence": sequence, "dissenters": [domain]}),
+        ("role_changed", {"domain": domain, "reason": "convicted: its vote differs"}),
+    ]
+
+
+def test_only_the_planned_lie_is_excepted_unless_a_visitor_may_start_drills() -> None:
+    real = _lie("", "s0.g1", 30)[1:]
+    cell = cast(LocalCell, RecordedCell(*_lie("planned", "s1.g1", 10), *_lie("visitor", "s1.g2", 20), *real))
+    assert unplanned_faults(cell, "planned") == {
+        "convictions": ["s0.g1", "s1.g2"],
+        "disputed_requests": ["request_disputed 20", "request_disputed 30"],
+    }
+    assert unplanned_faults(cell, None) == {"convictions": ["s0.g1"], "disputed_requests": ["request_disputed 30"]}
+
+
+GOOD = {
+    "service": "rubis",
+    "settings": {"session_s": 10},
+    "is_session_disturbed": False,
+    "failed_requests": 0,
+    "replica_state_digests_at_start": dict.fromkeys("abcd", "first"),
+    "replica_state_digests": dict.fromkeys("efgh", "last"),
+    "convictions": [],
+    "disputed_requests": [],
+    "left_behind": {},
+    "drill": {"is_masked": True, "problems": []},
+    "lie": {},
+    "recovery": {"given_up": {}},
+    "other_loads": {"faults": {"failed_requests": 0, "failures": {}}},
+}
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ({"drill": {"is_masked": False, "problems": ["late"]}}, "the lie was not masked: late"),
+        ({"lie": None}, "no evidence"),
+        ({"recovery": {"given_up": {"1": "slow"}}}, "the recovery skipped"),
+        ({"other_loads": {"faults": {"failed_requests": 1, "failures": {}}}}, "1 requests failed during the lie"),
+        ({"is_session_disturbed": True, "failed_requests": 2}, "2 requests failed"),
+        ({"convictions": ["s0.g1"]}, "proven faulty: s0.g1"),
+    ],
+)
+def test_each_failure_is_a_problem(change: dict[str, Any], problem: str) -> None:
+    assert problems_of(GOOD) == []
+    (found,) = problems_of(GOOD | change)
+    assert problem in found
