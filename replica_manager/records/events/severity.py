@@ -23,7 +23,7 @@ _WARNINGS = frozenset(
     vote_diverged vote_contradicts domain_suspected domain_misbehaved domain_gone server_suspected server_leaves
     learner_gave_up witness_used fencing_began fenced peer_down peer_unreachable queue_overflowed repair_retried
     export_retried state_part_lost rolled_back proxy_untrusted control_garbage control_full events_suppressed
-    host_warning host_overloaded loop_warning leftover_destroyed disk_left recording_full
+    host_warning host_overloaded loop_warning leftover_destroyed disk_left recording_full management_unavailable
     """.split()  # noqa: SIM905
 )
 _ERROR_ALARMS = frozenset(
