@@ -51,6 +51,7 @@ disables colour. The runbook lists the [exit codes](../runbook.md#exit-codes).
 
 - `-c FILE` or `SPARE_CONFIG` names the configuration; the default is `spare.toml`.
 - `--debug` shows the traceback of an error.
+- `-o wide` adds minor columns to a table.
 - `-o json` prints one document, or one per line when following. Its `schema` number (absent with `events -f`) changes \
 when a key is removed or changes its meaning.
 - Destructive commands show a plan and ask. `-y` confirms it, and `--dry-run` only shows it.
@@ -61,7 +62,8 @@ COMMON_OPTIONS = {"-c": "", "-o": "[-o json]", "-y": "[-y]", "--dry-run": "[--dr
 EVENTS = """\
 # Events
 
-`spare events` shows what happened on the servers; witnesses write only to [event files](../operations.md#files). \
+`spare events` shows what happened to the cell, one line per change; `--all` shows each member's events. Alarms have the \
+severity `warning` or `error`, and the steps of a change `debug`. \
 An event has an ascending `id`, the time `at_us`, `server`, `kind`, `text` and `data`, whose notable fields are in \
 parentheses below. Each kind is limited to 20 per second after a burst of 100. A restarted server may repeat recent \
 changes of roles and members. Some events raise [alarms](../runbook.md)."""

@@ -23,7 +23,7 @@ def print_explanation(found: Mapping[str, Any], dispute: Dispute | None, *, is_d
         if value is not None:
             out.print(paragraph(str(value), f"  {name:<14} "))
     if found.get("votes"):
-        out.print(Text(), _vote_table(found), sep="\n")
+        out.print(Text(), _vote_table(found, dispute), sep="\n")
     for line in _evidence(dispute, out.width) if dispute else ():
         out.print(line, soft_wrap=isinstance(line, Text))
     if is_disputed and dispute is None:
@@ -50,17 +50,19 @@ def _digest(digest: str | None) -> str | None:
     return "/".join(digest[start : start + DIGEST_DIGITS] for start in range(0, len(digest), 64))
 
 
-def _vote_table(found: Mapping[str, Any]) -> Any:
+def _vote_table(found: Mapping[str, Any], dispute: Dispute | None) -> Any:
+    results = {result.digest: result for result in dispute.results} if dispute else {}
     rows = [
         [
             vote["domain"],
             f"s{vote.get('server')}",
             state_text(str(vote.get("verdict"))),
-            vote.get("reply_bytes"),
-            vote.get("update_bytes"),
+            vote.get("reply_bytes", getattr(results.get(vote.get("digest")), "reply_bytes", None)),
+            vote.get("update_bytes", getattr(results.get(vote.get("digest")), "update_bytes", None)),
             _digest(vote.get("digest")),
         ]
         for vote in found["votes"]
+        if vote.get("digest") or not (dispute and found.get("stable_digest"))  # others were not needed for the result
     ]
     columns = ("DOMAIN", "SERVER", "VOTE", "REPLY BYTES", "UPDATE BYTES", "DIGEST")
     return table(columns, rows, right=("REPLY BYTES", "UPDATE BYTES"), wide=("SERVER",))
@@ -74,6 +76,8 @@ def _evidence(dispute: Dispute, width: int) -> Iterator[Any]:
         yield Text("\nThe replies are equal.")
     verdicts = {result.domains: result.verdict for result in dispute.results}
     for difference in dispute.differences:
+        if not is_wide() and _is_only_the_length(difference, dispute):
+            continue
         yield Text(f"\n{_heading(difference)}", "bold")
         sides = (difference.expected_domains, difference.expected), (difference.actual_domains, difference.actual)
         for (domains, excerpt), style in zip(sides, ("green", "red"), strict=True):
@@ -83,6 +87,15 @@ def _evidence(dispute: Dispute, width: int) -> Iterator[Any]:
             yield Text(_INDENT + " " * cell_len(_lead(difference.actual)) + "^")
     for note in dispute.notes:
         yield paragraph(note, "note: ")
+
+
+def _is_only_the_length(difference: Difference, dispute: Dispute) -> bool:
+    """Whether two heads differ only in `Content-Length`, which the difference of their bodies explains."""
+    one, other = difference.expected, difference.actual
+    is_length = difference.part == "head" and one.before.rpartition("\n")[2].lower().startswith("content-length:")
+    bodies = {each.actual_domains for each in dispute.differences if each.part == "body"}
+    is_all = one.after == other.after and "\n" not in one.changed + other.changed
+    return is_length and is_all and difference.actual_domains in bodies
 
 
 def _heading(difference: Difference) -> str:

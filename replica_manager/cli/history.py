@@ -62,7 +62,8 @@ def events(
     """
     from datetime import datetime
 
-    from replica_manager.cli.event_view import EVENTS_READ_MAX, EventListing, parse_since
+    from replica_manager.admin.timeline import EVENTS_READ_MAX
+    from replica_manager.cli.event_view import EventListing, parse_since
 
     since_us = 0 if since is None else parse_since(since, datetime.now().astimezone())
     config = settings.load()

@@ -181,7 +181,7 @@ def server_table(view: CellView) -> Any:
         for one in view.config.witness
     ]
     wide = ["LEADER", "REFRESHES", "LAST REFRESH", "CLIENTS", "CPU", "MEMORY"]
-    wide += [] if any(one.host for one in (*view.config.server, *view.config.witness)) else ["HOST"]
+    wide += [] if any(row[SERVER_COLUMNS.index("HOST")] for row in rows) else ["HOST"]
     optional = ("DELIVERED", "STABLE", "RELEASE", "BUFFERED")
     return table(SERVER_COLUMNS, rows, right=sorted(NUMBERS), wide=wide, optional=optional)
 
@@ -267,7 +267,7 @@ def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
         for key in ("host", "public_address", "framed_address", "publish", "private_address", "admin_address", "image"):
             if document[key]:
                 lines.append(paragraph(f"{key.replace('_', ' ')}: {document[key]}", "    "))
-        lines.append(paragraph(f"storage: {', '.join(document['storage'])}", "    "))
+        lines.append(paragraph(", ".join(document["storage"]), "    storage: "))
         own = [row for row in _domains(view, is_all) if row.get("server") == document["server"]]
         lines += [_titled(f"domain {row['domain']}", "", str(row.get("role")), "    ") for row in own]
     for witness in view.config.witness:

@@ -98,6 +98,8 @@ def test_explain_shows_the_latest_dispute_after_the_liar_is_gone(lie: Lie) -> No
     assert f"The reply body first differs at byte {LARGE_BYTES + len('price: ')}:" in shown
     assert "price: 12 euros" in shown
     assert "s0.g1 (outvoted)" in shown
+    assert "Content-Length" not in shown
+    assert all(line.split()[2] != "-" for line in shown.splitlines() if line.startswith("s0.g1"))
     assert r"price: \x1b[2J[bold]<script>99 euros" in shown
 
 

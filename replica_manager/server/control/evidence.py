@@ -1,6 +1,7 @@
 """The control methods `disputes` and `dispute`. Credentials are masked here, before anything leaves the server."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import msgspec
@@ -11,7 +12,7 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.evidence import masked_evidence, masked_request_line
 from replica_manager.server.control.status import outcome_of
 
-_MASKING = asyncio.Lock()
+_MASKING = ThreadPoolExecutor(1, "evidence")
 """One dispute is masked at a time, which bounds the memory and leaves the event loop most of the interpreter."""
 
 
@@ -33,9 +34,8 @@ async def show_dispute(core: ManagerCore, parameters: dict[str, Any]) -> dict[st
     kept = core.voter.evidence.kept.get(sequence)
     if kept is None:
         raise RequestRefused("unknown_sequence", f"this server has no evidence of a dispute on sequence {sequence}")
-    async with _MASKING:
-        # The request's seed is the same on all servers, and no control method reveals it.
-        masked = await asyncio.to_thread(masked_evidence, kept.request, kept.values(), kept.record.seed, block)
+    key = kept.record.seed  # the same on all servers, and no control method reveals it
+    masked = await asyncio.wrap_future(_MASKING.submit(masked_evidence, kept.request, kept.values(), key, block))
     return {**_summary(core, kept), "evidence": msgspec.to_builtins(masked)}
 
 
