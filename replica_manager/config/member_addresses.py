@@ -39,6 +39,12 @@ def management_addresses(config: Config) -> dict[MemberId, Address]:
     return found
 
 
+def member_hosts(config: Config, member: MemberId) -> list[str]:
+    """Return the host names and IP addresses at which clients and other members reach `member`."""
+    public = [public_address(config, member.number)] if member.is_server else []
+    return sorted({address.host for address in (private_addresses(config)[member], *public)})
+
+
 def public_address(config: Config, server_id: int) -> Address:
     """Return the address at which a server accepts clients."""
     server = next(server for server in config.server if server.id == server_id)

@@ -65,7 +65,7 @@ RULES: Final = {
     "certificates": Rule(MEMBER, audit="remote"),
     "revocations": Rule(MEMBER, audit="remote"),
     "install_certificate": Rule(MEMBER),
-    "install_revocation": Rule(MEMBER, ("key",)),
+    "install_revocation": Rule(MEMBER, ("holder",)),
 }
 
 

@@ -11,7 +11,7 @@ from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.certificates import key_id_of
 from replica_manager.admin.pki.pem_files import load_certificate
 from replica_manager.config.key_files import OPERATORS_AUTHORITY, REVOKED, member_files, member_name
-from replica_manager.config.member_addresses import management_addresses, private_addresses, public_address
+from replica_manager.config.member_addresses import management_addresses, member_hosts
 from replica_manager.config.schema import Config
 
 
@@ -62,10 +62,7 @@ def host_files(directory: Path, member: MemberId) -> list[Path]:
 
 
 def _issue(config: Config, directory: Path, member: MemberId, *, always: bool) -> bool:
-    addresses = [private_addresses(config)[member].host]
-    if member.is_server:
-        addresses.append(public_address(config, member.number).host)
-    return keys.issue(directory, config.cell.name, member, addresses=addresses, always=always)
+    return keys.issue(directory, config.cell.name, member, addresses=member_hosts(config, member), always=always)
 
 
 def _user_name() -> str:

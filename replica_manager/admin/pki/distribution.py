@@ -14,7 +14,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin import connections
 from replica_manager.admin.control_client import ANSWER_TIMEOUT_S, ControlClient
 from replica_manager.admin.members import in_parallel
-from replica_manager.admin.pki.certificates import is_due, key_id_of
+from replica_manager.admin.pki.certificates import identity_of, is_due, key_id_of
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.keys import recertify
 from replica_manager.admin.pki.pem_files import certificate_bytes, load_certificate, utc_now
@@ -103,7 +103,9 @@ def _send_missing(directory: Path, client: ControlClient) -> None:
     own = revoked_keys(directory)
     theirs = client.call("revocations", known=sorted(own))
     for key in sorted(own - set(theirs["keys"])):
-        client.call("install_revocation", key=key, revocation=(directory / REVOKED / f"{key}.pem").read_text())
+        file = directory / REVOKED / f"{key}.pem"
+        holder = identity_of(load_certificate(file)).rpartition("/")[2]
+        client.call("install_revocation", holder=holder, revocation=file.read_text())
 
 
 def _renew(

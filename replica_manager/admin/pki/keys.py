@@ -33,6 +33,7 @@ from replica_manager.admin.pki.pem_files import (
     load_certificate,
     load_key,
     new_key,
+    refuse_borrowed,
     require_identity,
     utc_now,
     write_private,
@@ -71,6 +72,7 @@ def init(directory: Path, cell: str, now: datetime.datetime | None = None) -> bo
             writable.
     """
     now = now or utc_now()
+    refuse_borrowed(directory)
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.chmod(0o700)
@@ -223,6 +225,7 @@ def _is_good(
 
 
 def _load_authority(directory: Path, cell: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+    refuse_borrowed(directory)
     path = directory / "authority.crt"
     if not path.exists():
         raise KeysError(f"there is no certificate authority in {directory}: run 'spare keys init' first")

@@ -28,6 +28,7 @@ from replica_manager.admin.pki.pem_files import (
     load_certificate,
     load_key,
     new_key,
+    refuse_borrowed,
     require_identity,
     utc_now,
     write_private,
@@ -203,6 +204,7 @@ def _uri(identity: str) -> x509.SubjectAlternativeName:
 
 
 def _load_authority(directory: Path, cell: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+    refuse_borrowed(directory)
     path = directory / OPERATORS_AUTHORITY
     if not path.exists():
         raise KeysError(f"there is no operators' authority in {directory}: run 'spare keys init' first")

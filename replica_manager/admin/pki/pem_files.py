@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from replica_manager.admin.pki.certificates import identity_of
 from replica_manager.admin.pki.errors import KeysError
+from replica_manager.config.key_files import DEFAULT_OPERATOR
 from replica_manager.system.durable_files import replace_file
 
 
@@ -20,6 +21,12 @@ def new_key() -> ec.EllipticCurvePrivateKey:
 def utc_now() -> datetime.datetime:
     """Return the current time."""
     return datetime.datetime.now(datetime.UTC)
+
+
+def refuse_borrowed(directory: Path) -> None:
+    """Refuse a directory that has only an operator's certificate. No member would trust an authority created there."""
+    if (directory / DEFAULT_OPERATOR).exists() and not (directory / "authority.crt").exists():
+        raise KeysError(f"{directory} has only an operator's certificate: run this where the cell's keys were created")
 
 
 def require_identity(certificate: x509.Certificate, path: Path, identity: str) -> None:

@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from agreement.identifiers import MemberId
+from replica_manager.config.member_addresses import member_hosts
 from replica_manager.config.paths import MemberKind
 from replica_manager.config.schema import Config
-from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
 from replica_manager.system.processes import ProcessIdentity, identify, variable_of
@@ -133,9 +133,4 @@ def member_id(kind: MemberKind, member: int) -> MemberId:
 
 def certificate_addresses(config: Config, kind: MemberKind, member: int) -> Sequence[str]:
     """Return the host names and IP addresses at which a member is reached."""
-    if kind == "witness":
-        texts = [one.private_address for one in config.witness if one.id == member]
-    else:
-        texts = [one.private_address for one in config.server if one.id == member]
-        texts += [one.public_address for one in config.server if one.id == member]
-    return sorted({parse_address(text).host for text in texts if text})
+    return member_hosts(config, member_id(kind, member))

@@ -64,8 +64,8 @@ class KeyStore:
         return {"installed": True}
 
     async def install_revocation(self, parameters: dict[str, Any]) -> dict[str, bool]:
-        """Store `revocation`, and close the connections that use the revoked key. `key` names it for the audit log."""
-        revocation, stated = str(parameters.get("revocation")), str(parameters.get("key", ""))
+        """Store `revocation`, and close the connections that use the revoked key. `holder` is for the audit log."""
+        revocation, stated = str(parameters.get("revocation")), str(parameters.get("holder", ""))
         key, holder = await self._verified(self._store_revocation, revocation, stated)
         if is_new := key not in self.applied:
             self.applied.add(key)
@@ -94,11 +94,11 @@ class KeyStore:
         for path, text in files.items():
             replace_file(path, text.encode())
 
-    def _store_revocation(self, revocation: str, stated_key: str) -> tuple[str, str]:
+    def _store_revocation(self, revocation: str, stated_holder: str) -> tuple[str, str]:
         identity = self._identity(revocation, None, (self.directory / OPERATORS_AUTHORITY).read_text())
         found = re.fullmatch(rf"spare://{self._cell}/revoked/([0-9a-f]+)/(.+)", identity)
-        if found is None or stated_key not in ("", found[1]):
-            raise ValueError("it is not a revocation of this key in this cell")
+        if found is None or stated_holder not in ("", found[2]):
+            raise ValueError("it is not a revocation of this holder's key in this cell")
         path = self.directory / REVOKED / f"{found[1]}.pem"
         if not path.exists():
             path.parent.mkdir(mode=0o700, exist_ok=True)

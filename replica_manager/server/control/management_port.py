@@ -45,7 +45,9 @@ from replica_manager.system.certificate_fields import expiry_in, key_id
 from replica_manager.system.tcp import keep_alive
 
 ACCEPT_PAUSE_S = 0.01
-"""The pause after each accepted connection, which limits the CPU time of handshakes."""
+ACCEPT_INTERVAL_S = 0.05
+ACCEPT_BURST = 500
+"""These limit the CPU time of handshakes: 100 a second during a burst of this size, and then 20 a second."""
 HANDSHAKES_MAX = 32
 """Beyond this the oldest handshake is ended, so that idle connections cannot lock operators out."""
 HANDSHAKE_TIMEOUT_S = 10.0
@@ -191,13 +193,15 @@ class ManagementPort:
         return ""
 
     async def _accept(self, listener: socket.socket) -> None:
+        due_s = 0.0
         while True:
             with contextlib.suppress(OSError):  # such as too many open files
                 connection, (host, *_) = await asyncio.get_running_loop().sock_accept(listener)
                 if len(self._handshakes) >= HANDSHAKES_MAX:
                     next(iter(self._handshakes)).cancel()
                 self._handshakes[self._spawn(self._serve(connection, host))] = None
-            await asyncio.sleep(ACCEPT_PAUSE_S)
+            due_s = max(due_s, time.monotonic() - ACCEPT_BURST * ACCEPT_INTERVAL_S) + ACCEPT_INTERVAL_S
+            await asyncio.sleep(max(ACCEPT_PAUSE_S, due_s - time.monotonic()))
 
     async def _serve(self, connection: socket.socket, host: str) -> None:
         task = asyncio.current_task()

@@ -103,3 +103,12 @@ def test_renewal_keeps_a_members_key_and_replacement_revokes_it(config: Config, 
     replace_member_key(config, directory, S1)
     assert file.read_bytes() != first
     assert [one.parent.name for one in host_files(directory, S0)].count("revoked") == 1
+
+
+def test_no_authority_is_created_beside_a_colleagues_certificate(config: Config, directory: Path) -> None:
+    colleague = directory.with_name("colleague")
+    colleague.mkdir()
+    (colleague / "operator.pem").write_bytes(operators.add_operator(directory, "c", "bob", "admin").read_bytes())
+    with pytest.raises(KeysError, match="only an operator's certificate"):
+        ensure_keys(config, colleague)
+    assert [one.name for one in colleague.iterdir()] == ["operator.pem"]

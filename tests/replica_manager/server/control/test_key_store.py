@@ -93,8 +93,8 @@ def test_only_the_operators_authority_can_revoke(tmp_path: Path) -> None:
     for forged in ((other / "revoked" / file.name).read_text(), (own / "operator.pem").read_text(), "x"):
         with pytest.raises(RequestRefused, match="not accepted"):
             call(own, "install_revocation", revocation=forged)
-    with pytest.raises(RequestRefused, match="not a revocation of this key"):
-        call(own, "install_revocation", revocation=genuine, key="00" * 16)
+    with pytest.raises(RequestRefused, match="not a revocation of this holder"):
+        call(own, "install_revocation", revocation=genuine, holder="alice")
     assert revoked_keys(own) == set()
     assert call(own, "install_revocation", revocation=genuine) == {"installed": True}
     assert call(own, "install_revocation", revocation=genuine) == {"installed": False}
