@@ -87,8 +87,8 @@ def _row(left: tuple[int, str] | None, right: tuple[int, str] | None) -> Row:
         changed, after = _cut(text[head:end], CHANGED_CHARACTERS_MAX), _cut(text[end:], CONTEXT_CHARACTERS)
         return Line(number=number, before=before, changed=changed, after=after)
 
-    kind = "same" if is_same else "changed"
-    return Row(kind=kind, left=line(*left) if left else None, right=line(*right) if right else None)
+    sides = [line(*side) if side else None for side in (left, right)]
+    return Row(kind="same" if is_same else "changed", left=sides[0], right=sides[1])
 
 
 def _common_length(one: Sequence[str], other: Sequence[str]) -> int:

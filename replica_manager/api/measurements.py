@@ -12,7 +12,7 @@ from replica_manager.api.models import CpuSaving, Sample
 WINDOW_READINGS = 4
 """Rates span this many readings of a member. Servers measure their domains once a second, so two would be noisy."""
 SAVING_SAMPLES = 60
-SAVING_SAMPLES_MIN = 3
+SAVING_SAMPLES_MIN = 10
 METHOD = (
     "Measured: the CPU time of all domains, replica managers and witnesses, including boots and refreshes. "
     "Estimated: {count} times the mean of an active replica and of a manager, as measured here. "
@@ -70,9 +70,9 @@ class Meter:
         return found
 
     def saving(self, f: int) -> CpuSaving | None:
-        """Return the saving in the last minute; None if there was no traffic while all servers responded."""
+        """Return the saving in the last minute; None with too little traffic, or while a server does not respond."""
         usage = [one for one in self._usage if one is not None]
-        if sum(one.requests_per_s > 0 for one in usage) < SAVING_SAMPLES_MIN:
+        if sum(one.requests_per_s > 0 for one in usage) < SAVING_SAMPLES_MIN or self._usage[-1] is None:
             return None
         count = 2 * f + 1
         measured = fmean(one.total for one in usage)

@@ -73,8 +73,9 @@ def guarantee(view: CellView) -> Guarantee:
     if state == "serving" and tolerated >= f:
         headline = f"Serving, and tolerates {f} {'fault' if f == 1 else 'faults'}"
         return Guarantee(level="ok", headline=headline, detail=f"{replies} A fault is {faults}.")
-    headline = f"Degraded, and tolerates {tolerated} of {f} {'fault' if f == 1 else 'faults'}"
-    return Guarantee(level="warning", headline=headline, detail=f"{replies} A fault is {faults}.")
+    # The servers notice a crash only after `crash_ms`, so until then their figure is too high.
+    headline = f"Serving, and tolerates {tolerated} of {f} faults" if tolerated < f else "Serving, but degraded"
+    return Guarantee(level="warning", headline=headline, detail=f"{replies} Redundancy is not complete.")
 
 
 def _about_replies(view: CellView) -> str:

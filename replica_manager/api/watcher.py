@@ -25,6 +25,8 @@ from replica_manager.api.diffs import with_diffs
 from replica_manager.api.measurements import Meter, Reading
 from replica_manager.api.models import Cell, DisputedVote, Event, Sample
 from replica_manager.api.overview import describe
+from replica_manager.config.findings import ConfigError
+from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout
 from replica_manager.records.events.catalog import EVENT_KINDS
@@ -59,6 +61,7 @@ class Watcher:
         self.events: tuple[Event, ...] = ()
         self.disputes: Mapping[int, DisputedVote] = {}
         """By sequence number, newest first."""
+        self._config_text = b""
         self._members = members_of(config)
         self._stopped = threading.Event()
         self._meter = Meter(len(config.server))
@@ -74,7 +77,7 @@ class Watcher:
         self._latest.update(in_parallel(self._members, self._read_status, READING_S_MAX))
         self._observe()
         jobs = [partial(self._poll, member) for member in self._members]
-        for job in (*jobs, self._observe, self._read_event_files, self._read_disputes):
+        for job in (*jobs, self._observe, self._read_event_files, self._read_disputes, self.reload_config):
             threading.Thread(target=self._repeat, args=(job,), daemon=True).start()
         return self
 
@@ -96,6 +99,16 @@ class Watcher:
                 if repr(error) != logged:
                     logging.getLogger(__name__).exception("polling the cell failed")
                 logged = repr(error)
+
+    def reload_config(self) -> None:
+        """Follow changes of the cell file, such as a replaced host. A file that cannot be used is ignored."""
+        with suppress(OSError, ConfigError):
+            text = self.config.path.read_bytes()
+            if text != self._config_text:
+                self._config_text = text
+                changed = load(self.config.path)
+                if (changed.cell.name, members_of(changed)) == (self.config.cell.name, self._members):
+                    self.config = changed
 
     # -- status ------------------------------------------------------------------------------------------------
 

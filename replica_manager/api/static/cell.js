@@ -4,7 +4,10 @@ import { h } from "./dom.js";
 import { bytes, count, empty, icon, percent, status, time } from "./parts.js";
 
 const CONDITION_LEVELS = { not_serving: "critical", degraded: "warning", warning: "info" };
-const STATE_LEVELS = { serving: "ok", running: "ok", degraded: "warning", not_serving: "critical", ended: "critical" };
+const STATE_LEVELS = {
+  serving: "ok", running: "ok", degraded: "warning", "no answer": "warning",
+  not_serving: "critical", "not live": "critical", ended: "critical",
+};
 const JOINING = ["starting", "restarting", "returning", "learning"];
 const OPERATION_LEVELS = { running: "busy", succeeded: "ok", failed: "critical", refused: "warning" };
 
@@ -41,7 +44,7 @@ function describe(one, isUnreachable) {
   if (one.suspicion) return ["suspected", "warning", "suspected", one.suspicion];
   if (one.role === "active") return ["active", "active", "active", "executes and votes"];
   if (one.role !== "passive") return ["starting", "busy", one.role, "not voting yet"];
-  return ["passive", "passive", "passive", `${count(one.waiting_updates ?? 0, "update")} behind`];
+  return ["passive", "passive", "passive", one.waiting_updates ? `${count(one.waiting_updates, "update")} behind` : "up to date"];
 }
 
 function domain(one, isUnreachable) {
@@ -63,7 +66,7 @@ const witness = (one) =>
 
 export function cpu({ cpu: saving, mode }) {
   if (mode !== "spare") return empty("Not applicable", `A cell in mode ${mode} has no passive replicas.`);
-  if (!saving) return empty("No figure yet", "It needs a few seconds of traffic, with every server answering.");
+  if (!saving) return empty("No figure now", "It needs ten seconds of traffic, with every server answering.");
   const { measured_cores: measured, estimated_cores: estimated, share_saved: share } = saving;
   const bar = (style, label, cores) => h(`div.meter.${style}`, {},
     h("span", {}, label), h("span", {}, `${cores.toFixed(2)} cores`),

@@ -16,17 +16,25 @@ const OUTCOMES = {
 
 export const isIncident = (event) => event.severity in LEVELS;
 
+/** Capitalize a text, unless it begins with a name such as `s0`. */
+const sentence = (text) => (/^[sw]\d/.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1));
+
 export function timeline(events, disputes, reveal) {
   if (!events.length) return empty("No events", "Faults, repairs and changes of roles appear here.");
   const disputed = new Set(disputes.map((one) => one.sequence));
-  const item = ({ key, at_us, severity, text, members, sequence, is_drill }) =>
-    h(`li.${LEVELS[severity] ?? "info"}`, { key },
-      icon(LEVELS[severity] ?? "info"),
+  const item = ({ key, at_us, severity, text, members, sequence, is_drill }) => {
+    const level = LEVELS[severity] ?? "info";
+    const about = [severity in LEVELS && severity, !text.startsWith(`${members[0]}: `) && members.join(", ")];
+    return h(`li.${level}`, { key },
+      icon(level),
       h("div", {},
-        h("p", {}, /^[sw]\d/.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1)),
-        h("div.when", {}, time(at_us), h("small", {}, [severity in LEVELS && severity, members.join(", ")].filter(Boolean).join(" · ")),
+        h("p", {}, sentence(text)),
+        h("div.when", {},
+          time(at_us),
+          h("small", {}, about.filter(Boolean).join(" · ")),
           is_drill && h("span.tag", {}, "drill"),
           disputed.has(sequence) && h("button.link", { type: "button", onclick: () => reveal(sequence) }, "Show the diff"))));
+  };
   return h("ol", {}, events.map(item));
 }
 

@@ -8,6 +8,7 @@ import { dispute, isIncident, timeline } from "./incidents.js";
 import { choice, clock, count, status } from "./parts.js";
 
 const POLL_MS = 1000;
+const LOGIN_POLL_MS = 200;
 const STALE_S = 10;
 const HISTORY_US = 3600e6;
 const RANGES_S = { "5 min": 300, "15 min": 900, "1 hour": 3600 };
@@ -28,16 +29,18 @@ const charts = [
 // -- polling ---------------------------------------------------------------------------------------------------
 
 async function poll() {
-  if (hasToken() && !document.hidden) {
-    try {
-      await fetchAll();
-      view.isConnected = true;
-    } catch (error) {
-      if (error.status === 401) logOut("This token is not valid. It may have been replaced.");
-      else view.isConnected = false;
-    }
+  if (!hasToken()) {
+    setTimeout(poll, LOGIN_POLL_MS);
+    return;
   }
-  setTimeout(poll, hasToken() && !document.hidden ? POLL_MS : POLL_MS / 5);
+  try {
+    await fetchAll();
+    view.isConnected = true;
+  } catch (error) {
+    if (error.status === 401) logOut("This token is not valid. It may have been replaced.");
+    else view.isConnected = error instanceof Refusal && error.status === 404; // a dispute has just been dropped
+  }
+  setTimeout(poll, POLL_MS);
   draw();
 }
 

@@ -1,4 +1,4 @@
-"""`spare dashboard` starts without a running cell, serves HTTPS, prints tokens only to a terminal, and exits."""
+"""`spare dashboard` serves HTTPS, follows the cell file, prints tokens only to a terminal, and exits."""
 
 import http.client
 import json
@@ -18,6 +18,7 @@ from replica_manager.admin.pki.operators import add_operator
 from replica_manager.api.process import running_dashboard
 from replica_manager.api.serving import open_port
 from replica_manager.api.tokens import load_tokens
+from replica_manager.api.watcher import Watcher
 from replica_manager.config.schema import Config
 from replica_manager.lab.cell import loopback_members, spare_command, wait_until, write_config
 from replica_manager.protocol.addresses import Address
@@ -40,6 +41,15 @@ def command(config: Config, *options: str) -> list[str]:
 def test_an_address_outside_loopback_needs_tls() -> None:
     with pytest.raises(ProcessError, match="unencrypted"):
         open_port(Address("0.0.0.0", 0), None)
+
+
+def test_a_changed_cell_file_is_followed_and_a_broken_one_ignored(config: Config) -> None:
+    watcher = Watcher(config)
+    changed = write_config(config.path, STOPPED_CELL + loopback_members())
+    watcher.reload_config()
+    config.path.write_text("[cell")
+    watcher.reload_config()
+    assert watcher.config == changed != config
 
 
 @pytest.mark.slow

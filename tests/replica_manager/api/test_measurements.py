@@ -35,12 +35,12 @@ def test_rates_add_up_and_quantiles_are_interpolated() -> None:
 
 
 def test_the_saving_compares_everything_measured_with_three_active_servers() -> None:
-    saving = metered(10).saving(1)
+    saving = metered(20).saving(1)
     assert saving is not None
     assert (saving.measured_cores, saving.estimated_cores, saving.share_saved) == (1.05, 1.5, 0.3)
 
 
-@pytest.mark.parametrize("meter", [metered(2), metered(10, per_s=0), metered(10, servers=SERVERS[:1])])
+@pytest.mark.parametrize("meter", [metered(8), metered(20, per_s=0), metered(20, servers=SERVERS[:1])])
 def test_no_saving_is_claimed_without_traffic_on_all_servers(meter: Meter) -> None:
     assert meter.saving(1) is None
 

@@ -25,7 +25,7 @@ def config(tmp_path: Path) -> Config:
     [
         ([WHOLE, WHOLE], "ok", "Serving, and tolerates 1 fault"),
         ([WHOLE, {**WHOLE, "faults_tolerated_now": 0}], "warning", "Serving, but tolerates no further fault"),
-        ([WHOLE], "warning", "Degraded, and tolerates 1 of 1 fault"),
+        ([WHOLE], "warning", "Serving, but degraded"),
         ([{"state": "serving", "threshold": 2}] * 2, "ok", "Serving"),
         ([{"state": "restarting"}], "warning", "Not serving yet: restarting"),
         ([{"state": "not_serving"}] * 2, "critical", "Not serving"),
