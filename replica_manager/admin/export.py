@@ -70,6 +70,9 @@ def fetch_state(
             done = _receive(client.stream("send_state"), writer, report)
             writer.finish(lambda written: _require_intact(written, done["digest"]))
             return {**done, "file": str(path)}
+    except OSError as error:
+        # The error may name the temporary file, which is gone.
+        raise OSError(error.errno, error.strerror, str(path if path.parent.is_dir() else path.parent)) from error
     except RequestRefused as error:
         if error.code != "not_found":
             raise

@@ -26,6 +26,7 @@ def leave_from_afar(config: Config, server: int, report: Reporter, limit_s: floa
     except ControlUnavailable:
         if not _has_left(look_at_servers(config), server):
             raise
+        report(f"server {server} does not respond and is already out of the cell; it rejoins when it starts")
         return
     report(f"server {server} is leaving")
     deadline_s = time.monotonic() + limit_s

@@ -38,6 +38,7 @@ _POSITIVE = click.IntRange(1, SETTING_MAX)
 @click.pass_obj
 def backup(
     settings: Settings,
+    /,
     directory: str | None,
     if_due: bool,
     schedule: bool,

@@ -61,7 +61,8 @@ def confirm_import(config: Config, imported: ImportedState, report: Reporter) ->
         again = "spare cell up --fresh --import" if has_clients else "spare cell up --import"
         again = again if config.cell.kind == "one-machine" else "spare restore --fresh"
         raise ImportFailed(_mismatch_message(taken, imported), f"see spare events, then retry with {again}")
-    compared = "equal to each other (clients have already connected)" if has_clients else f"equal to {imported.path}"
+    is_changed = imported.digest not in taken.digests.values()
+    compared = "equal to each other (clients have already connected)" if is_changed else f"equal to {imported.path}"
     report(f"{len(taken.digests)} domains hold the imported state: {compared}, digest {imported.digest}")
 
 

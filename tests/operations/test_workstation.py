@@ -310,7 +310,9 @@ def test_members_that_do_not_respond_are_unknown(workstation: Workstation) -> No
             process.send_signal(signal.SIGCONT)
     assert [view.state, view.state_of(0), view.state_of(1), view.witnesses[0]] == ["unknown"] * 4
 
-    cell.stop(W0, S0, S1)
+    cell.stop(W0)
+    wait_until(lambda: look(cell.config).witnesses[0] == "not live", "the servers report the witness")
+    cell.stop(S0, S1)
     assert workstation.json("status", code=5)["state"] == "unknown"
     for command in ("events", "history", "checkpoint", "recover", "disks list", "image history", "explain 1"):
         result = workstation.run(*command.split())

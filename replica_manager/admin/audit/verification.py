@@ -108,7 +108,8 @@ def verify(config: Config, now_us: int) -> Verification:
     files, unknown = _read_all(config, members_of(config))
     chains = _chains({member: one for member, one in files.items() if member.is_server})
     witness_chains = _chains({member: one for member, one in files.items() if not member.is_server})
-    hosts = dict(zip(members_of(config), (one.host for one in (*config.server, *config.witness)), strict=True))
+    names = [one.host for one in config.server] + [one.host for one in config.witness]
+    hosts = dict(zip(members_of(config), names, strict=True))
     logs: dict[MemberId, VerifiedLog] = {}
     for member, found in files.items():
         file, host = CellPaths.of(config).audit_files(member)[0], hosts[member] if found.is_fetched else ""

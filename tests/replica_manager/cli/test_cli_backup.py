@@ -1,17 +1,20 @@
 """`spare backup` against servers with prepared answers."""
 
+import contextlib
 import fcntl
 import json
 from collections.abc import AsyncIterator, Iterator
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from replica_manager.admin.backups.directory import BackupError, backup_name, list_backups, newest_backup
 from replica_manager.admin.backups.writing import take_backup
+from replica_manager.cli import backup
 from replica_manager.config.loader import load
 from replica_manager.config.schema import BackupSection
 from replica_manager.protocol.control_errors import RequestRefused
@@ -150,6 +153,36 @@ def test_the_timer_writes_one_backup_per_interval_and_only_if_configured(cell: F
     (directory / "..shop.incoming.0123abcd.partial").write_bytes(b"left by a killed backup")
     assert [cell.run("backup", "--if-due").exit_code for _ in range(2)] == [0, 0]
     assert files(directory) == {one.path for one in list_backups(directory) if one.number == 1}
+
+
+def test_a_schedule_continues_after_a_failed_backup(
+    cell: FakeCell, server: SendingServer, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counts: list[int] = []
+
+    def sleep(_seconds: float) -> None:
+        counts.append(len(files(directory)))
+        server.digest = DIGEST
+        if len(counts) == 3:
+            raise KeyboardInterrupt
+
+    server.digest = "00" * 32
+    monkeypatch.setattr(backup, "time", SimpleNamespace(sleep=sleep, time=lambda: 0.0))
+    result = cell.run("backup", str(directory), "--schedule", "--interval", "1000000000")
+    assert (result.exit_code, counts, result.stderr.count("error: ")) == (0, [0, 1, 1], 1)
+
+
+def test_a_server_of_an_older_release_writes_the_file_itself(
+    tmp_path: Path, loop_thread: LoopThread, directory: Path
+) -> None:
+    with contextlib.closing(FakeCell(tmp_path, loop_thread)) as old:
+        old.servers[0].export_items = [{"done": {"point": 1, "parts": 1, "bytes": len(DATA), "digest": DIGEST}}]
+        written = old_backup(directory, 1).rename(directory / ".shop.incoming")
+        assert old.run("backup", str(directory)).exit_code == 0
+        assert old.servers[0].orders == [("export", {"path": str(written), "overwrite": True})]
+        damage(old_backup(directory, 2).rename(written))
+        assert old.run("backup", str(directory), *ONLY_ONE).exit_code == 1
+    assert [one.number for one in list_backups(directory)] == [1]
 
 
 def test_the_list_verifies_on_request(cell: FakeCell, directory: Path) -> None:
