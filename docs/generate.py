@@ -62,8 +62,8 @@ COMMON_OPTIONS = {"-c": "", "-o": "[-o json]", "-y": "[-y]", "--dry-run": "[--dr
 EVENTS = """\
 # Events
 
-`spare events` shows what happened to the cell, one line per change; `--all` shows each member's events. Alarms have the \
-severity `warning` or `error`, and the steps of a change `debug`. \
+`spare events` shows what happened to the cell, one line per change; `--all` shows each member's events. Alarms have \
+the severity `warning` or `error`, and the steps of a change `debug`. \
 An event has an ascending `id`, the time `at_us`, `server`, `kind`, `text` and `data`, whose notable fields are in \
 parentheses below. Each kind is limited to 20 per second after a burst of 100. A restarted server may repeat recent \
 changes of roles and members. Some events raise [alarms](../runbook.md)."""

@@ -267,7 +267,7 @@ def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
         for key in ("host", "public_address", "framed_address", "publish", "private_address", "admin_address", "image"):
             if document[key]:
                 lines.append(paragraph(f"{key.replace('_', ' ')}: {document[key]}", "    "))
-        lines.append(paragraph(", ".join(document["storage"]), "    storage: "))
+        lines += [paragraph(f"storage: {directory}", "    ") for directory in document["storage"]]
         own = [row for row in _domains(view, is_all) if row.get("server") == document["server"]]
         lines += [_titled(f"domain {row['domain']}", "", str(row.get("role")), "    ") for row in own]
     for witness in view.config.witness:

@@ -202,6 +202,14 @@ def test_explain_shows_who_said_what(cell: FakeCell) -> None:
     assert json.loads(cell.run("explain", "41", "-o", "json").output)["votes"][1]["reply_bytes"] == 120
 
 
+def test_explain_finds_the_latest_dispute_of_servers_that_keep_no_evidence(cell: FakeCell) -> None:
+    cell.servers[0].log.record("vote_diverged", sequence=41)
+    result = cell.run("explain")
+    assert result.exit_code == 0
+    assert "sequence 41" in result.stdout
+    assert "No server that responded has kept the request" in result.stdout
+
+
 def test_explain_of_an_unknown_number_is_an_error_with_a_sentence(cell: FakeCell) -> None:
     """Exit code 1; a number that is none is usage."""
     result = cell.run("explain", "99")

@@ -53,7 +53,8 @@ def cell(tmp_path: Path, loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatc
 @pytest.fixture
 def large_view(tmp_path: Path) -> CellView:
     """A cell of hosts with f = 3 and long names, in which one server and one witness cannot be reached."""
-    text = f'[cell]\nname = "{NAME}"\nf = 3\nkind = "hosts"\n[service]\nimage = "{IMAGE}"\n'
+    text = f'[cell]\nname = "{NAME}"\nf = 3\nkind = "hosts"\nstate_dir = "/var/lib/spare"\n'
+    text += f'[service]\nimage = "{IMAGE}"\n'
     for number in range(4):
         text += f'[[server]]\nid = {number}\nhost = "{_host(f"s{number}")}"\n'
         text += f'public_address = "10.0.0.{number + 1}:80"\nprivate_address = "10.0.1.{number + 1}:7000"\n'
