@@ -120,4 +120,9 @@ def test_a_cell_that_never_ran_has_no_logs(cell: FakeCell) -> None:
     result = cell.run("history", "--verify")
     assert result.exit_code == 0
     assert "no audit logs on this machine" in result.stderr
-    assert json.loads(cell.run("history", "-o", "json").stdout) == {"schema": 1, "changes": [], "generations": {}}
+    assert json.loads(cell.run("history", "-o", "json").stdout) == {
+        "schema": 1,
+        "changes": [],
+        "generations": {},
+        "commands": [],
+    }
