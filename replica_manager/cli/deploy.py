@@ -14,6 +14,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, plan_options
+from replica_manager.cli.output import inert
 from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def wrapped_progress() -> Callable[[str], None]:
 
     def report(text: str) -> None:
         stamp, width = f"[{time.monotonic() - started_s:6.1f} s] ", shutil.get_terminal_size().columns
-        for index, line in enumerate(text.splitlines()):
+        for index, line in enumerate(map(inert, text.splitlines())):
             indents: Any = {"initial_indent": "  " if index else stamp, "subsequent_indent": " " * (4 if index else 11)}
             click.echo(textwrap.fill(line, width, break_on_hyphens=False, break_long_words=False, **indents), err=True)
 

@@ -17,7 +17,8 @@ from replica_manager.hosts.errors import DeployError
 from replica_manager.protocol.addresses import parse_address
 
 DATA_DIRECTORY = "/var/lib/spare"
-PUBLIC_PORT, FRAMED_PORT, PRIVATE_PORT, ADMIN_PORT = 7700, 7701, 7800, 7300
+PUBLIC_PORT, FRAMED_PORT, PRIVATE_PORT = 7700, 7701, 7800
+ADMIN_PORTS = {"server": 7300, "witness": 7350}
 _USER = re.compile(r"\w[\w.@-]*", re.ASCII)
 _CLIENT_KEYS = ("public_address", "framed_address")
 
@@ -80,10 +81,11 @@ def spread(text: str, hosts: Sequence[Host]) -> str:
     text = text.replace(f'name = "{name}"\n', f'{cell}state_dir = "{DATA_DIRECTORY}/{name}"\n', 1)
     text = text.replace("[hypervisor]\n", f'[hypervisor]\nimage_dir = "{DATA_DIRECTORY}/images"\n', 1)
     text = f"# A cell on {len(hosts)} hosts. Run `spare deploy` after each change.\n" + text.partition("\n")[2]
-    text += "\n# Clients connect to public_address, and members to private_address."
+    text += "\n# Clients connect to public_address, and members to private_address.\n"
+    text += "# admin_address serves /metrics and /healthz."
     for number, host in enumerate(hosts[: f + 1]):
         ports = {"public": PUBLIC_PORT, **({"framed": FRAMED_PORT} if is_http else {}), "private": PRIVATE_PORT}
-        text += _section("server", number, host, ports) + f'admin_address = "127.0.0.1:{ADMIN_PORT}"\n'
+        text += _section("server", number, host, ports)
     text += "\n# A witness runs no domain, so a small host is enough."
     for number, host in enumerate(hosts[f + 1 :]):
         text += _section("witness", number, host, {"private": PRIVATE_PORT})
@@ -139,6 +141,7 @@ def is_loopback(address: str) -> bool:
 def _section(kind: str, number: int, host: Host, ports: dict[str, int]) -> str:
     lines = [f"[[{kind}]]", f"id = {number}", f'host = "{host.name}"', *([f'ssh = "{host}"'] if host.user else [])]
     lines += [f'{key}_address = "{_with_port(host.name, port)}"' for key, port in ports.items()]
+    lines.append(f'admin_address = "127.0.0.1:{ADMIN_PORTS[kind]}"')
     return "\n" + "".join(f"{line}\n" for line in lines)
 
 

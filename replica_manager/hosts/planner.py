@@ -120,6 +120,9 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     is_whole = [status["state"] for status in survey.serving.values()] == ["serving"] * len(survey.config.server)
     if plan.turns or not is_whole or any(work.start for work in plan.hosts.values()):
         plan.goal = "serving" if _is_complete(survey, plan) else "joined"
+    is_installed = any(one.package for one in plan.hosts.values()) or any(one.package for one in plan.turns)
+    if is_installed and supplies.package and not survey.request.package:
+        plan.notes.append(f"the package is {supplies.package.path}")
     plan.notes += [f"{name} cannot be reached and was left out" for name in survey.hosts if name not in plan.hosts]
 
 
@@ -219,7 +222,11 @@ def _describe(survey: Survey, supplies: Supplies, plan: Plan) -> Iterator[str]:
     if request.cell_text:
         yield f"edit {request.cell_file}"
     if supplies.issues_keys:
-        yield "revoke the former certificate, and issue a new one" if request.member else "create keys and certificates"
+        yield (
+            "issue a new key, and revoke the former one everywhere"
+            if request.member
+            else "create keys and certificates"
+        )
     yield from (f"build the image {name}" for name in plan.build)
     if plan.bootstrap and any(survey.of(member).has_state for member in survey.members):
         yield f"set aside the state of {'the cell' if request.discard_state else 'an unfinished bootstrap'}"

@@ -12,6 +12,8 @@ import pytest
 import tomlkit
 
 from images.programs import add_program
+from replica_manager.admin.pki.cell_keys import ensure_keys
+from replica_manager.config.loader import load
 from replica_manager.hosts.playbook import ANSIBLE
 from tests.hosts.testbed import TIMEOUT_S, Bed, Guest, wait_for
 
@@ -23,6 +25,15 @@ SPARE = (sys.executable, "-m", "replica_manager")
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2]), "COLUMNS": "1000"}
 UNITS = ("spare-server@0", "spare-server@1", "spare-witness@0")
 STATE = "/var/lib/spare/shop"
+RELEASE_0_1_0 = Path(__file__).parents[1] / "upgrade/recorded/version-2/program.tar.xz"
+FORMER_UNIT = """\
+[Service]
+Environment=PYTHONPATH=/opt/old:/opt/libraries
+EnvironmentFile=-/run/born
+ExecStart=python3 -m replica_manager {kind} run --id %i --config /etc/spare/cell.toml $BORN
+[Install]
+WantedBy=multi-user.target
+"""
 CHANGE = "\n[timeouts]\nlag_ms = 20000\n"
 
 
@@ -178,12 +189,39 @@ def test_an_upgrade_stops_at_the_first_failure_and_resumes(site: Site, next_pack
     assert "timed out" in site.run(*upgrade, "--wait", "5", code=1)
     assert site.processes() == processes
     gamma.run(f"ip route delete blackhole {alpha.address}")
-
-    alpha.write("/etc/systemd/system/spare-server@.service", "[Service]\nExecStart=/opt/spare/bin/spare\n")
-    site.refuse("installed by hand", *upgrade)
-    alpha.run("rm /etc/systemd/system/spare-server@.service /run/spare/server-0.toml")
-    assert "restart server 0 (unknown configuration)" in site.run(*upgrade)
+    site.run(*upgrade)
     assert site.fetch(beta) == "t1"
+
+
+def test_a_cell_of_release_0_1_0_that_was_installed_by_hand_is_adopted(site: Site, package: Path) -> None:
+    document = tomlkit.parse(site.file.read_text())
+    wrapper = ["env", "PYTHONPATH=/mnt:/opt/libraries", *WRAPPER[2:], "{disk}"]
+    document["service"] = {"command": wrapper, "listen": "http"}
+    del document["alarm"], document["witness"][0]["admin_address"]
+    site.file.write_text(tomlkit.dumps(document))
+    keys = site.directory / "keys"
+    ensure_keys(load(site.file), keys)
+    shared = [site.bed.share(file) for file in (package, RELEASE_0_1_0, SITE)]
+    for host, unit in zip(site.hosts, UNITS, strict=True):
+        kind, number = unit.removeprefix("spare-").split("@")
+        host.run(f"dpkg -x {shared[0]} /opt/new; ln -s /opt/new/usr/lib/spare/releases/*/lib/*/site-* /opt/libraries")
+        host.run(f"python3 -m tarfile -e {shared[1]} /opt/old; echo BORN=--born > /run/born")
+        for name in ("authority.crt", f"{kind}-{number}.crt", f"{kind}-{number}.key"):
+            host.write(f"{STATE}/keys/{name}", (keys / name).read_text())
+        host.write("/etc/spare/cell.toml", site.file.read_text())
+        host.write(f"/etc/systemd/system/spare-{kind}@.service", FORMER_UNIT.format(kind=kind))
+    site.show("systemctl enable --now $unit; rm /run/born")
+    old = "PYTHONPATH=/opt/old:/opt/libraries python3 -m replica_manager status -c /etc/spare/cell.toml"
+    wait_for("the old cell to serve", lambda: all(host.attempt(old).returncode == 0 for host in site.hosts[:2]))
+    site.fetch(site.hosts[0], "t1")
+
+    site.refuse("installed by hand", "deploy")
+    site.show("rm /etc/systemd/system/spare-*@.service")
+    assert "restart server 1 (new release)" in site.run("deploy")
+    assert site.fetch(site.hosts[1]) == "t1"
+    assert site.show("systemctl is-enabled $unit") == ["enabled"] * 3
+    assert "nothing to do" in site.run("deploy")
+    site.run("status", "-o", "json")
 
 
 def test_lost_hosts_are_replaced_but_never_the_last_copy(site: Site) -> None:

@@ -193,8 +193,8 @@ def install(layout: Any, names: list[str]) -> dict[str, Any]:
     options += ["--allow-downgrades"] * layout["may_downgrade"]
     hint = "check the host's apt sources and free space; a downgrade needs --package"
     require("the installation failed", hint, *apt, *options, "install", *names)
-    for file in files:
-        os.unlink(file)
+    for former in {path for file in files for path in Path(file).parent.glob("*.deb")} - set(map(Path, files)):
+        former.unlink(missing_ok=True)
     return done("installed " + ", ".join(f"release {installed(PACKAGE)}" if one in files else one for one in names))
 
 
@@ -263,7 +263,7 @@ def start(layout: Any, names: list[str], *, is_bootstrap: bool = False) -> dict[
                 raise failure_of(name, member, "did not start")
         finally:
             once.unlink(missing_ok=True)
-        require(f"{member['unit']} cannot be enabled", "", "systemctl", "enable", member["unit"])
+        require(f"{member['unit']} cannot be enabled", "", "systemctl", "enable", "--force", member["unit"])
     return done(f"{'bootstrapped' if is_bootstrap else 'started'} {titles(names)}")
 
 
