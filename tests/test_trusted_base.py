@@ -78,12 +78,14 @@ _CONTAINERS = _of_manager("hypervisor.lxc.containers", "hypervisor.lxc.container
 """The other drivers share the modules of `lxc` that read cgroups and create overlay disks."""
 _LIBVIRT = _of_manager("hypervisor.libvirt_driver")
 _CHILDREN = _of_manager("hypervisor.subprocess_driver", "hypervisor.sandbox")
+_WITNESS = (
+    *_EVERY_MEMBER,
+    *_of_manager("records.audit", "server.ordering", "server.peers", "server.storage", "server.witness"),
+    *_of_manager(*(f"server.control.{name}" for name in ("access", "control_socket", "key_store", "management_port"))),
+    *_of_manager(*(f"server.control.{name}" for name in ("event_stream", "log_files", "member_status"))),
+)
 MEMBERS = {
-    "witness": Allowed(
-        (*_EVERY_MEMBER, *_of_manager("server.ordering", "server.peers", "server.storage", "server.witness")),
-        ("agreement.paxos.node",),
-        12_500,
-    ),
+    "witness": Allowed(_WITNESS, ("agreement.paxos.node",), 14_500),
     "subprocess": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT), 45_000),
     "lxc": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CHILDREN), 47_000),
     "libvirt": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_CONTAINERS, *_CHILDREN), 47_000),
