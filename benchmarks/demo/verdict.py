@@ -138,4 +138,6 @@ def _summary_lines(document: dict[str, Any]) -> list[str]:
         lines.append(f"    {name} {role:<8} {document['cpu_seconds'][name]:7.1f} s of CPU time{paused}")
     for server, count in sorted(document["refreshes"].items()):
         lines.append(f"    {server} refreshed its passive replica {count} times")
+    if document["is_session_disturbed"]:
+        lines.append("  Not representative: the session was cut short, or domains were replaced in it.")
     return lines if document["problems"] else [*lines, "All checks passed."]

@@ -259,6 +259,7 @@ def test_a_cell_without_its_witness_refuses(framed: LiveCell) -> None:
     assert "a drill needs full redundancy, but witness 0" in error
 
 
+@pytest.mark.long
 def test_a_best_effort_cell_replaces_liars_despite_its_rate_limit() -> None:
     with _shop('determinism = "best-effort"') as cell, _readers(cell) as pages:
         wait_until(lambda: _is_ready(cell), "the cell accepts a drill")
