@@ -180,7 +180,11 @@ class Drill:
             del self._core.recovery.asked[self._server.order_recovery(LIGHTWEIGHT)]
 
     def _on_probe(self) -> None:
-        self.state.probes += self.has_begun
+        """Count a probe if its outcome is in `during`. One that was answered just before `begin` is not."""
+        state = self.state
+        if self.has_begun and not state.outcome:
+            self._meter.update()
+            state.probes = min(state.probes + 1, state.during.answered + state.during.failed + state.during.refused)
 
     def _end(self, outcome: DrillOutcome) -> None:
         if self.state.outcome:
