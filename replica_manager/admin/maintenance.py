@@ -2,7 +2,7 @@
 
 import time
 
-from replica_manager.admin.cell_view import CellView, look_at_servers
+from replica_manager.admin.cell_view import NOT_LIVE, CellView, look_at_servers
 from replica_manager.admin.commands import send_command
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable
@@ -54,5 +54,7 @@ def wait_until_joined(config: Config, server: int, report: Reporter, limit_s: fl
 
 
 def _has_left(view: CellView, server: int) -> bool:
+    """Only a server in a quorum can confirm it. If the leader leaves, that is after the next election."""
     rows = view.newest.get("servers", ())
-    return server not in view.answers and any(row["server"] == server and not row["live"] for row in rows)
+    is_out = any(row["server"] == server and not row["live"] for row in rows)
+    return is_out and view.state_of(server) == NOT_LIVE

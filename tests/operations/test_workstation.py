@@ -286,6 +286,7 @@ def test_a_server_leaves_and_joins_while_its_events_are_followed(
         first = next(followed)
         workstation.json("server", "leave", 1, "--yes")
         assert cell.processes.pop(S1).wait(120) == 0
+        wait_until(lambda: look(cell.config).state == "degraded", "server 0 serves alone")
         assert [one["state"] for one in workstation.json("status", code=3)["servers"]] == ["degraded", "not live"]
         assert workstation.json("disks", "list")["unknown"] == [1]
         assert workstation.json("history", "--verify", code=3)["ok"]
