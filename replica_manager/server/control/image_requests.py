@@ -1,6 +1,7 @@
 """The control methods for this server's image catalog, which a command on another machine cannot read."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from images.errors import ImageError
@@ -11,7 +12,8 @@ from replica_manager.server.control.control_socket import Handler
 
 
 def image_handlers(config: Config, server: int) -> dict[str, Handler]:
-    """Return the handlers. They read and write files, so each runs in a thread."""
+    """Return the handlers. They read and hash files, in one thread of their own so as not to delay the server."""
+    executor = ThreadPoolExecutor(1, "image-requests")
 
     def image(parameters: dict[str, Any]) -> str:
         """Return the `NAME-DIGEST` of the image that this server would boot for `wanted`."""
@@ -30,13 +32,13 @@ def image_handlers(config: Config, server: int) -> dict[str, Handler]:
         content = str(parameters.get("content")).encode()
         return store_signed(open_catalog(config), config.cell.name, config.approval.public_key, content)
 
-    return {action.__name__: _in_thread(action) for action in (image, approvals, add_approval)}
+    return {action.__name__: _in_thread(executor, action) for action in (image, approvals, add_approval)}
 
 
-def _in_thread(action: Handler) -> Handler:
+def _in_thread(executor: ThreadPoolExecutor, action: Handler) -> Handler:
     async def handle(parameters: dict[str, Any]) -> Any:
         try:
-            return await asyncio.to_thread(action, parameters)
+            return await asyncio.get_running_loop().run_in_executor(executor, action, parameters)
         except ImageError as error:
             raise RequestRefused("image_error", str(error), error.hint) from error
         except OSError as error:
