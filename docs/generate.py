@@ -55,7 +55,7 @@ disables colour. The runbook lists the [exit codes](../runbook.md#exit-codes).
 - `-o json` prints one document, or one per line when following. Its `schema` number (absent with `events -f`) changes \
 when a key is removed or changes its meaning.
 - Destructive commands show a plan and ask. `-y` confirms it, and `--dry-run` only shows it.
-- `-d DIR` names the image catalog."""
+- `-d DIR` names the image catalog. Other shared options are described where they first appear."""
 COMMON_OPTIONS = {"-c": "", "-o": "[-o json]", "-y": "[-y]", "--dry-run": "[--dry-run]", "-d": "[-d DIR]"}
 """Options that the introduction explains, as a usage line shows them."""
 
@@ -122,15 +122,16 @@ def commands() -> Iterator[str]:
     """Yield the blocks of the command reference."""
     yield COMMANDS
     top = dict(_subcommands(spare))
+    seen: set[str] = set()
     yield "## General"
     for name, command in top.items():
         if not isinstance(command, click.Group):
-            yield from _command(f"spare {name}", command)
+            yield from _command(f"spare {name}", command, seen)
     for name, group in top.items():
         if isinstance(group, click.Group):
             yield f"## spare {name}"
             for verb, command in _subcommands(group):
-                yield from _command(f"spare {name} {verb}", command)
+                yield from _command(f"spare {name} {verb}", command, seen)
 
 
 def _subcommands(group: click.Group) -> Iterator[tuple[str, click.Command]]:
@@ -142,8 +143,8 @@ def _subcommands(group: click.Group) -> Iterator[tuple[str, click.Command]]:
             yield name, command
 
 
-def _command(path: str, command: click.Command) -> Iterator[str]:
-    """Yield usage, summary and options. The many options of the benchmarks are only named."""
+def _command(path: str, command: click.Command, seen: set[str]) -> Iterator[str]:
+    """Yield usage, summary and options. Options of the benchmarks, and those in `seen`, are only named."""
     context = click.Context(command)
     is_benchmark = getattr(command.callback, "__module__", "").startswith("benchmarks.")
     usage, described = [path], []
@@ -153,10 +154,11 @@ def _command(path: str, command: click.Command) -> Iterator[str]:
             usage += parameter.get_usage_pieces(context)
         elif first in COMMON_OPTIONS:
             usage.append(COMMON_OPTIONS[first])
-        elif is_benchmark:
+        elif is_benchmark or _option(parameter) in seen:
             usage.append(f"[{first}]")
         elif not parameter.hidden:
             described.append(_option(parameter))
+    seen.update(described)
     yield f"**`{' '.join(filter(None, usage))}`** {_first_sentence(command.help)}"
     if described:
         yield "\n".join(described)
