@@ -13,8 +13,12 @@ The site is RUBiS, or one of the example services, whose users are in `benchmark
 """
 
 import contextlib
+import sys
+import tempfile
 import threading
+from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from benchmarks.demo.faults import Milestones, await_redundancy, show_lie, show_recovery, unplanned_faults
@@ -100,21 +104,33 @@ def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Rep
     traces = machine_traces(str(settings.directory), settings.cell_name)
     try:
         # The dashboard starts first, so that a visitor can open it while the domains boot.
-        with running_dashboard(cell.config, settings.dashboard) as login_url:
+        with _dashboard(cell, settings) as (dashboard_url, how_to_open):
             site_url = f"http://{settings.publish}/"
-            report(f"dashboard: {login_url}")
+            urls = [f"site:      {site_url}", f"dashboard: {how_to_open}"]
+            report(urls[1])
             cell.up(report)
             milestones.note("serving")
-            document = _serve(settings, cell, milestones, [f"site:      {site_url}", f"dashboard: {login_url}"], report)
+            document = _serve(settings, cell, milestones, urls, report)
     finally:
         report("stopping the cell")
         cell.down(report)
     return document | {
         "site_url": site_url,
-        "dashboard_url": login_url.partition("#")[0],  # the fragment is the login token
+        "dashboard_url": dashboard_url,
         "times_s": milestones.times_s,
         "left_behind": left_behind(traces, machine_traces(str(settings.directory), settings.cell_name)),
     }
+
+
+@contextlib.contextmanager
+def _dashboard(cell: LocalCell, settings: DemoSettings) -> Iterator[tuple[str, str]]:
+    """Run the dashboard. Yield its URL and what to print, which includes the token only on a terminal."""
+    with (
+        tempfile.TemporaryDirectory(prefix="spare-dashboard-") as tokens,
+        running_dashboard(cell.config, settings.dashboard, Path(tokens)) as login_url,
+    ):
+        url = login_url.partition("#")[0]
+        yield url, login_url if sys.stderr.isatty() else f"{url} (the token is in {tokens}/admin.token)"
 
 
 def _cell_text(settings: DemoSettings, image: str) -> str:

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.simulation import campaign
 from tests.simulation.cell.named_events import NAMED_EVENTS
 
@@ -10,6 +12,7 @@ def ignore(_progress: campaign.Progress, _left_s: float) -> None:
     """Show nothing."""
 
 
+@pytest.mark.slow
 def test_the_same_command_goes_on_where_it_was_interrupted(tmp_path: Path) -> None:
     path = tmp_path / "var" / "simulation.json"
     campaign.run(path, 0, 2, ignore)

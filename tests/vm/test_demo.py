@@ -73,7 +73,7 @@ def _in_role(report: Report, role: str) -> set[str]:
 
 
 def _require_faults(report: Report, lines: list[str]) -> None:
-    """The lie was shown and masked under load, a recovery followed, and the login token is only on the terminal."""
+    """The lie was shown and masked under load, a recovery followed, and the login token is in no output."""
     assert (report["drill"]["domain"], report["drill"]["is_masked"]) == ("s1.g1", True)
     assert (report["convictions"], report["disputed_requests"]) == ([], [])
     request, agreed, said = report["lie"]["lines"]
@@ -85,8 +85,8 @@ def _require_faults(report: Report, lines: list[str]) -> None:
     assert report["other_loads"]["faults"]["requests"] > 0
     assert list(report["times_s"]) == ["image_ready", "serving", "lie_visible", "restored", "recovered"]
     assert f"site:      {report['site_url']}" in lines
-    token = next(line for line in lines if line.startswith(f"dashboard: {report['dashboard_url']}#")).split("#")[1]
-    assert token not in json.dumps(report)
+    assert any(line.startswith(f"dashboard: {report['dashboard_url']} (the token is in ") for line in lines)
+    assert "#token" not in json.dumps([report, lines])
 
 
 def _require_load(report: Report) -> None:

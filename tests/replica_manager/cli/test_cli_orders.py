@@ -106,6 +106,7 @@ def test_an_order_to_a_cell_that_does_not_run(cell: FakeCell) -> None:
     assert not ProcessRecords(cell.paths.processes).is_held("server", 1)
 
 
+@pytest.mark.slow
 def test_a_server_that_hangs_keeps_no_order_from_the_others(cell: FakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
     """It still takes connections, and nobody would hear what came of the order."""
     monkeypatch.setattr(cell_view, "ASK_TIMEOUT_S", 0.2)
