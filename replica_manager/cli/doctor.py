@@ -4,7 +4,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import output_option
-from replica_manager.cli.output import print_json
+from replica_manager.cli.output import console, paragraph, print_json
 
 
 @click.command()
@@ -20,9 +20,10 @@ def doctor(output: str) -> int:
     if output == "json":
         print_json({"checks": [check._asdict() for check in checks]})
     else:
+        out = console()
         for check in checks:
             verdict = "ok" if not check.problem else "optional" if check.is_optional else "missing"
-            click.echo(f"{verdict:<9}{check.name}" + (f": {check.problem}" if check.problem else ""))
+            out.print(paragraph(check.name + (f": {check.problem}" if check.problem else ""), f"{verdict:<9}"))
             if check.remedy:
-                click.echo(f"{'':<9}fix: {check.remedy}")
+                click.echo(f"{'':<9}fix: {check.remedy}")  # not wrapped, so that a command can be copied
     return ExitCode.ERROR if any(check.problem and not check.is_optional for check in checks) else ExitCode.OK

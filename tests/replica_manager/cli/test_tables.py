@@ -6,12 +6,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.text import Text
 
 from replica_manager.admin.cell_view import CellView
+from replica_manager.admin.checks import machine
 from replica_manager.cli import output
+from replica_manager.cli.doctor import doctor
+from replica_manager.cli.image_roll import show_roll_outs
 from replica_manager.cli.output import console, table
 from replica_manager.cli.views import status_tables, topology_tree
 from replica_manager.lab.cell import write_config
@@ -100,6 +104,26 @@ def test_a_command_fits_and_shows_no_partial_word(cell: FakeCell, words: str) ->
     assert max(len(line) for line in narrow.splitlines() if "/" not in line) <= WIDTH
     names = {word for word in _words(narrow) if not re.fullmatch(r"[\da-f:.]+", word)}  # not times and digests
     assert names <= _words(wide)
+
+
+def test_doctor_wraps_a_problem_but_not_the_command_that_fixes_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    check = machine.Check("containers", "not found: " + "program, " * 12, "apt-get install" + " package" * 12)
+    monkeypatch.setattr(output, "PLAIN_WIDTH", WIDTH)
+    monkeypatch.setattr(machine, "check_machine", lambda: [check])
+    *problem, fix = CliRunner().invoke(doctor).stdout.splitlines()
+    assert max(map(len, problem)) <= WIDTH
+    assert "".join(problem).count("program,") == 12
+    assert fix.endswith(check.remedy)
+
+
+def test_roll_outs_fit(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(output, "PLAIN_WIDTH", WIDTH)
+    images = {"0": IMAGE, "1": IMAGE}
+    row = {"number": 1, "began_at": 123456, "outcome": "halted", "images": images, "former": images, "left_out": {}}
+    show_roll_outs([{**row, "halted": "the new image did not boot in time"}])
+    text = capsys.readouterr().out
+    assert max(map(len, text.splitlines())) <= WIDTH
+    assert {IMAGE, "halted"} <= _words(text)
 
 
 _SENTENCES = st.lists(st.text("ab世.", min_size=1, max_size=30), min_size=1, max_size=6).map(" ".join)
