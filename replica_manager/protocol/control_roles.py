@@ -52,6 +52,7 @@ RULES: Final = {
     "halt_roll": Rule(ADMIN, ("reason",)),
     "inject": Rule(ADMIN, ("fault", "domain")),
     "leave": Rule(ADMIN),
+    "note_backup": Rule(ADMIN),
     "pause": Rule(ADMIN),
     "prune": Rule(ADMIN, ("paths", "force")),
     "recover": Rule(ADMIN, ("kind",)),

@@ -119,7 +119,7 @@ class ControlSocket:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, caller: Caller) -> None:
         """Answer requests until the client disconnects, is idle for too long, or stops reading."""
         try:
-            while (request := await self._read(reader, writer)) is not None:
+            while (request := await self._read(reader, writer, caller)) is not None:
                 if caller.role not in (LOCAL, ADMIN):
                     async with self._turn:
                         await asyncio.sleep(TURN_S)
@@ -131,7 +131,7 @@ class ControlSocket:
         except (OSError, TimeoutError):
             return  # the client is gone or stuck, so there is no one to notify
 
-    async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Request | None:
+    async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, caller: Caller) -> Request | None:
         """Return the next request; None at the end of the input, or after a malformed request."""
         try:
             async with asyncio.timeout(IDLE_TIMEOUT_S):
@@ -139,16 +139,21 @@ class ControlSocket:
         except asyncio.IncompleteReadError:
             return None
         except asyncio.LimitOverrunError:
-            await self._refuse_garbage(writer, f"a request may have at most {REQUEST_BYTES_MAX} bytes")
+            await self._refuse_garbage(writer, caller, f"a request may have at most {REQUEST_BYTES_MAX} bytes")
             return None
         try:
             return decode_request(line)
         except GarbageRequest as error:
-            await self._refuse_garbage(writer, str(error))
+            await self._refuse_garbage(writer, caller, str(error))
             return None
 
-    async def _refuse_garbage(self, writer: asyncio.StreamWriter, message: str) -> None:
-        self._on_event("control_garbage", {"reason": message})
+    def _log_mistake(self, caller: Caller, kind: str, data: dict[str, Any]) -> None:
+        """Log only an admin's mistakes. A viewer could otherwise push all earlier events out of the log."""
+        if caller.role in (LOCAL, ADMIN):
+            self._on_event(kind, data)
+
+    async def _refuse_garbage(self, writer: asyncio.StreamWriter, caller: Caller, message: str) -> None:
+        self._log_mistake(caller, "control_garbage", {"reason": message})
         await _write(writer, Response(0, error=Failure("bad_request", message)))
 
     async def _answer(
@@ -156,43 +161,48 @@ class ControlSocket:
     ) -> None:
         handler = self._handlers.get(request.method)
         if handler is None:
-            self._on_event("control_refused", {"method": request.method, "reason": "unknown method"})
+            self._log_mistake(caller, "control_refused", {"method": request.method, "reason": "unknown method"})
             known = ", ".join(sorted(self._handlers))
             failure = Failure("not_found", f"unknown method {request.method!r}", f"known: {known}")
             await _write(writer, Response(request.id, error=failure))
             return
-        result = await self._supervise(request, lambda: self._access and self._access.admit(caller, request))
+        result = await self._supervise(request, caller, lambda: self._access and self._access.admit(caller, request))
         if not isinstance(result, Failure):
-            result = await self._supervise(request, lambda: handler(request.params))
+            result = await self._supervise(request, caller, lambda: handler(request.params))
         if isinstance(result, AsyncIterator):
-            await self._stream(request, result, reader, writer)
+            await self._stream(request, caller, result, reader, writer)
         elif isinstance(result, Failure):
             await _write(writer, Response(request.id, error=result))
         else:
             await _write(writer, Response(request.id, result=result))
 
-    async def _supervise(self, request: Request, action: Callable[[], Any]) -> Any | Failure:
+    async def _supervise(self, request: Request, caller: Caller, action: Callable[[], Any]) -> Any | Failure:
         """Run a handler and turn every exception into a `Failure`, so that a failing command cannot stop the server."""
         try:
             result = action()
             return await result if inspect.isawaitable(result) else result
         except RequestRefused as error:
             if error.code == "bad_request":
-                self._on_event("control_refused", {"method": request.method, "reason": str(error)})
+                self._log_mistake(caller, "control_refused", {"method": request.method, "reason": str(error)})
             return Failure(error.code, str(error), error.hint)
         except Exception as error:  # noqa: BLE001  (the failure is returned and logged)
             self._on_event("control_handler_failed", {"method": request.method, "error": repr(error)})
             return Failure("internal", f"{request.method} failed: {error!r}", "see the server's log")
 
     async def _stream(
-        self, request: Request, items: AsyncIterator[Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self,
+        request: Request,
+        caller: Caller,
+        items: AsyncIterator[Any],
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
     ) -> None:
         """Send items until the stream ends, or until the client disconnects or sends any byte."""
         hang_up: asyncio.Future[Any] = asyncio.ensure_future(reader.read(1))
         item: asyncio.Future[Any] = hang_up
         try:
             while True:
-                item = asyncio.ensure_future(self._supervise(request, lambda: anext(items, _END)))
+                item = asyncio.ensure_future(self._supervise(request, caller, lambda: anext(items, _END)))
                 await asyncio.wait((item, hang_up), return_when=asyncio.FIRST_COMPLETED)
                 if hang_up.done():
                     raise ConnectionResetError("the client has disconnected")

@@ -24,6 +24,7 @@ from replica_manager.config.key_files import MEMBER_SERVER_NAME, member_files, r
 from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.protocol.control_errors import AccessDenied, ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_roles import RULES
 from replica_manager.records.audit.chain import read_chain
 from replica_manager.server.control.management_port import CONNECTIONS_MAX, HANDSHAKES_MAX
 from tests.replica_manager.hosts_cell import S0, S1, TIMEOUT_S, W0, HostsCell, running_hosts_cell, wait_until
@@ -38,7 +39,7 @@ RENEWAL = {"certificates", "revocations", "install_certificate", "install_revoca
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[HostsCell]:
-    with running_hosts_cell() as cell:
+    with running_hosts_cell("[drills]\nenabled = true\n") as cell:
         yield cell
 
 
@@ -143,6 +144,19 @@ def test_a_viewer_only_reads_and_a_member_only_renews(hosts: HostsCell, member: 
         assert "closed" not in outcomes.values()
     refused = {one.method for one in commands(hosts, member) if one.by == "vera" and one.refusal}
     assert refused == methods - READS
+
+
+def test_every_method_has_a_rule_and_every_rule_a_method(hosts: HostsCell) -> None:
+    assert methods_of(hosts, S0) | methods_of(hosts, W0) == set(RULES)
+
+
+def test_the_mistakes_of_a_viewer_do_not_fill_the_event_log(hosts: HostsCell) -> None:
+    before = hosts.call(S0, "events", kinds=["control_refused"], limit=1)
+    with connect_as(hosts, S0, add(hosts, "victor", "viewer")) as client:
+        for method in ("no_such_method", "explain"):
+            with pytest.raises(RequestRefused):
+                client.call(method)
+    assert hosts.call(S0, "events", kinds=["control_refused"], limit=1) == before
 
 
 def test_an_admin_cannot_make_a_server_write_to_a_path(hosts: HostsCell) -> None:
