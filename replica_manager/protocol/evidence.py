@@ -6,12 +6,14 @@ and sends one block. The reader finds the first block that differs, and asks for
 
 import re
 import zlib
+from functools import lru_cache
 from hashlib import blake2s
 from typing import NamedTuple
 
 import msgspec
 
-from replica_manager.protocol.masking import credentials_in, marker, mask
+from exec_wrapper.adapters.operator_requests import COMMAND, EXIT_STATUS_HEADER, PREFIX, decode_operator_request
+from replica_manager.protocol.masking import KNOWN_BYTES, KNOWN_MAX, Pause, credentials_in, marker, mask
 
 BLOCK_BYTES = 16 * 1024
 CONTEXT_BYTES = 2048
@@ -25,6 +27,7 @@ _FIRST_LINE = re.compile(rb"HTTP/1\.[01] |[A-Z_-]{1,32} \S+ HTTP/1\.[01]\r\n")
 _CHUNK_SIZE = re.compile(rb"(?:\r\n)?([0-9A-Fa-f]{1,16})[^\r\n]{0,1024}\r\n")
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
 _GZIP_MAGIC = b"\x1f\x8b"
+_COMMAND = PREFIX + COMMAND.encode()
 
 
 class MaskedText(msgspec.Struct, frozen=True):
@@ -63,37 +66,62 @@ class _Message(NamedTuple):
 
 
 def masked_evidence(
-    request: bytes | None, values: dict[bytes, tuple[bytes, bytes]], key: bytes, block: int
+    request: bytes | None, values: dict[bytes, tuple[bytes, bytes]], key: bytes, block: int, pause: Pause = lambda: None
 ) -> MaskedEvidence:
     """Mask a request and the results for it.
+
+    The arguments, input and output of a management command are masked whole, because only admins may see them.
 
     Args:
         request: the request or its beginning.
         values: the reply and update for each vote digest.
         key: a secret that all servers share, so that their markers are comparable.
         block: the index of the block to include of each part.
+        pause: called between the steps of the work.
     """
-    asked = _decode(request or b"", key, HEAD_BYTES_MAX)
-    known = credentials_in(asked.head) + credentials_in(asked.body, is_form=asked.is_form)
-    results = {digest.hex(): _masked_result(*value, key, known, block) for digest, value in values.items()}
-    shown = mask(asked.head, key, known) + mask(asked.body, key, known, is_form=asked.is_form)
+    shown, known = _masked_request(request or b"", key, pause)
+    results = {}
+    for digest, (reply, update) in values.items():
+        answer = _decode(bytes(reply[:EXAMINED_BYTES_MAX]), key, EXAMINED_BYTES_MAX)
+        if shown.startswith(_COMMAND) or (request is None and EXIT_STATUS_HEADER in answer.head):
+            answer = _Message(answer.head, marker(answer.body, key))
+        texts = _masked_parts(answer, bytes(update[:EXAMINED_BYTES_MAX]), key, known, pause)
+        parts = {name: _describe(text, block) for name, text in texts.items()}
+        results[digest.hex()] = MaskedResult(len(reply), len(update), parts)
     return MaskedEvidence(None if request is None else shown[:BLOCK_BYTES], results)
 
 
 def masked_request_line(request: bytes) -> bytes:
     """Return the beginning of a request's first line."""
-    return mask(request[: 4 * CONTEXT_BYTES].partition(b"\r\n")[0])[:CONTEXT_BYTES]
+    return _masked_line(request[: 4 * CONTEXT_BYTES].partition(b"\r\n")[0])
 
 
-def _masked_result(reply: bytes, update: bytes, key: bytes, known: list[bytes], block: int) -> MaskedResult:
-    head, body, is_form = _decode(bytes(reply[:EXAMINED_BYTES_MAX]), key, EXAMINED_BYTES_MAX)
-    known = known + credentials_in(head)
-    parts = {
-        "head": _describe(mask(head, key, known), block),
-        "body": _describe(mask(body, key, known, is_form=is_form), block),
-        "update": _describe(mask(bytes(update[:EXAMINED_BYTES_MAX]), key, known), block),
+@lru_cache(maxsize=256)
+def _masked_line(line: bytes) -> bytes:
+    """Cached, because a server masks the lines of all its disputes on the event loop for every listing."""
+    return mask(line)[:CONTEXT_BYTES]
+
+
+def _masked_request(request: bytes, key: bytes, pause: Pause) -> tuple[bytes, list[bytes]]:
+    """Return the masked request, and the credentials in it."""
+    if request.startswith(_COMMAND):
+        line, _, rest = request.partition(b"\r\n")
+        command = decode_operator_request(request)
+        words = (*command.arguments, *command.input.splitlines()) if command else ()
+        values = (value.encode() for word in words for value in (word, word.partition("=")[2]))
+        return line + b"\r\n" + marker(rest, key), [one for one in values if len(one) in KNOWN_BYTES][:KNOWN_MAX]
+    head, body, is_form = _decode(request, key, HEAD_BYTES_MAX)
+    known = credentials_in(head) + credentials_in(body, is_form=is_form)
+    return mask(head, key, known, pause=pause) + mask(body, key, known, is_form=is_form, pause=pause), known
+
+
+def _masked_parts(reply: _Message, update: bytes, key: bytes, known: list[bytes], pause: Pause) -> dict[str, bytes]:
+    known = known + credentials_in(reply.head)
+    return {
+        "head": mask(reply.head, key, known, pause=pause),
+        "body": mask(reply.body, key, known, is_form=reply.is_form, pause=pause),
+        "update": mask(update, key, known, pause=pause),
     }
-    return MaskedResult(len(reply), len(update), parts)
 
 
 def _describe(text: bytes, block: int) -> MaskedText:

@@ -1,22 +1,20 @@
 """Replaces the credentials in a request, reply or update with markers such as `[masked 3fa1c2]`. Pure.
 
 A credential is recognized by its name (in a header, query, form, multipart field, JSON, XML or HTML), by its form (URL
-userinfo, a bearer token, a private key), or as a copy of one that is already known. A secret that has none of these
-signs is not recognized.
+userinfo, a bearer token, a JWT, a password hash, a private key), or as a copy of one that is already known. A secret
+that has none of these signs is not recognized.
 
 The digits of a marker are a keyed hash of the value. Texts that differ only in a credential therefore still differ, and
 a reader without the key cannot test guesses. A value without an end is masked to the end of the data, so the beginning
 of a message may be masked alone. Any other excerpt must be cut after masking.
 
-The work is bounded for any input, and searches proceed in pieces so that a thread gives up the interpreter in between.
+The work is bounded for any input, and proceeds in short steps, between which the caller's `pause` may sleep.
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2s
 from urllib.parse import unquote_to_bytes
-
-from replica_manager.protocol.large_values import PIECE_BYTES
 
 MARKER = re.compile(rb"\[masked(?: [0-9a-f]{6})?\]")
 STEPS_MAX = 50_000
@@ -25,16 +23,20 @@ KNOWN_MAX = 32
 """How many known credentials are searched for."""
 KNOWN_BYTES = range(6, 4097)
 """Their lengths. A shorter one would also match ordinary text."""
+PIECE_BYTES = 16 * 1024
+"""One step searches this much, which takes about a millisecond."""
 _NEAR_BYTES = 512
 _NAME_BYTES = 96
 
 Span = tuple[int, int]
+Pause = Callable[[], None]
 
 # These patterns are matched against the data in lower case.
 _HINT = re.compile(
-    rb"pass(?:w|phrase|code|(?![a-z]))|pwd|secret(?!ar)|token|cookie|auth(?!or(?!i[sz]ation))|credential"
+    rb"pass(?:w|phrase|code|chk|conf|(?![a-z]))|pw(?:d|(?![a-z]))|secret(?!ar)|token|cookie|auth(?!or(?!i[sz]ation))|credential"
     rb"|sess(?:ion|id)|[cx]srf|sectok|signature|jwt|(?:otp|sid)(?![a-z])|(?:api|access|private|[-_?&])key(?![a-z])"
-    rb"|&p(?==)|://|bearer |private key-----"
+    rb"|nonce|(?:&p|\Ap|[?&](?:code|sig))(?==)|://|bearer |private key-----|eyj|sess_|pbkdf2"
+    rb"|\$(?=(?:2[abxy]|[156hpsy]|apr1|argon2id?)\$)"
 )
 _REST_OF_NAME = re.compile(rb"(?:[\w.\[\]-]|%5[bd]){0,64}")
 _HEADER_NAME = re.compile(rb"[\w.-]+")
@@ -43,7 +45,12 @@ _BOUNDARY = re.compile(rb"(?:\A|\n)(--[^\r\n]+)\r?\n")
 # groups would avoid this, but match wrongly before Python 3.11.5.
 _STRING = rb"""[^"\\]*(?:\\.[^"\\]*){0,4096}(?:\\.*)?"""
 _QUOTED = rb""""(%b)|'(%b)""" % (_STRING, _STRING.replace(b'"', b"'"))
+_PASSWORD_HASH = re.compile(rb"[\w:-]{0,32}\$([\w./+=$,-]{20,512})")
 _BY_FORM = {
+    b"$": _PASSWORD_HASH,
+    b"pbkdf2": _PASSWORD_HASH,
+    b"eyj": re.compile(rb"([\w-]{8,1024}\.[\w.-]{8,})"),  # a JWT
+    b"sess_": re.compile(rb"([\w,-]{20,})"),  # the name of a PHP session file
     b"://": re.compile(rb"""([^/\s"<>]{1,1024})@"""),
     b"bearer ": re.compile(rb"([\w.~+/=-]{8,})"),
     b"private key-----": re.compile(rb"((?:\s|\\[rn])(?:.{0,16384}?(?=-----)|.*))", re.DOTALL),
@@ -57,7 +64,7 @@ _NESTING = re.compile(rb""""%b"?|[\[\]{}]""" % _STRING, re.DOTALL)
 _VALUES = tuple(
     re.compile(pattern, re.DOTALL)
     for pattern in (
-        rb"""["']?\s{0,64}(?:=>|[:=]|[;|]s:\d{1,9}:)\s{0,64}(?:%b)""" % _QUOTED,  # JSON, source code, PHP sessions
+        rb"""["'`]?\s{0,64}(?:=>|[:=]|[;|]s:\d{1,9}:)\s{0,64}(?:%b)""" % _QUOTED,  # JSON, code, SQL, PHP sessions
         rb"""["']\s{0,64}:\s{0,64}([^\s,\]}]+)""",  # a number in JSON
         rb"""\\{1,7}"\s{0,64}:(%b)""" % _STRING,  # JSON inside a JSON string
         rb"""(?:=|%3d)([^&\r\n"<> ]*(?: (?!http/1)[^&\r\n"<> ]*){0,64})""",  # a query
@@ -67,10 +74,14 @@ _VALUES = tuple(
 )
 _PART_OF_VALUE = re.compile(rb"(?i)(?:domain|path|expires|samesite|max-age)=[^;]*|[= ]([^;, ]{8,})")
 _REQUEST_LINE = re.compile(rb"[A-Z]{1,32} /[^\s?]{0,65536}")
+_URL_HEADER = re.compile(rb"\n(?:referer|location):[^\r\n?]*")
+_HEAD_BYTES = 64 * 1024
 _PATH_TOKEN = re.compile(rb"(?<![\w-])(?:(?=[a-z_]{0,64}\d)\w{20,}|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})")
 
 
-def mask(data: bytes, key: bytes = b"", known: Iterable[bytes] = (), *, is_form: bool = False) -> bytes:
+def mask(
+    data: bytes, key: bytes = b"", known: Iterable[bytes] = (), *, is_form: bool = False, pause: Pause = lambda: None
+) -> bytes:
     """Return `data` with a marker in place of each credential.
 
     Args:
@@ -78,9 +89,11 @@ def mask(data: bytes, key: bytes = b"", known: Iterable[bytes] = (), *, is_form:
         key: at most 32 secret bytes. Without a key, all markers are equal.
         known: credentials to mask wherever they occur; see `credentials_in`.
         is_form: whether `data` is a URL-encoded form, in which only `&` ends a value.
+        pause: called between the steps of the work.
     """
-    spans = list(_credentials(data, is_form))
+    spans = list(_credentials(data, is_form, pause))
     for value in known:
+        pause()
         spans += _copies(data, value)
     pieces, done = [], 0
     for start, end in _merged(spans):
@@ -124,11 +137,12 @@ def _copies(data: bytes, value: bytes) -> Iterator[Span]:
     yield end, len(data)
 
 
-def _credentials(data: bytes, is_form: bool) -> Iterator[Span]:
+def _credentials(data: bytes, is_form: bool, pause: Pause = lambda: None) -> Iterator[Span]:
     text, position, steps = data.lower(), 0, iter(range(STEPS_MAX))
-    if line := _REQUEST_LINE.match(data):
-        yield from (token.span() for token in _PATH_TOKEN.finditer(text, 0, line.end()))
+    for line in filter(None, (_REQUEST_LINE.match(data), *_URL_HEADER.finditer(text, 0, _HEAD_BYTES))):
+        yield from (token.span() for token in _PATH_TOKEN.finditer(text, *line.span()))
     while position < len(text):
+        pause()
         hint = _HINT.search(text, position, position + PIECE_BYTES + _NEAR_BYTES)
         if hint is None or hint.start() >= position + PIECE_BYTES:
             position += PIECE_BYTES

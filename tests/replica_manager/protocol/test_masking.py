@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.protocol.large_values import PIECE_BYTES
-from replica_manager.protocol.masking import STEPS_MAX, credentials_in, mask
+from replica_manager.protocol.masking import PIECE_BYTES, STEPS_MAX, credentials_in, mask
 
 PART = '--b1\r\nContent-Disposition: form-data; name="{}"\r\n\r\n{}\r\n'
 CASES = [
@@ -31,6 +30,21 @@ CASES = [
     ("<input value='{}' name='sectok'><input value='b'>", "x"),
     ("<password>{}</password>", "x"),
     ('s:4:"pass";s:1:"{}";', "x"),
+    ("GET /callback?code={}&page=2 HTTP/1.1", "x"),
+    ("GET /file?sig={} HTTP/1.1", "x"),
+    ("GET /post.php?_wpnonce={} HTTP/1.1", "x"),
+    ("GET /a.css HTTP/1.1\r\nReferer: http://a/reset/{}/\r\n", "0123456789AbCdEf0123456789"),
+    ("HTTP/1.1 302 Found\r\nLocation: /reset/{}\r\n", "0123456789AbCdEf0123456789"),
+    ("p={}&u=admin", "x"),
+    ("u=a&pw={}", "x"),
+    ("login=a&passchk={}", "x"),
+    ("UPDATE `users` SET `user_pass` = '{}' WHERE id = 1", "x"),
+    ("bob:$2y${}:Bob:user", "10$" + "aB./" * 13),
+    ("\x03bob\x22$P${}\x00", "B" + "aB./" * 7),
+    ("\x01$argon2id${}\x00", "v=19$m=65536,t=3,p=4$c2FsdA$aGFzaA"),
+    ("\x01pbkdf2_sha256${}\x00", "600000$c2FsdA$aGFzaGhhc2g="),
+    ("\x00tmp/sess_{}\x00", "0123456789abcdefghijklmnop"),
+    ("x eyJ{} y", "hbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0.c2ln"),
     ("use Bearer {} here", "abcdefgh.123"),
     ("-----BEGIN PRIVATE KEY-----{}-----END PRIVATE KEY-----", "\nMII\n"),
 ]
