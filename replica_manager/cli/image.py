@@ -101,7 +101,8 @@ def list_images(settings: Settings, directory: Path | None, output: str) -> int:
         [one["image"], one["release"], f"{one['memory_mib']} MiB", bytes_text(one["bytes"]), one["note"]]
         for one in documents
     ]
-    console().print(table(("IMAGE", "RELEASE", "MEMORY", "SIZE", ""), rows, right=("MEMORY", "SIZE")))
+    columns = ("IMAGE", "RELEASE", "MEMORY", "SIZE", "")
+    console().print(table(columns, rows, right=("MEMORY", "SIZE"), optional=("SIZE", "RELEASE", "MEMORY")))
     return ExitCode.OK
 
 

@@ -149,7 +149,7 @@ def _show_history(output: str, document: dict[str, Any], roll_outs: Sequence[Map
             for row in document["approvals"]
         ]
         if cells or not roll_outs:
-            console().print(table(columns, cells, right=("SERIAL",)))
+            console().print(table(columns, cells, right=("SERIAL",), optional=("TIME",)))
         if roll_outs:
             show_roll_outs(roll_outs)
         for line in document["problems"]:

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from replica_manager.admin.cell_view import CellView
 from replica_manager.admin.checks import machine
-from replica_manager.cli import output
+from replica_manager.cli import image, image_approval, output
 from replica_manager.cli.doctor import doctor
 from replica_manager.cli.image_roll import show_roll_outs
 from replica_manager.cli.output import console, table
@@ -114,6 +114,25 @@ def test_doctor_wraps_a_problem_but_not_the_command_that_fixes_it(monkeypatch: p
     assert max(map(len, problem)) <= WIDTH
     assert "".join(problem).count("program,") == 12
     assert fix.endswith(check.remedy)
+
+
+def test_the_image_list_keeps_its_rows(cell: FakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
+    row = {"image": IMAGE, "release": "bookworm", "memory_mib": 512, "bytes": 1 << 30, "note": "misbehaves on purpose"}
+    monkeypatch.setattr("images.catalog.Catalog.list", lambda _: [row])
+    monkeypatch.setattr(image, "_document", dict)
+    lines = cell.run("image", "list").stdout.splitlines()
+    assert [line.split()[0] for line in lines] == ["IMAGE", IMAGE]
+    assert max(map(len, lines)) <= WIDTH
+
+
+def test_the_approvals_keep_their_rows(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(output, "PLAIN_WIDTH", WIDTH)
+    monkeypatch.setattr(image_approval, "_shown", lambda _: "approved")
+    row = {"serial": 1, "at_us": 1, "action": "approve", "image": "rubis-mariadb-cc6cf67f5bf4", "servers": None}
+    image_approval._show_history("table", {"approvals": [row], "problems": []}, None)
+    lines = capsys.readouterr().out.splitlines()
+    assert [line.split()[0] for line in lines] == ["SERIAL", "1"]
+    assert max(map(len, lines)) <= WIDTH
 
 
 def test_roll_outs_fit(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
