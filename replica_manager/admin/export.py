@@ -2,6 +2,9 @@
 
 import base64
 import contextlib
+import errno
+import os
+import shutil
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -25,6 +28,9 @@ TIMEOUT_S = 30.0
 """The timeout for sending the command. The cell's own timeouts limit the export itself."""
 REPORT_S = 2.0
 """The interval between progress lines while a state is received."""
+RESERVE_SHARE, RESERVE_BYTES_MAX = 0.1, 2 << 30
+"""What stays free on a file system that also holds a member's state. All servers write their backups at about the same
+time, so a full disk would stop them together. This is twice the reserve of `part_spool`, so that repairs still fit."""
 
 
 def export_state(
@@ -67,7 +73,7 @@ def fetch_state(
             # The server makes two attempts, and ends each after `state_ms` without progress.
             client.stream_timeout_s = 2 * config.timeouts.state_ms / 1000 + TIMEOUT_S
             report(f"server {member.number} is sending the state")
-            done = _receive(client.stream("send_state"), writer, report)
+            done = _receive(client.stream("send_state"), writer, report, _reserve_bytes(config, path.parent))
             writer.finish(lambda written: _require_intact(written, done["digest"]))
             return {**done, "file": str(path)}
     except OSError as error:
@@ -84,7 +90,18 @@ def fetch_state(
     return done
 
 
-def _receive(items: Iterable[Mapping[str, Any]], writer: StateFileWriter, report: Reporter) -> Mapping[str, Any]:
+def _reserve_bytes(config: Config, directory: Path) -> int:
+    """Return how much must stay free on the file system of `directory`."""
+    for used in (config.cell.state_dir, *(one for server in config.server for one in server.storage)):
+        with contextlib.suppress(OSError):  # it is on another host
+            if os.stat(used).st_dev == directory.stat().st_dev:
+                return min(RESERVE_BYTES_MAX, int(RESERVE_SHARE * shutil.disk_usage(directory).total))
+    return 0
+
+
+def _receive(
+    items: Iterable[Mapping[str, Any]], writer: StateFileWriter, report: Reporter, reserve_bytes: int
+) -> Mapping[str, Any]:
     """Write the items of `send_state`, and return the server's result."""
     part, reported_s = bytearray(), time.monotonic()
     for item in items:
@@ -93,6 +110,8 @@ def _receive(items: Iterable[Mapping[str, Any]], writer: StateFileWriter, report
         elif "data" in item:
             part += base64.b64decode(item["data"])
             if not item["more"]:
+                if reserve_bytes and shutil.disk_usage(writer.path.parent).free - len(part) < reserve_bytes:
+                    raise OSError(errno.ENOSPC, "the remaining space is reserved for the cell; use another disk")
                 writer.add(bytes(part), is_last=item["is_last"])
                 part.clear()
         elif "done" in item:

@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import json
+import shutil
 from collections.abc import AsyncIterator, Iterator
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -124,6 +125,20 @@ def test_a_state_that_arrives_changed_deletes_nothing(cell: FakeCell, server: Se
     result = cell.run("backup", str(directory), *ONLY_ONE)
     assert (result.exit_code, files(directory), server.orders) == (1, before, [])
     assert "but the server exported 0000" in result.stderr
+
+
+def test_a_backup_leaves_room_on_the_disk_of_the_agreement_log(
+    cell: FakeCell, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, earlier = load(cell.file), old_backup(directory, 1)
+    Path(config.cell.state_dir).mkdir(parents=True, exist_ok=True)
+    rules = BackupSection(str(directory), keep_last=1, keep_daily=0, keep_weekly=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1000, free=100 + len(DATA)))
+    with pytest.raises(OSError, match="reserved for the cell"):
+        take_backup(config, rules, lambda _: None)
+    assert files(directory) == {earlier}
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1000, free=200))
+    assert take_backup(config, rules, lambda _: None).deleted == [earlier]
 
 
 def test_an_interrupted_export_is_retried_a_few_times(cell: FakeCell, server: SendingServer, directory: Path) -> None:
