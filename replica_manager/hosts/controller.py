@@ -78,6 +78,7 @@ def _plan(survey: Survey, local: Config, catalog: Path) -> Any:
     check(survey)
     keys = HostKeys(survey, local)
     keys.require_same_authority()
+    keys.require_no_former_host()
     is_installing = survey.request.action in ("deploy", "replace")
     supplies = _supplies(survey, keys, catalog) if is_installing else Supplies()
     plan = make_plan(survey, supplies)

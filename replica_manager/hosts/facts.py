@@ -163,6 +163,12 @@ class Survey:
         """Return what was found of `member` on that host."""
         return self.hosts[self.host_of(member)].members.get(member_name(member), MemberFacts())
 
+    def is_moved(self, member: MemberId) -> bool:
+        """Return whether a host's installed cell file places `member` elsewhere."""
+        installed = (self.configs[host.cell_text] for host in self.hosts.values() if host.cell_text in self.configs)
+        places = (sections(config).get(member) for config in installed)
+        return any(place is not None and place.host != self.host_of(member) for place in places)
+
     def is_linked(self, member: MemberId) -> bool:
         """Return whether a serving server has a link to `member`."""
         rows = [row for status in self.serving.values() for row in status.get("version", {}).get("members", ())]

@@ -21,6 +21,7 @@ from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import sections, title
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Copy, Survey
+from replica_manager.hosts.safety import former_host_error
 
 AUTHORITIES = ("authority.crt", OPERATORS_AUTHORITY)
 
@@ -32,7 +33,16 @@ class HostKeys:
         """`local` is the cell file as this machine reads it."""
         self._survey, found = survey, key_directory(local)
         self._directory = found if (found / AUTHORITIES[0]).exists() else local.path.parent / "keys"
-        self._to_revoke = survey.subject if survey.request.action == "replace" and not self._is_resumed() else None
+        self._to_revoke = self._displaced()
+
+    def _displaced(self) -> list[MemberId]:
+        """Return the members whose former hosts must be kept out of the cell, should they come back."""
+        survey = self._survey
+        if survey.request.discard_state:
+            return [member for member in survey.members if survey.is_moved(member)]
+        return (
+            [survey.subject] if survey.subject and survey.request.action == "replace" and not self._is_resumed() else []
+        )
 
     def _is_resumed(self) -> bool:
         """Return whether an earlier attempt has already given the new host its key."""
@@ -51,7 +61,7 @@ class HostKeys:
     def must_issue(self) -> bool:
         """Whether `issue` has anything to create."""
         files = [path for member in self._survey.members for path in host_files(self._directory, member)]
-        return self._to_revoke is not None or not all(path.exists() for path in files)
+        return bool(self._to_revoke) or not all(path.exists() for path in files)
 
     def require_same_authority(self) -> None:
         """Refuse hosts whose keys come from another key directory.
@@ -67,8 +77,25 @@ class HostKeys:
                 if not _is_same_key(_certificate(file.read_text()), _certificate(host.keys[file.name])):
                     raise DeployError(f"{name} trusts another certificate authority than {file}", hint)
 
+    def require_no_former_host(self) -> None:
+        """Refuse a host that was replaced and has come back. With the current key, its member would run twice.
+
+        Raises:
+            DeployError: with the first such host.
+        """
+        survey = self._survey
+        for member in () if survey.request.discard_state else survey.members:
+            name = member_files(self._directory, member).certificate.name
+            installed = _certificate(self._there(member).get(name, ""))
+            is_revoked = installed is not None and self._is_revoked_on_a_host(installed)
+            if is_revoked and survey.is_moved(member) and survey.of(member).has_state:
+                raise former_host_error(survey, member)
+
+    def _is_revoked_on_a_host(self, certificate: x509.Certificate) -> bool:
+        return any(_revocation(certificate) in host.keys for host in self._survey.hosts.values())
+
     def issue(self) -> None:
-        """Create the missing keys, and replace that of a replaced member.
+        """Create the missing keys, and replace those of members that move to a new host.
 
         Raises:
             KeysError: the key directory cannot be used.
@@ -77,9 +104,8 @@ class HostKeys:
         ensure_keys(self._survey.config, self._directory)
         if is_new:
             (self._directory / ".gitignore").write_text("*\n")
-        if self._to_revoke is not None:
-            replace_member_key(self._survey.config, self._directory, self._to_revoke)
-            self._to_revoke = None
+        while self._to_revoke:
+            replace_member_key(self._survey.config, self._directory, self._to_revoke.pop())
 
     def copies(self, host: str) -> Sequence[Copy]:
         """Return the files to copy to `host`.
@@ -106,17 +132,20 @@ class HostKeys:
         if not own.certificate.exists():
             return True
         certificate, installed = load_certificate(own.certificate), there.get(own.certificate.name, "")
-        revocation = f"{REVOKED}/{key_id_of(certificate)}.pem"
-        if any(revocation in host.keys for host in self._survey.hosts.values()):
+        if self._is_revoked_on_a_host(certificate):
             # Another workstation has replaced this member, and only it knows the key that is valid now.
-            if member != self._to_revoke and installed and own.key.name in there and not self._has_same_key(member):
+            if member not in self._to_revoke and installed and own.key.name in there and not self._has_same_key(member):
                 return False
-            if not (self._directory / revocation).exists():
+            if not (self._directory / _revocation(certificate)).exists():
                 message = f"the key of {title(member)} in {self._directory} has been revoked"
                 raise DeployError(message, "copy the key directory from the machine that revoked it")
-        if member == self._to_revoke or not self._has_same_key(member):
+        if member in self._to_revoke or not self._has_same_key(member):
             return True
         return not _is_same_key(certificate, _certificate(installed)) or _is_newer(own.certificate, installed)
+
+
+def _revocation(certificate: x509.Certificate) -> str:
+    return f"{REVOKED}/{key_id_of(certificate)}.pem"
 
 
 def _certificate(text: str) -> x509.Certificate | None:

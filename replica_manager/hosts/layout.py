@@ -68,6 +68,9 @@ def require_deployable(config: Config, text: str) -> None:
     for key, directories in places.items():
         if not all(map(os.path.isabs, directories)):
             raise DeployError(f"{key} must be an absolute path on the hosts", f"use one below {DATA_DIRECTORY}")
+    program = "" if config.cell.witnesses else shlex.split(config.cell.fencing)[0]
+    if "/" in program and not os.path.isabs(program):
+        raise DeployError(f"servers would not find the fencing command {program}", "use its absolute path on the hosts")
     if not Path(config.cell.runtime_dir).is_relative_to(RUNTIME_DIRECTORY):
         raise DeployError(f"the units need a runtime_dir below {RUNTIME_DIRECTORY}", "remove the key")
 
@@ -133,6 +136,7 @@ def _member_layout(config: Config, request: Request, member: MemberId) -> dict[s
         "socket": str(paths.runtime(kind, member.number) / "control.sock"),
         "address": parse_address(section.private_address).host,
         "bootstrap_arguments": shlex.join(["--bootstrap", *(imports if member.is_server else ())]),
+        "is_fenced_if_silent": member.is_server and not config.cell.witnesses,
         "confined_unit": "spare-renew.service" if member.is_server else unit,
         "writable": "" if paths.state_dir.is_relative_to(DATA_DIRECTORY) else config.cell.state_dir,
     }

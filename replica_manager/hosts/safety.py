@@ -44,6 +44,13 @@ def unreachable_error(survey: Survey, names: list[str]) -> DeployError:
     return DeployError(causes, ssh_hint(errors[names[0]]))
 
 
+def former_host_error(survey: Survey, member: MemberId) -> DeployError:
+    """Return the error for a host that still has the state of a member that has moved away from it."""
+    message = f"{survey.host_of(member)} still has a former state of {title(member)}, which has moved to another host"
+    state = f"{survey.config.cell.state_dir}/{member}"
+    return DeployError(message, f"use the current cell file; to reuse the host, stop its unit and move {state} away")
+
+
 def needs_bootstrap(survey: Survey) -> bool:
     """Return whether the cell is to be bootstrapped, by the rules above."""
     if survey.request.action != "deploy" or len(survey.reachable) < len(survey.hosts):
@@ -177,7 +184,11 @@ def _check_replacement(survey: Survey, member: MemberId) -> None:
     if not set(survey.serving) - {member}:
         message = f"no other server is serving, so {title(member)} may hold the only copy of acknowledged writes"
         raise DeployError(message, "bring its host back if you can; otherwise see docs/runbook.md")
-    is_resumed = survey.of(member).is_running
+    found, is_first_attempt = survey.of(member), bool(survey.request.cell_text)
+    is_resumed = found.is_running and not is_first_attempt
     if not is_resumed and (survey.is_linked(member) or survey.is_counted(member)):
         stop = f"run `spare server leave {member.number}`" if member.is_server else "stop its unit"
         raise DeployError(f"{title(member)} is still alive", f"{stop}, or power its host off")
+    # That log may be from before a restore, and nothing in the protocol tells the logs of two cells apart.
+    if is_first_attempt and found.has_state and survey.is_moved(member):
+        raise former_host_error(survey, member)

@@ -80,6 +80,9 @@ class FakeHosts:
         }
 
     def plan(self, supplies: Supplies | None = None, **request: Any) -> Plan:
+        return make_plan(self.survey(**request), supplies or self.supplies())
+
+    def survey(self, **request: Any) -> Survey:
         hosts = {}
         for name in dict.fromkeys(one.host for one in (*self.config.server, *self.config.witness)):
             members = self.hosts[name].members
@@ -87,8 +90,7 @@ class FakeHosts:
             hosts[name] = replace(self.hosts[name], members={**members, **asked})
         texts = {self.text, *(one.cell_text for host in hosts.values() for one in (host, *host.members.values()))}
         configs = {text: config_of(text) for text in texts if config_of(text)}
-        survey = Survey(Request("spare.toml", **request), self.text, self.config, hosts, configs)
-        return make_plan(survey, supplies or self.supplies())
+        return Survey(Request("spare.toml", **request), self.text, self.config, hosts, configs)
 
     def supplies(self) -> Supplies:
         return Supplies(

@@ -105,6 +105,12 @@ def test_a_cell_file_that_the_units_cannot_run_is_refused(old: str, new: str, ca
         require_deployable(config_of(text), text)
 
 
+def test_a_fencing_command_that_servers_would_not_find_is_refused() -> None:
+    text = TEXT.partition("[[witness]]")[0].replace("[cell]", '[cell]\nwitnesses = 0\nfencing = "./off now"')
+    with pytest.raises(DeployError, match=r"would not find the fencing command \./off"):
+        require_deployable(config_of(text), text)
+
+
 def test_only_files_with_relative_paths_are_copied() -> None:
     text = TEXT + '[http]\ntls_certificate = "/etc/ssl/a.pem"\ntls_key = "tls/key.pem"\n[alarm]\ncommand = ["./page"]\n'
     assert referenced_files(config_of(text)) == [Path("tls/key.pem"), Path("page")]

@@ -22,6 +22,7 @@ CELL_FILE = Path("/etc/spare/cell.toml")
 RELEASE = Path("/usr/lib/spare/current")
 RUN = Path("/run/spare")
 ATTEMPT_S = 5.0
+LEAVE_S = 180.0
 RESTARTS_MAX = 2
 """A member that systemd has restarted this often since the role started it is failing."""
 SERVES = ("serving", "degraded")
@@ -79,17 +80,22 @@ def unit_state(unit: str) -> dict[str, str]:
     return {key: value for key, _, value in (line.partition("=") for line in done.stdout.splitlines())}
 
 
-def ask_status(path: str) -> Any:
-    """Return the status from a control socket; None if there is no answer."""
+def ask(path: str, method: str) -> Any:
+    """Return the response of a control socket; empty if there is none."""
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(10)
             connection.connect(path)
-            connection.sendall(b'{"id": 1, "method": "status", "params": {}}\n')
+            connection.sendall(json.dumps({"id": 1, "method": method, "params": {}}).encode() + b"\n")
             with connection.makefile("rb") as reader:
-                return json.loads(reader.readline(16 << 20)).get("result")
+                return json.loads(reader.readline(16 << 20))
     except (OSError, ValueError):
-        return None
+        return {}
+
+
+def ask_status(path: str) -> Any:
+    """Return the status from a control socket; None if there is no answer."""
+    return ask(path, "status").get("result")
 
 
 def installed(package: str, field: str = "Version") -> str:
@@ -286,9 +292,25 @@ def stop(layout: Any, names: list[str]) -> dict[str, Any]:
 
 def restart(layout: Any, names: list[str]) -> dict[str, Any]:
     """Stop and start members."""
+    for name in names:
+        if layout["members"][name]["is_fenced_if_silent"]:
+            leave(name, layout["members"][name])
     stop(layout, names)
     start(layout, names)
     return done(f"restarted {titles(names)}")
+
+
+def leave(name: str, member: Any) -> None:
+    """Make a server leave the cell and exit. Without witnesses, the others would fence a server that merely stops."""
+    response = ask(member["socket"], "leave")
+    if "result" not in response:
+        reason = (response.get("error") or {}).get("message", "it does not answer")
+        raise Failure(f"{titles([name])} cannot leave the cell: {reason}", "see `spare status`")
+    deadline_s = time.monotonic() + LEAVE_S
+    while int(unit_state(member["unit"])["MainPID"]):
+        if time.monotonic() > deadline_s:
+            raise Failure(f"{titles([name])} has not left the cell after {LEAVE_S:g} s", "see `spare status`")
+        time.sleep(0.5)
 
 
 def failure_of(name: str, member: Any, what: str) -> Failure:
@@ -333,6 +355,8 @@ def gap_of(status: Any, goal: str) -> str:
         return ""
     if work := next((words for key, words in BUSY.items() if status.get(key)), ""):
         return f"waits for the end of {work}"
+    if (drill := (status.get("drills") or {}).get("latest")) and not drill["outcome"]:
+        return "waits for the end of a drill"
     return "tolerates too few faults" if status.get("faults_tolerated_now", status["f"]) < status["f"] else ""
 
 

@@ -1,0 +1,62 @@
+"""The role's module restarts a member without harm to the cell."""
+
+import importlib.util
+import signal
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from agreement.identifiers import MemberId
+from replica_manager.config.paths import CellPaths
+from replica_manager.hosts.facts import Request
+from replica_manager.hosts.layout import layout_of
+from replica_manager.hosts.playbook import ANSIBLE
+from tests.operations.conftest import make_cell as make_cell
+from tests.operations.live_cell import LiveCell
+from tests.replica_manager.hosts.fake_hosts import TEXT, config_of
+
+
+@pytest.fixture
+def module(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    monkeypatch.setitem(sys.modules, "ansible.module_utils.basic", Mock())
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    spec = importlib.util.spec_from_file_location("spare_host", ANSIBLE / "roles/spare/library/spare_host.py")
+    found = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(found)
+    return found
+
+
+def test_no_member_restarts_during_a_drill(module: ModuleType) -> None:
+    def status(outcome: str) -> dict[str, Any]:
+        return {"state": "serving", "f": 1, "drills": {"latest": {"outcome": outcome}}}
+
+    assert module.gap_of(status(""), "whole") == "waits for the end of a drill"
+    assert module.gap_of(status("restored"), "whole") == ""
+
+
+@pytest.mark.slow
+def test_without_witnesses_a_restarting_server_is_not_fenced(
+    module: ModuleType, make_cell: Callable[..., LiveCell]
+) -> None:
+    cell = make_cell(witnesses=0, cell='restart = "never"')
+    cell.ok("cell", "up")
+    process = cell.record("server 0")
+
+    def stop(*_: object) -> None:
+        if process.is_alive:
+            cell.kill("server 0", number=signal.SIGTERM)
+        cell.wait("the exit", lambda: not process.is_alive)
+        assert cell.put_and_get().endswith(b"1")
+
+    module.unit_state = lambda _: {"MainPID": str(int(process.is_alive))}
+    module.stop, module.start = stop, lambda *_: cell.ok("server", "join", "0")
+    text = TEXT.partition("[[witness]]")[0].replace("[cell]", '[cell]\nwitnesses = 0\nfencing = "off"')
+    layout = layout_of(config_of(text), Request(""), "a")
+    layout["members"]["server-0"]["socket"] = str(CellPaths.of(cell.config).member_socket(MemberId.server(0)))
+    module.restart(layout, ["server-0"])
+    cell.wait_whole()
+    assert cell.events("fencing_began") == []
