@@ -36,6 +36,26 @@ def load(path: Path) -> Config:
     return config
 
 
+class FileWatch:
+    """Reads the file of a running process again, to find members that have moved."""
+
+    def __init__(self, config: Config) -> None:
+        self._path, self._cell = config.path, config.cell.name
+        self._stamp: tuple[int, int, int] | None = None
+
+    def read_if_changed(self) -> Config | None:
+        """Return the file's configuration; None if it is unchanged, missing, invalid or for another cell. Blocks."""
+        try:
+            found = self._path.stat()
+            stamp, self._stamp = self._stamp, (found.st_ino, found.st_mtime_ns, found.st_size)
+            if stamp == self._stamp or not self._path.is_file():
+                return None
+            config = load(self._path)
+        except (OSError, ConfigError):
+            return None
+        return config if config.cell.name == self._cell else None
+
+
 def examine(path: Path) -> tuple[Config, Report]:
     """Return the configuration in `path` and all findings. Invalid values are replaced by placeholders."""
     text = read_text(path)

@@ -16,8 +16,7 @@ from pathlib import Path
 import msgspec
 
 from replica_manager.client.failover_client import FailoverClient
-from replica_manager.config.findings import ConfigError
-from replica_manager.config.loader import load
+from replica_manager.config.loader import FileWatch
 from replica_manager.config.member_addresses import framed_address
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address, parse_address
@@ -47,9 +46,8 @@ class ServerFinder:
 
     def __init__(self, config: Config, memory: Path, tell: Callable[[str], None]) -> None:
         """Start from `config` and from the learned addresses in the file `memory`. `tell` receives log lines."""
-        self._path, self._cell, self._memory, self._tell = config.path, config.cell.name, memory, tell
+        self._path, self._watch, self._memory, self._tell = config.path, FileWatch(config), memory, tell
         self._configured = _framed_addresses(config)
-        self._stamp: tuple[int, int, int] | None = None
         self._paused_until_s: dict[int, float] = {}
         self._moved: dict[int, _Moved] = {}
         with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
@@ -69,7 +67,8 @@ class ServerFinder:
         asked_s = time.monotonic()
         while True:
             await asyncio.sleep(LOOK_S)
-            self._take_file(await asyncio.to_thread(self._read_if_changed), client)
+            if config := await asyncio.to_thread(self._watch.read_if_changed):
+                self._take_file(_framed_addresses(config), client)
             connected = [server for index, server in enumerate(self._configured) if client.is_connected(index)]
             self._paused_until_s = {one: at_s for one, at_s in self._paused_until_s.items() if one in connected}
             if len(connected) < len(self._configured) or time.monotonic() - asked_s >= ASK_S:
@@ -78,18 +77,6 @@ class ServerFinder:
                     self._take_report(server, await self._ask(server), client)
             if self._moved != self._saved:
                 await self._save()
-
-    def _read_if_changed(self) -> dict[int, Address]:
-        """Return the file's addresses; none if it is unchanged, missing, invalid or for another cell."""
-        try:
-            found = self._path.stat()
-            stamp, self._stamp = self._stamp, (found.st_ino, found.st_mtime_ns, found.st_size)
-            if stamp == self._stamp or not self._path.is_file():
-                return {}
-            config = load(self._path)
-        except (OSError, ConfigError):
-            return {}
-        return _framed_addresses(config) if config.cell.name == self._cell else {}
 
     def _take_file(self, found: dict[int, Address], client: FailoverClient) -> None:
         for index, (server, former) in enumerate(self._configured.items()):

@@ -17,8 +17,7 @@ from pathlib import Path
 import msgspec
 
 from agreement.identifiers import MemberId
-from replica_manager.config.findings import ConfigError
-from replica_manager.config.loader import load
+from replica_manager.config.loader import FileWatch
 from replica_manager.config.member_addresses import framed_address, private_addresses
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address
@@ -33,10 +32,9 @@ class AddressLookup:
 
     def __init__(self, config: Config, own: MemberId, directory: Path, *, is_born: bool) -> None:
         """Load the learned addresses from the member's state `directory`, or delete them if the cell is new."""
-        self._path, self._cell = config.path, config.cell.name
+        self._watch = FileWatch(config)
         self._configured = private_addresses(config)
         self._own_id, self._others = own, sorted(self._configured.keys() - {own})
-        self._stamp: tuple[int, int, int] | None = None
         self.own = Announcement(self._configured[own], framed_address(config, own.number) if own.is_server else None)
         self._file = directory / LEARNED_FILE
         self._learned: dict[str, Announcement] = {}
@@ -82,14 +80,5 @@ class AddressLookup:
                 self._saved = learned
 
     def _maybe_read(self) -> None:
-        try:
-            found = self._path.stat()
-            stamp = (found.st_ino, found.st_mtime_ns, found.st_size)
-            if stamp == self._stamp or not self._path.is_file():
-                return
-            self._stamp = stamp
-            config = load(self._path)
-        except (OSError, ConfigError):
-            return
-        if config.cell.name == self._cell:
+        if config := self._watch.read_if_changed():
             self._configured |= private_addresses(config)
