@@ -65,11 +65,12 @@ def issue(settings: Settings, always: bool) -> int:
 @keys.command()
 @config_option
 @click.option("--always", is_flag=True, help="Also renew certificates that are not due.")
+@click.option("--require-all", is_flag=True, help="Exit with 1 if a member was not reached.")
 @click.pass_obj
-def renew(settings: Settings, always: bool) -> int:
+def renew(settings: Settings, always: bool, require_all: bool) -> int:
     """Renew certificates that are due, here and on the members.
 
-    Also sends revocations. The exit code is 1 if a member was not reached.
+    Keys stay the same; `spare keys issue --always` replaces them. Also sends revocations.
     """
     from replica_manager.admin.pki.distribution import renew_members
     from replica_manager.admin.pki.keys import renew as renew_files
@@ -84,7 +85,8 @@ def renew(settings: Settings, always: bool) -> int:
     deliveries = renew_members(config, always=always) if is_managed else []
     renewed += [member_name(one.member) for one in deliveries if one.is_renewed]
     click.echo(f"renewed: {', '.join(dict.fromkeys(renewed)) or 'nothing is due'}")
-    return _report_problems(deliveries)
+    code = _report_problems(deliveries)
+    return code if require_all else ExitCode.OK
 
 
 @keys.command()

@@ -230,6 +230,8 @@ def test_a_revocation_ends_streams_and_reaches_a_member_that_was_down(hosts: Hos
             list(stream)
     assert (done.returncode, done.stdout.splitlines()[0]) == (1, "revoked mallory on 2 of 3 members")
     assert done.stderr.startswith("not updated: w0: ")
+    # Scripts written for release 0.1.0 renew first and copy the files afterwards, so only the timer fails here.
+    assert [hosts.spare("keys", "renew", *flags).returncode for flags in ((), ("--require-all",))] == [0, 1]
     hosts.start(W0)
     wait_until(lambda: hosts.call(W0, "status"), "the witness answers")
     for member in (S0, S1, W0):
