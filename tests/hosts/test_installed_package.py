@@ -40,6 +40,12 @@ driver = "subprocess"
 isolation = "none"
 """
 IMAGE = '[service]\nimage = "key-value"\n[hypervisor]\nimage_dir = "/var/lib/spare/images"\n'
+ASK_DASHBOARD = """
+import json, urllib.request as web
+token = open("/var/lib/spare-dashboard/viewer.token").read().strip()
+request = web.Request("http://127.0.0.1:8470/api/v1/cell", headers={"Authorization": f"Bearer {token}"})
+print(json.load(web.urlopen(request))["state"])
+"""
 MEMBERS = "spare-server@0 spare-server@1 spare-witness@0"
 SPARE = "spare -c /etc/spare/cell.toml"
 
@@ -74,6 +80,10 @@ def test_install_upgrade_reboot_and_purge(bed: Bed, package: Path, next_package:
     assert host.run("find /run/spare -name '*.once'") == ""
     lines = "serving; faults tolerated now: 1 " * 2 + "linked to 2 of 2 other members"
     wait_for("the status lines", lambda: show(host, "StatusText") == lines.split())
+
+    host.run("systemctl start spare-dashboard")
+    wait_for("the dashboard", lambda: host.attempt("python3", ASK_DASHBOARD).stdout == "serving\n")
+    assert host.run("cat /var/lib/spare-dashboard/admin.token") not in host.run("journalctl")
 
     # An upgrade restarts nothing, and changes no file of the release that is running.
     processes, old = show(host, "MainPID"), host.run("readlink -f /usr/lib/spare/current")

@@ -86,7 +86,9 @@ class Guest:
         """Start booting; `wait_until_up` waits for the end."""
         assert self._process is None
         groups = [group / self.name for group in self._bed.cgroups]
-        layers = f"lowerdir={self._bed.root},upperdir=upper,workdir=work"
+        # Only /var/lib/spare is synced. A volatile overlay leaves a mark that prevents the next mount.
+        shutil.rmtree(self._directory / "work/work", ignore_errors=True)
+        layers = f"lowerdir={self._bed.root},upperdir=upper,workdir=work,volatile"
         nspawn = [
             *("systemd-nspawn", "--boot", "--directory=root", f"--machine={self.name}", "--network-bridge=switch"),
             *("--register=no", "--keep-unit", "--resolv-conf=off", "--timezone=off", "--console=read-only"),

@@ -1,0 +1,107 @@
+"""The Debian package, checked without installing it. tests/hosts installs it."""
+
+import gzip
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+import pytest
+
+from replica_manager.cli.root import COMMANDS, spare
+from tests.hosts.package import BUILD, build_package
+
+pytestmark = pytest.mark.slow
+UNITS = BUILD.parent / "systemd"
+SERVICES = sorted(path.name for path in UNITS.glob("*.service"))
+
+
+def output(*command: str | Path, **variables: str) -> str:
+    done = subprocess.run(command, env={**os.environ, **variables}, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.fixture(scope="module")
+def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_package(tmp_path_factory.mktemp("package"), "7.1rc2")
+
+
+@pytest.fixture(scope="module")
+def root(package: Path) -> Path:
+    output("dpkg-deb", "--extract", package, package.parent / "root")
+    return package.parent / "root"
+
+
+def test_lintian_finds_no_error_and_nothing_is_overridden(package: Path) -> None:
+    output("lintian", "--allow-root", "--no-cfg", "--no-override", "--fail-on", "error", package)
+
+
+def test_the_code_runs_with_only_its_own_libraries_and_has_the_version_of_the_package(
+    package: Path, root: Path
+) -> None:
+    python = root / "usr/lib/spare/package/bin/python3"
+    assert output(python, "-IB", "-m", "replica_manager", "version") == "spare 7.1rc2\n"
+    assert output("dpkg-deb", "--field", package, "Version") == "7.1~rc2\n"
+    program = "import click, cryptography.x509, fastapi, uvicorn, uvloop, sys; print(click.__file__, uvloop.__file__)"
+    assert [path.startswith(str(root)) for path in output(python, "-IBc", program).split()] == [True, True]
+
+
+def test_systemd_accepts_every_unit(root: Path, tmp_path: Path) -> None:
+    """systemd-analyze exits with 0 even if it ignores a setting, so it must also be silent."""
+    output("cp", "-r", root / "lib/systemd/system", tmp_path)
+    units = [path for path in (tmp_path / "system").iterdir() if path.is_file()]
+    for unit in units:
+        unit.write_text(unit.read_text().replace("=/usr/bin/spare", f"={root}/usr/bin/spare"))
+    names = [unit.name.replace("@.", "@0.") for unit in units]
+    assert len(names) == len(list(UNITS.glob("spare-*")))
+    assert output("systemd-analyze", "verify", "--man=no", *names, SYSTEMD_UNIT_PATH=f"{tmp_path}/system:") == ""
+
+
+@pytest.mark.parametrize("name", SERVICES)
+def test_a_unit_stays_confined(root: Path, name: str) -> None:
+    """The exposure is in tenths, from 0 to 100."""
+    limit = {"spare-server@.service": 73, "spare-backup.service": 25}.get(name, 20)
+    options = ("--offline=yes", f"--threshold={limit}", name.replace("@.", "@0."))
+    output("systemd-analyze", "security", *options, SYSTEMD_UNIT_PATH=f"{root}/lib/systemd/system:")
+
+
+@pytest.mark.parametrize("name", SERVICES)
+def test_the_command_of_a_unit_exists_with_its_options(name: str) -> None:
+    text = (UNITS / name).read_text()
+    (line,) = re.findall(r"^ExecStart=/usr/bin/spare (.*)", text, re.MULTILINE)
+    defaults = "".join(re.findall(r'^Environment="ARGUMENTS=(.*)"', text, re.MULTILINE))
+    words = shlex.split(line.replace("%i", "0").replace("$ARGUMENTS", defaults))
+    command = spare
+    while isinstance(command, click.Group):
+        command = command.get_command(click.Context(command), words.pop(0))
+    command.make_context(name, words).close()
+
+
+def test_the_manual_page_has_every_command_and_the_options_of_subcommands(root: Path) -> None:
+    page = gzip.decompress((root / "usr/share/man/man1/spare.1.gz").read_bytes()).decode()
+    assert [name for name in COMMANDS if f".SS\n\\&spare {name} " not in page] == []
+    assert r"\-\-accept\-loss" in page
+
+
+def test_the_package_has_the_role_the_monitoring_files_and_the_licences(root: Path) -> None:
+    assert (root / "usr/share/ansible/roles/spare/tasks/main.yml").is_file()
+    assert {path.suffix for path in (root / "usr/share/spare/monitoring").iterdir()} >= {".yml", ".json", ".cfg"}
+    notices = (root / "usr/share/doc/spare-replication/copyright").read_text()
+    libraries = [path.stem.split("-") for path in root.rglob("*.dist-info") if "spare" not in path.name]
+    assert len(libraries) > 10
+    assert [
+        name
+        for name, version in libraries
+        if not re.search(rf"(?i)^{name.replace('_', '.')} {version}$", notices, re.M)
+    ] == []
+
+
+def test_a_version_that_debian_would_misorder_is_refused(tmp_path: Path) -> None:
+    command = [sys.executable, BUILD, "--version", "1.0-beta", "--output", tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, list(tmp_path.iterdir())) == (2, [])
+    assert "is not like 0.2.1" in done.stderr
