@@ -34,6 +34,7 @@ from replica_manager.records.events.severity import STEP_KINDS
 
 INTERVAL_S = 1.0
 TIMEOUT_S = 3.0
+EVIDENCE_TIMEOUT_S = 30.0
 READING_S_MAX = 2 * TIMEOUT_S
 """A status expires, because a name lookup can block a member's thread without any timeout."""
 SAMPLES_MAX = 3600
@@ -188,10 +189,15 @@ class Watcher:
                 self._disputes_until_s = time.monotonic() + DISPUTES_SETTLE_S
             known = {one.evidence.summary for one in self.disputes.values() if _is_complete(one)}
             for summary in [one for one in summaries if one not in known][:DISPUTES_AT_ONCE]:
-                if dispute := read_dispute(self.config, summary.sequence, TIMEOUT_S):
+                if dispute := read_dispute(self.config, summary.sequence, self._evidence_timeout_s()):
                     votes = {**self.disputes, summary.sequence: with_diffs(dispute)}.values()
                     newest = sorted(votes, key=lambda one: (one.evidence.summary.at_us, one.sequence), reverse=True)
                     self.disputes = {one.sequence: one for one in newest[:DISPUTES_MAX]}
+
+    def _evidence_timeout_s(self) -> float:
+        """Masking a large result takes a server many seconds, but that wait must not be spent on one that hangs."""
+        is_hung = any(isinstance(self._latest[one], ControlTimeout) for one in self._members if one.is_server)
+        return TIMEOUT_S if is_hung else EVIDENCE_TIMEOUT_S
 
 
 def _event(entry: Entry) -> Event:
