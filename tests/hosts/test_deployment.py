@@ -186,7 +186,7 @@ def test_an_upgrade_stops_at_the_first_failure_and_resumes(site: Site, next_pack
     site.file.write_text(text)
     gamma.run(f"ip route add blackhole {alpha.address}")
     wait_for("a degraded cell", lambda: alpha.attempt("spare status -c /etc/spare/cell.toml").returncode == 3)
-    assert "timed out" in site.run(*upgrade, "--wait", "5", code=1)
+    assert "timed out; server" in site.run(*upgrade, "--wait", "5", code=1)
     assert site.processes() == processes
     gamma.run(f"ip route delete blackhole {alpha.address}")
     site.run(*upgrade)
@@ -204,8 +204,9 @@ def test_a_cell_of_release_0_1_0_that_was_installed_by_hand_is_adopted(site: Sit
     shared = [site.bed.share(file) for file in (package, RELEASE_0_1_0, SITE)]
     for host, unit in zip(site.hosts, UNITS, strict=True):
         kind, number = unit.removeprefix("spare-").split("@")
-        host.run(f"dpkg -x {shared[0]} /opt/new; ln -s /opt/new/usr/lib/spare/releases/*/lib/*/site-* /opt/libraries")
+        host.run(f"dpkg -x {shared[0]} /opt/new; ln -s /opt/new/usr/lib/spare/package/lib/*/site-* /opt/libraries")
         host.run(f"python3 -m tarfile -e {shared[1]} /opt/old; echo BORN=--born > /run/born")
+        host.write("/opt/old/spare-0.1.0.dist-info/METADATA", "Name: spare\nVersion: 0.1.0\n")
         for name in ("authority.crt", f"{kind}-{number}.crt", f"{kind}-{number}.key"):
             host.write(f"{STATE}/keys/{name}", (keys / name).read_text())
         host.write("/etc/spare/cell.toml", site.file.read_text())
