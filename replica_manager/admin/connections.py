@@ -132,6 +132,13 @@ def operator_context(config: Config) -> ssl.SSLContext:
     file = operator_file(config)
     if not os.path.exists(file):
         hint = f"create one with `spare keys operator add`, or select one with {OPERATOR_VARIABLE}"
+        if (
+            config.cell.kind == "hosts"
+            and not os.path.exists(key_directory(config))
+            and not os.getenv(OPERATOR_VARIABLE)
+        ):
+            file = config.path.parent / "keys" / DEFAULT_OPERATOR
+            hint = "for a new cell, run `spare deploy`; otherwise ask an admin for one (`spare keys operator add`)"
         raise NoCertificate(f"there is no operator certificate {file}", hint)
     context = client_context(file, file, file)
     with contextlib.suppress(ValueError):  # the member decides about a file in another layout

@@ -32,7 +32,8 @@ from replica_manager.cli.exit_codes import ExitCode
     multiple=True,
     help="2f+1 hosts: servers, then f witnesses.  [default: this machine]",
 )
-def init(directory: Path, service: str, driver: str, hosts: tuple[str, ...]) -> int:
+@click.option("--expose-metrics", is_flag=True, help="Serve /metrics and /healthz to other machines, without a login.")
+def init(directory: Path, service: str, driver: str, hosts: tuple[str, ...], expose_metrics: bool) -> int:
     """Write the cell file of a new cell. Existing files are never overwritten."""
     from replica_manager.hosts.cell_file import Host
     from replica_manager.hosts.errors import DeployError
@@ -41,7 +42,9 @@ def init(directory: Path, service: str, driver: str, hosts: tuple[str, ...]) -> 
     words = " ".join(hosts).replace(",", " ").split()
     if hosts and not words:
         raise DeployError("--hosts names no host", "omit the option for a cell on this machine")
-    for path in create_cell(directory, service, driver, [Host.parse(word) for word in words]):
+    if expose_metrics and not hosts:
+        raise click.UsageError("--expose-metrics needs --hosts")
+    for path in create_cell(directory, service, driver, [Host.parse(word) for word in words], expose_metrics):
         click.echo(f"created {path}")
     build = f"spare image build {'.' if service in template_names() else service}"
     steps = ("spare deploy --dry-run", "spare deploy") if hosts else (build, "spare cell up")

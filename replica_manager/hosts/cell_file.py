@@ -1,6 +1,7 @@
 """Writes and edits the text of cell files, keeping comments and layout."""
 
 import ipaddress
+import itertools
 import re
 import tempfile
 from collections.abc import Sequence
@@ -10,6 +11,7 @@ from typing import Any, NamedTuple
 import tomlkit
 
 from agreement.identifiers import MemberId
+from images.typed_text import decode_text
 from replica_manager.config.loader import examine
 from replica_manager.config.member_rules import OWN_ADDRESSES
 from replica_manager.config.schema import Config, ServerSection, WitnessSection
@@ -21,6 +23,7 @@ PUBLIC_PORT, FRAMED_PORT, PRIVATE_PORT = 7700, 7701, 7800
 ADMIN_PORTS = {"server": 7300, "witness": 7350}
 _USER = re.compile(r"\w[\w.@-]*", re.ASCII)
 _CLIENT_KEYS = ("public_address", "framed_address")
+_ENCODINGS = ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be")
 
 
 class Host(NamedTuple):
@@ -63,8 +66,10 @@ def title(member: MemberId) -> str:
     return f"{'server' if member.is_server else 'witness'} {member.number}"
 
 
-def spread(text: str, hosts: Sequence[Host]) -> str:
+def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False) -> str:
     """Turn the text of a new one-machine cell into that of a cell on `hosts`. The first `f + 1` get the servers.
+
+    Each `admin_address` is on loopback, or with `exposes_metrics` on the host's address.
 
     Raises:
         DeployError: a cell cannot be made of these hosts.
@@ -82,13 +87,16 @@ def spread(text: str, hosts: Sequence[Host]) -> str:
     text = text.replace("[hypervisor]\n", f'[hypervisor]\nimage_dir = "{DATA_DIRECTORY}/images"\n', 1)
     text = f"# A cell on {len(hosts)} hosts. Run `spare deploy` after each change.\n" + text.partition("\n")[2]
     text += "\n# Clients connect to public_address, and members to private_address.\n"
-    text += "# admin_address serves /metrics and /healthz."
+    text += "# admin_address serves /metrics and /healthz, without authentication."
+    text += (
+        "" if exposes_metrics else "\n# To scrape it from another machine, replace 127.0.0.1 with the host's address."
+    )
     for number, host in enumerate(hosts[: f + 1]):
         ports = {"public": PUBLIC_PORT, **({"framed": FRAMED_PORT} if is_http else {}), "private": PRIVATE_PORT}
-        text += _section("server", number, host, ports)
+        text += _section("server", number, host, ports, exposes_metrics)
     text += "\n# A witness runs no domain, so a small host is enough."
     for number, host in enumerate(hosts[f + 1 :]):
-        text += _section("witness", number, host, {"private": PRIVATE_PORT})
+        text += _section("witness", number, host, {"private": PRIVATE_PORT}, exposes_metrics)
     _require_valid(text)
     return text
 
@@ -133,15 +141,25 @@ def move_member(text: str, member: MemberId, host: Host, private: str = "", publ
     return moved
 
 
+def encode_like(original: bytes, text: str) -> bytes:
+    """Encode `text` with the encoding, byte order mark and line endings of `original`; as UTF-8 if they are mixed."""
+    former = decode_text(original)
+    for encoding, mark, newline in itertools.product(_ENCODINGS, ("", "\N{BYTE ORDER MARK}"), ("\n", "\r\n", "\r")):
+        if (mark + former.replace("\n", newline)).encode(encoding) == original:
+            return (mark + text.replace("\n", newline)).encode(encoding)
+    return text.encode()
+
+
 def is_loopback(address: str) -> bool:
     """Return whether `address` is an IP address that other hosts cannot reach."""
     return ipaddress.ip_address(address.partition("%")[0]).is_loopback
 
 
-def _section(kind: str, number: int, host: Host, ports: dict[str, int]) -> str:
+def _section(kind: str, number: int, host: Host, ports: dict[str, int], exposes_metrics: bool) -> str:
     lines = [f"[[{kind}]]", f"id = {number}", f'host = "{host.name}"', *([f'ssh = "{host}"'] if host.user else [])]
     lines += [f'{key}_address = "{_with_port(host.name, port)}"' for key, port in ports.items()]
-    lines.append(f'admin_address = "127.0.0.1:{ADMIN_PORTS[kind]}"')
+    admin_host = host.name if exposes_metrics else "127.0.0.1"
+    lines.append(f'admin_address = "{_with_port(admin_host, ADMIN_PORTS[kind])}"')
     return "\n" + "".join(f"{line}\n" for line in lines)
 
 

@@ -1,5 +1,6 @@
 """The steps of the role that run on the control machine, through `spare deploy --role-step`."""
 
+import contextlib
 import dataclasses
 import json
 import os
@@ -12,7 +13,7 @@ import msgspec
 from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
 from replica_manager.hosts import workstation
-from replica_manager.hosts.cell_file import sections
+from replica_manager.hosts.cell_file import encode_like, sections
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import HostFacts, Request, Supplies, Survey
 from replica_manager.hosts.host_keys import HostKeys
@@ -111,7 +112,9 @@ def _prepare_workstation(survey: Survey, keys: HostKeys, catalog: Path, first: P
 
 def _rewrite(path: Path, text: str) -> None:
     staged = path.with_name(f".{path.name}.new")
-    replace_file(staged, text.encode())
+    replace_file(staged, encode_like(path.read_bytes(), text))
+    with contextlib.suppress(PermissionError):  # under sudo, the file must keep its owner
+        os.chown(staged, path.stat().st_uid, path.stat().st_gid)
     shutil.copymode(path, staged)
     staged.replace(path)
 

@@ -30,7 +30,9 @@ clock_start_us = 1700000000000000
 """
 
 
-def create_cell(directory: Path, service: str, driver: str, hosts: Sequence[Host]) -> Sequence[Path]:
+def create_cell(
+    directory: Path, service: str, driver: str, hosts: Sequence[Host], exposes_metrics: bool = False
+) -> Sequence[Path]:
     """Write a cell file, and the files of a service template. Return the new files.
 
     Args:
@@ -38,6 +40,7 @@ def create_cell(directory: Path, service: str, driver: str, hosts: Sequence[Host
         service: the name of a sample image or of a template.
         driver: how domains run.
         hosts: empty for a cell on this machine.
+        exposes_metrics: whether other machines can reach the members' `admin_address`.
 
     Raises:
         DeployError, ServiceError: the hosts are unsuitable, or a file exists. Nothing was written.
@@ -45,7 +48,7 @@ def create_cell(directory: Path, service: str, driver: str, hosts: Sequence[Host
     """
 
     def place(text: str) -> str:
-        return spread(text, hosts) if hosts else text
+        return spread(text, hosts, exposes_metrics) if hosts else text
 
     if service in template_names():
         return create_site(directory, service, driver, place).files

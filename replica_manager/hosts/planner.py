@@ -227,7 +227,7 @@ def _describe(survey: Survey, supplies: Supplies, plan: Plan) -> Iterator[str]:
             if request.member
             else "create keys and certificates"
         )
-    yield from (f"build the image {name}" for name in plan.build)
+    yield from (f"build the image {name}, and copy it to the servers" for name in plan.build)
     if plan.bootstrap and any(survey.of(member).has_state for member in survey.members):
         yield f"set aside the state of {'the cell' if request.discard_state else 'an unfinished bootstrap'}"
     for name, work in plan.hosts.items():

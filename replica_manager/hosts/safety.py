@@ -22,6 +22,7 @@ from replica_manager.hosts.settings import ALL_AT_ONCE, fixed_changes, value_of
 _SSH_HINTS = {
     "HOST IDENTIFICATION HAS CHANGED": "if the host was reinstalled, remove its old key with `ssh-keygen -R`",
     "Host key verification failed": "log in once with ssh, and verify the host's key",
+    "Could not resolve hostname": "correct the host's name, or make it resolve on this machine",
     "Permission denied": "load your key into ssh-agent, or name the account with --ssh-user",
     "password is required": "pass --ask-sudo-password, or log in as root",
     "Missing sudo password": "pass --ask-sudo-password, or log in as root",
@@ -31,9 +32,10 @@ _SSH_HINTS = {
 _DISCARD = "`spare deploy --fresh` sets the state aside and starts an empty cell"
 
 
-def ssh_hint(error: str) -> str:
+def ssh_hint(error: str, is_replaceable: bool) -> str:
     """Return the next step for a host that cannot be reached or inspected."""
-    other = "check that the host is up; if it is lost, use `spare server replace` or `spare witness replace`"
+    other = "check the host's address, and that it is up"
+    other += "; if it is lost, use `spare server replace` or `spare witness replace`" if is_replaceable else ""
     return next((hint for words, hint in _SSH_HINTS.items() if words in error), other)
 
 
@@ -41,7 +43,8 @@ def unreachable_error(survey: Survey, names: list[str]) -> DeployError:
     """Return the error for hosts that could not be inspected."""
     errors = {name: survey.hosts[name].error.strip() for name in names}
     causes = "\n".join(f"{name} cannot be used: {error.splitlines()[-1]}" for name, error in errors.items())
-    return DeployError(causes, ssh_hint(errors[names[0]]))
+    is_replaceable = survey.request.action != "replace" and any(host.cell_text for host in survey.hosts.values())
+    return DeployError(causes, "\n".join(dict.fromkeys(ssh_hint(error, is_replaceable) for error in errors.values())))
 
 
 def former_host_error(survey: Survey, member: MemberId) -> DeployError:

@@ -143,7 +143,7 @@ def haproxy_before(cell: WebCell) -> Iterator[Haproxy]:
     changes["inter 1s"] = "inter 100ms"
     for server in cell.config.server:
         host, admin = f"192.0.2.{10 + server.id}", parse_address(server.admin_address)
-        changes |= {f"{host}:8080": server.public_address, f"{host} port 7300": f"{admin.host} port {admin.port}"}
+        changes |= {f"{host}:7700": server.public_address, f"{host} port 7300": f"{admin.host} port {admin.port}"}
     for old, new in changes.items():
         assert old in text
         text = text.replace(old, new)

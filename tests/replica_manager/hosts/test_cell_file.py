@@ -1,17 +1,22 @@
 """New cell files, the move of a member in one, and what a workstation reads for a deployment."""
 
+import os
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from agreement.identifiers import MemberId
+from replica_manager.admin.connections import operator_context
 from replica_manager.cli.init import init
 from replica_manager.config.loader import examine
+from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import Host, move_member
+from replica_manager.hosts.controller import _rewrite
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.layout import referenced_files, require_deployable
 from replica_manager.hosts.workstation import read_package
+from replica_manager.protocol.control_errors import NoCertificate
 from tests.replica_manager.hosts.fake_hosts import TEXT, config_of
 
 SERVER = MemberId.server(1)
@@ -61,6 +66,36 @@ def test_unsuitable_hosts_leave_no_file(tmp_path: Path, hosts: str, cause: str) 
     with pytest.raises(DeployError, match=cause):
         run_init(tmp_path / "new", "--service", "dokuwiki", f"--hosts={hosts}")
     assert list(tmp_path.iterdir()) == []
+
+
+def test_metrics_are_exposed_only_on_request_and_follow_a_move(tmp_path: Path) -> None:
+    def addresses(config: Config) -> list[str]:
+        return [one.admin_address for one in (*config.server, *config.witness)]
+
+    assert "needs --hosts" in run_init(tmp_path, "--service", "key-value", "--expose-metrics")
+    run_init(tmp_path / "closed", "--service", "key-value", "--hosts", "a,b,c")
+    assert all(one.startswith("127.0.0.1:") for one in addresses(examine(tmp_path / "closed/spare.toml")[0]))
+    run_init(tmp_path, "--service", "key-value", "--hosts", "2001:db8::1,b,c", "--expose-metrics")
+    moved = move_member((tmp_path / "spare.toml").read_text(), SERVER, Host("d"))
+    assert addresses(config_of(moved)) == ["[2001:db8::1]:7300", "d:7300", "c:7350"]
+
+
+def test_a_workstation_without_keys_is_told_where_they_belong(tmp_path: Path) -> None:
+    run_init(tmp_path, "--service", "key-value", "--hosts", "a,b,c")
+    with pytest.raises(NoCertificate, match=f"{tmp_path}/keys/operator.pem") as caught:
+        operator_context(examine(tmp_path / "spare.toml")[0])
+    assert "spare deploy" in caught.value.hint
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_an_edit_keeps_encoding_line_endings_and_owner(tmp_path: Path, encoding: str, newline: str) -> None:
+    path, text, owner = tmp_path / "spare.toml", "# caf\u00e9\n" + TEXT, os.getuid() or 1234
+    path.write_text(text, encoding, newline=newline)
+    os.chown(path, owner, -1)
+    _rewrite(path, move_member(text, SERVER, Host("d")))
+    assert path.read_bytes() == text.replace('"b', '"d').replace("\n", newline).encode(encoding)
+    assert path.stat().st_uid == owner
 
 
 def test_an_existing_cell_file_is_kept(tmp_path: Path) -> None:

@@ -236,3 +236,12 @@ def test_without_witnesses_the_other_server_restarts_to_learn_which_host_to_fenc
     cell.hosts["b"] = DOWN
     cell.deploy(action="replace", member="server-1")
     assert cell.log == ["start server-1", "restart server-0"]
+
+
+def test_each_unreachable_host_has_a_hint_and_only_a_deployed_cell_can_replace_one() -> None:
+    for cell, is_deployed in ((FakeHosts(), False), (deployed(), True)):
+        cell.hosts |= {"b": DOWN, "c": HostFacts(error="Missing sudo password")}
+        with pytest.raises(DeployError) as caught:
+            cell.plan()
+        hint = caught.value.hint
+        assert ("it is up" in hint, "--ask-sudo-password" in hint, "replace" in hint) == (True, True, is_deployed)
