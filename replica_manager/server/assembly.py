@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import random
-import signal
 from collections.abc import Mapping
 from dataclasses import asdict
 from functools import partial
@@ -68,7 +67,6 @@ from replica_manager.system.clock import OffsetClock, monotonic_ms
 from replica_manager.system.host_load import slowdown
 from replica_manager.system.loop_failures import end_on_failure
 from replica_manager.system.release import release
-from replica_manager.system.signals import end_signals
 
 if TYPE_CHECKING:
     from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice
@@ -130,10 +128,6 @@ class ServerAssembly:
         Raises:
             CancelledError: the run ended while the domains were booting; `is_over` is then true.
         """
-        # From here on, no signal raises KeyboardInterrupt. If one is raised in a protocol's `get_buffer`, uvloop
-        # reports it as a protocol error: "unhandled error (or an empty buffer) in get_buffer()".
-        for number in (signal.SIGINT, *end_signals()):
-            self._loop.add_signal_handler(number, self.lifecycle.stop, f"signal {number.name}")
         # Refuse a second process for this server before touching any of its files, including the event log.
         require_unserved(self._paths.control_socket(self._id))
         make_directories(self._config, self._id)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import signal
 from collections.abc import Collection
 from functools import partial
 
@@ -18,6 +19,7 @@ from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.listeners import ProcessSockets
 from replica_manager.system.clock import OffsetClock, SystemClock
 from replica_manager.system.service_manager import ServiceManager
+from replica_manager.system.signals import end_signals
 
 
 async def run_server(
@@ -53,6 +55,13 @@ async def run_server(
     former_incarnation, loss = 0, ""
     sockets = ProcessSockets(_take_published_socket())
     systemd = ServiceManager()
+    # The handlers look up the current assembly when they run, so a signal that arrives between two runs stops the next.
+    # They also keep SIGINT from raising KeyboardInterrupt in a protocol's `get_buffer`, which uvloop reports as
+    # "unhandled error (or an empty buffer) in get_buffer()".
+    assembly: ServerAssembly
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGINT, *end_signals()):
+        loop.add_signal_handler(number, lambda reason: assembly.lifecycle.stop(reason), f"signal {number.name}")
     while True:
         async with contextlib.AsyncExitStack() as stack:
             options = StartOptions(frozenset(vouched), is_loss_accepted, imported, former_incarnation, loss)

@@ -103,7 +103,11 @@ async def run_witness(
         TransportError: the keys cannot be loaded, or the peer port cannot be opened.
         ReleaseTooOld: a newer release wrote the log.
     """
-    loss, systemd = "", ServiceManager()
+    loss, systemd, loop = "", ServiceManager(), asyncio.get_running_loop()
+    server: WitnessServer
+    # The handlers look up the current server when they run, so a signal that arrives between two runs stops the next.
+    for number in (signal.SIGINT, *end_signals()):
+        loop.add_signal_handler(number, lambda reason: server.stop(reason), f"signal {number.name}")
     while True:
         async with contextlib.AsyncExitStack() as stack:
             server = WitnessServer(
@@ -112,10 +116,7 @@ async def run_witness(
             stack.enter_context(systemd.reporting(server.status_line))
             stack.callback(server.leave_mark)
             stack.callback(server.close_storage)
-            loop = asyncio.get_running_loop()
             end_on_failure(loop, report, server.halt)
-            for number in (signal.SIGINT, *end_signals()):
-                loop.add_signal_handler(number, server.stop, f"signal {number.name}")
             stack.push_async_callback(server.close)
             await server.open()
             if events is not None:
