@@ -100,9 +100,11 @@ def assert_usable(page: Page, width: int, scheme: Literal["light", "dark"]) -> N
 
 
 def test_a_lie_appears_live_with_its_diff_and_hostile_bytes_stay_text(page: Page, dashboard: Dashboard) -> None:
+    page.set_viewport_size({"width": 1280, "height": 500})  # lower than the page, so that it can scroll
     log_in(page, dashboard)
     page.get_by_role("button", name="15 min").focus()
-    page.evaluate("getSelection().selectAllChildren(document.querySelector('.server h3')); scrollTo(0, 40)")
+    page.evaluate("getSelection().selectAllChildren(document.querySelector('.server h3')); scrollTo(0, 200)")
+    assert page.evaluate("scrollY") == 200
     liar = cause_lie(dashboard)
 
     panel = page.locator("#dispute")

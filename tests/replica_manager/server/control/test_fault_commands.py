@@ -65,7 +65,7 @@ async def _connect(*_: Any) -> Any:
 
 class _Handler:
     def __getattr__(self, name: str) -> Any:
-        raise AssertionError(f"{name}: no domain is started")
+        return lambda *_, **__: pytest.fail(f"{name}: no domain is started")
 
 
 def test_a_clock_steps_and_the_event_has_the_new_time(tmp_path: Path) -> None:
