@@ -13,9 +13,9 @@ from images.approvals import Ledger, ledger_of
 from replica_manager.admin.cell_view import no_server_responds
 from replica_manager.admin.connections import is_local
 from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.local_catalog import local_catalog
 from replica_manager.admin.members import ask_members, servers_of
 from replica_manager.config.schema import Config
-from replica_manager.hypervisor.boot_image import open_catalog
 from replica_manager.protocol.control_errors import AccessDenied, ControlError, NoCertificate, RequestRefused
 from replica_manager.protocol.control_roles import FORBIDDEN
 
@@ -72,7 +72,7 @@ class Copies:
                     raise error
         for content in signed if _has_catalog(config) else ():
             if content not in self.local.values():
-                store_signed(open_catalog(config), config.cell.name, config.approval.public_key, content)
+                store_signed(local_catalog(config), config.cell.name, config.approval.public_key, content)
         return {**self.unknown, **failed}
 
     def _ledger_of(self, *copies: Mapping[str, bytes]) -> Ledger:
@@ -95,7 +95,7 @@ def gather_approvals(config: Config) -> Copies:
     is_refused = all(isinstance(one, AccessDenied) and not isinstance(one, NoCertificate) for one in unknown.values())
     if unknown and not remote and (is_refused or not _has_catalog(config)):
         raise no_server_responds(config, unknown)
-    return Copies(config, dict(read_files(open_catalog(config))), remote, unknown)
+    return Copies(config, dict(read_files(local_catalog(config))), remote, unknown)
 
 
 def _fetch(_member: MemberId, client: ControlClient) -> Mapping[str, bytes]:
@@ -103,4 +103,4 @@ def _fetch(_member: MemberId, client: ControlClient) -> Mapping[str, bytes]:
 
 
 def _has_catalog(config: Config) -> bool:
-    return open_catalog(config).directory.is_dir() or any(is_local(config, one) for one in servers_of(config))
+    return local_catalog(config).directory.is_dir() or any(is_local(config, one) for one in servers_of(config))

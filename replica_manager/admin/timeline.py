@@ -69,9 +69,15 @@ _TEXTS = {
     "keeper_stopping": "stopping",
     "peer_unreachable": "cannot reach {member}: {detail}",
     "peer_down": "the link to {member} closed",
+    "proxy_untrusted": "the proxy at {address} is not in trusted_proxies, so its clients' addresses are ignored",
     "server_suspected": "server {suspect} is silent",
     "recovery_began": "{recovery} recovery {number} started",
     "recovery_complete": "{recovery} recovery {number} finished",
+    "image_settled": "server {server} boots {image}",
+    "image_proved": "{domain} has proved {image} in {votes} votes",
+    "roll_out_step_began": "roll-out: a domain on {image} is booting",
+    "roll_out_step_complete": "roll-out: a domain on {image} is now {place}",
+    "roll_out_complete": "roll-out {number} is complete",
     "checkpoint_complete": "checkpoint at position {point} finished",
 }
 

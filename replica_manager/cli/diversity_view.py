@@ -48,11 +48,11 @@ def _software(config: "Config", image: str) -> "Software | None":
     """Return the packages of an image, or `None` if the cell uses no images or the local catalog lacks this one."""
     if config.hypervisor.driver == "subprocess":
         return None
-    from images.catalog import Catalog
     from images.errors import ImageError
     from replica_manager.admin.checks.diversity import Software
+    from replica_manager.admin.local_catalog import local_catalog
 
-    catalog = Catalog(Path(config.hypervisor.image_dir))
+    catalog = local_catalog(config)
     try:
         found = catalog.resolve(image, is_fault_injection_allowed=config.fault_injection)
     except ImageError:

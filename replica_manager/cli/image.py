@@ -174,23 +174,24 @@ def _service_place(word: str) -> Path | str | None:
 
 def site_catalog(settings: Settings, directory: Path | None, place: Path | str) -> "Catalog":
     """Return a site's catalog: the one that the options name, or else that of the `spare.toml` next to the site."""
-    from images.catalog import Catalog
+    from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.config.loader import load
 
     if isinstance(place, Path) and directory is None and settings.config_path is None:
         cell_file = (place if place.is_dir() else place.parent) / DEFAULT_FILE
         if cell_file.is_file():
-            return Catalog(Path(load(cell_file).hypervisor.image_dir))
+            return local_catalog(load(cell_file))
     return _catalog(settings, directory)
 
 
 def _catalog(settings: Settings, directory: Path | None) -> "Catalog":
     from images.catalog import Catalog
+    from replica_manager.admin.local_catalog import local_catalog
 
     if directory is not None:
         return Catalog(directory.absolute())
     if settings.config_path is not None or Path(DEFAULT_FILE).exists():
-        return Catalog(Path(settings.load().hypervisor.image_dir))
+        return local_catalog(settings.load())
     return Catalog(data_directory().absolute() / "images")
 
 

@@ -284,9 +284,9 @@ def _copies(config: "Config") -> "Copies":
 
 
 def _catalog(config: "Config") -> "Catalog":
-    from images.catalog import Catalog
+    from replica_manager.admin.local_catalog import local_catalog
 
-    return Catalog(Path(config.hypervisor.image_dir))
+    return local_catalog(config)
 
 
 def _key_path(settings: Settings, key_file: Path | None) -> Path:

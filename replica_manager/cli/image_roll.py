@@ -85,6 +85,7 @@ def add(settings: Settings, name: str, directory: Path, output: str) -> int:
     the copy. Running domains are unaffected until you run `spare image roll`.
     """
     from images.programs import add_program
+    from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.hypervisor.boot_image import runs_command
 
     config = settings.load()
@@ -92,7 +93,7 @@ def add(settings: Settings, name: str, directory: Path, output: str) -> int:
         raise click.UsageError(
             'this command needs driver = "subprocess" and a [service] command; otherwise use spare image build'
         )
-    catalog = Path(config.hypervisor.image_dir)
+    catalog = local_catalog(config).directory
     catalog.mkdir(parents=True, exist_ok=True)
     added = add_program(catalog, name, directory)
     if output == "json":

@@ -210,15 +210,15 @@ def _start(context: click.Context, state: Path, digest: str, *, fresh: bool, yes
 
 
 def _mover(config: "Config", image: str = "") -> "Mover":
+    from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.admin.services.moving import Mover
-    from replica_manager.hypervisor.boot_image import open_catalog
 
     name = image or config.service.image or config.server[0].image
     if not name:
         raise click.UsageError(
             "The configuration sets no image. This command needs an image built from a service description."
         )
-    catalog = open_catalog(config)
+    catalog = local_catalog(config)
     return Mover(catalog, catalog.resolve(name, is_fault_injection_allowed=True), progress())
 
 

@@ -98,6 +98,8 @@ def trouble_lines(view: CellView) -> list[str]:
             missed = ", ".join(f"server {number}" for number in answer["waits_for"])
             lines.append(f"server {server} has restarted and is waiting for {missed}")
         lines += [_silence_line(server, row) for row in answer.get("silent_servers", ())]
+        if answer.get("state") == "restarting" and not answer.get("outage"):
+            lines.append(f"server {server} is booting its domains; if that lasts, see `spare events`")
         if outage := answer.get("outage"):
             lines += [f"server {server}: {outage['reason']}", f"hint: {outage['hint']}"]
         certificate = answer.get("certificate")
@@ -250,7 +252,12 @@ def topology_document(view: CellView) -> dict[str, Any]:
             for server in view.config.server
         ],
         "witnesses": [
-            {"witness": one.id, "host": one.host or None, "private_address": one.private_address}
+            {
+                "witness": one.id,
+                "host": one.host or None,
+                "private_address": one.private_address,
+                "admin_address": one.admin_address or None,
+            }
             for one in view.config.witness
         ],
     }
@@ -274,6 +281,7 @@ def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
         lines.append(_titled(f"witness {witness.id}", "", view.witnesses.get(witness.id, "unknown"), "  "))
         lines += [paragraph(f"host: {witness.host}", "    ")] if witness.host else []
         lines.append(paragraph(f"private address: {witness.private_address}", "    "))
+        lines += [paragraph(f"admin address: {witness.admin_address}", "    ")] if witness.admin_address else []
     return Group(*lines)
 
 

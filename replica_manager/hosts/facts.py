@@ -119,6 +119,8 @@ class Supplies:
     """By host: the key files that it lacks, or has in an older version."""
     issues_keys: bool = False
     """Whether keys must be created or revoked first."""
+    is_description_newer: bool = False
+    """Whether `service.toml` was edited after its image was built."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,6 +123,8 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     is_installed = any(one.package for one in plan.hosts.values()) or any(one.package for one in plan.turns)
     if is_installed and supplies.package and not survey.request.package:
         plan.notes.append(f"the package is {supplies.package.path}")
+    if supplies.is_description_newer:
+        plan.notes.append("service.toml is newer than its image; run `spare image build .`, and deploy again")
     plan.notes += [f"{name} cannot be reached and was left out" for name in survey.hosts if name not in plan.hosts]
 
 

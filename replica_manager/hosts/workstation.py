@@ -20,7 +20,9 @@ from images.recipe import VARIANT_SEPARATOR, recipe_names
 from images.services.schema import DESCRIPTION_FILE
 from images.services.templates import template_names
 from replica_manager.admin.services.site import open_site
+from replica_manager.config.loader import read_text
 from replica_manager.config.schema import Config
+from replica_manager.config.syntax import parse
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import CELL_FILE, Copy, Package, Request, Supplies, Survey
 from replica_manager.hosts.layout import import_file, referenced_files
@@ -93,7 +95,16 @@ def gather(survey: Survey, catalog: Path) -> Supplies:
         chosen_images={server: image for server, image in chosen.items() if image},
         approvals=[Copy(str(path), str(there / APPROVALS / path.name), "0644") for path in approvals],
         files=list(_files(survey)),
+        is_description_newer=any(_is_outdated(survey, catalog / image) for image in chosen.values() if image),
     )
+
+
+def _is_outdated(survey: Survey, image: Path) -> bool:
+    """Return whether the description of `image` is newer. A build that finds the same inputs also renews its time."""
+    path = Path(survey.request.cell_file).with_name(DESCRIPTION_FILE)
+    text = read_text(path)
+    is_its_own = isinstance(text, str) and parse(text).values.get("name") == image.name.rpartition("-")[0]
+    return is_its_own and path.stat().st_mtime > image.stat().st_mtime
 
 
 def _mode(path: Path) -> str:

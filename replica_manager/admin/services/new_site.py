@@ -33,6 +33,8 @@ determinism = "best-effort"
 [http]
 # Tell the service each client's address and scheme, and remove forged ones.
 forwarded_headers = true
+# List the machines that run `spare proxy` or a load balancer.
+# trusted_proxies = ["192.0.2.0/24"]
 # For HTTPS, see docs/front-door.md.
 # tls_certificate = "certificate.pem"
 # tls_key = "key.pem"

@@ -48,11 +48,12 @@ def used_hierarchies(hierarchies: Sequence[Hierarchy]) -> list[Hierarchy]:
 def missing_controllers(hierarchies: Sequence[Hierarchy]) -> list[str]:
     """Return the controllers that containers need and that are not mounted.
 
-    Nothing is reported for cgroup v2. It freezes without a controller, and libvirt checks the other controllers itself.
+    Of cgroup v2, only `cpu` and `memory` are needed: it has the functions of the others without a controller.
     """
     used = used_hierarchies(hierarchies)
-    if any(hierarchy.is_unified for hierarchy in used):
-        return []
+    if used and used[0].is_unified:
+        listing = used[0].directory / "cgroup.controllers"
+        return [name for name in ("cpu", "memory") if listing.exists() and name not in listing.read_text().split()]
     there = frozenset[str]().union(*(hierarchy.controllers for hierarchy in hierarchies))
     return [name for name in _NEEDED if name not in there]
 

@@ -78,3 +78,17 @@ def test_since_takes_durations_and_times(text: str, ago_s: int) -> None:
 def test_since_rejects_anything_else_with_examples(text: str) -> None:
     with pytest.raises(click.BadParameter, match="such as 15m"):
         parse_since(text, NOW)
+
+
+def test_a_roll_out_and_an_untrusted_proxy_read_as_sentences() -> None:
+    logged = {
+        "roll_out_step_complete": {"number": 3, "token": 0, "image": "kv-1", "place": "active"},
+        "roll_out_complete": {"number": 1, "token": 7, "halted": "", "left_out": {}},
+        "proxy_untrusted": {"address": "192.0.2.1"},
+    }
+    events = [
+        {"id": 1, "at_us": 1, "server": 0, "kind": kind, "text": "", "data": data} for kind, data in logged.items()
+    ]
+    step, end, proxy = (one.text for one in condense(events))
+    assert (step, end) == ("roll-out: a domain on kv-1 is now active", "roll-out 1 is complete")
+    assert "192.0.2.1 is not in trusted_proxies" in proxy

@@ -14,9 +14,9 @@ from rich.text import Text
 from replica_manager.admin.cell_view import CellView
 from replica_manager.admin.checks import machine
 from replica_manager.cli import image, image_approval, output
-from replica_manager.cli.doctor import doctor
 from replica_manager.cli.image_roll import show_roll_outs
 from replica_manager.cli.output import console, table
+from replica_manager.cli.root import spare
 from replica_manager.cli.views import status_tables, topology_tree
 from replica_manager.lab.cell import write_config
 from replica_manager.protocol.control_errors import RequestRefused, Unreachable
@@ -64,7 +64,7 @@ def large_view(tmp_path: Path) -> CellView:
         text += f'public_address = "10.0.0.{number + 1}:80"\nprivate_address = "10.0.1.{number + 1}:7000"\n'
     for number in range(3):
         text += f'[[witness]]\nid = {number}\nhost = "{_host(f"w{number}")}"\n'
-        text += f'private_address = "10.0.2.{number + 1}:7000"\n'
+        text += f'private_address = "10.0.2.{number + 1}:7000"\nadmin_address = "0.0.0.0:7350"\n'
     domains = [
         {"domain": f"s{server}.g{generation}", "server": server, "role": role, "power": "suspended", "cursor": 10**12}
         for server in range(4)
@@ -86,6 +86,15 @@ def test_a_large_cell_with_long_names_fits(large_view: CellView, render: Any) ->
     assert max(map(len, text.splitlines())) <= WIDTH
     assert "s0.g999" not in text
     assert "s0.g999" in _shown(render(large_view, is_all=True))
+
+
+def test_topology_shows_where_witnesses_serve_metrics(large_view: CellView) -> None:
+    assert _shown(topology_tree(large_view)).count("admin address: 0.0.0.0:7350") == 3
+
+
+def test_status_says_where_to_look_while_a_server_restarts(large_view: CellView) -> None:
+    large_view.answers[1]["state"] = "restarting"
+    assert "server 1 is booting its domains; if that lasts, see `spare events`" in _shown(status_tables(large_view))
 
 
 def test_status_keeps_one_line_per_member_and_escapes_reasons(large_view: CellView) -> None:
@@ -110,7 +119,7 @@ def test_doctor_wraps_a_problem_but_not_the_command_that_fixes_it(monkeypatch: p
     check = machine.Check("containers", "not found: " + "program, " * 12, "apt-get install" + " package" * 12)
     monkeypatch.setattr(output, "PLAIN_WIDTH", WIDTH)
     monkeypatch.setattr(machine, "check_machine", lambda: [check])
-    *problem, fix = CliRunner().invoke(doctor).stdout.splitlines()
+    *problem, fix = CliRunner().invoke(spare, ["doctor"]).stdout.splitlines()
     assert max(map(len, problem)) <= WIDTH
     assert "".join(problem).count("program,") == 12
     assert fix.endswith(check.remedy)

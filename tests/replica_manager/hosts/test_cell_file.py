@@ -1,5 +1,6 @@
 """New cell files, the move of a member in one, and what a workstation reads for a deployment."""
 
+import dataclasses
 import os
 from pathlib import Path
 
@@ -8,22 +9,27 @@ from click.testing import CliRunner
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import operator_context
+from replica_manager.admin.local_catalog import local_catalog
+from replica_manager.cli.image import site_catalog
 from replica_manager.cli.init import init
+from replica_manager.cli.options import Settings
+from replica_manager.cli.root import spare
 from replica_manager.config.loader import examine
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import Host, move_member
 from replica_manager.hosts.controller import _rewrite
 from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.facts import Request
 from replica_manager.hosts.layout import referenced_files, require_deployable
-from replica_manager.hosts.workstation import read_package
+from replica_manager.hosts.workstation import _is_outdated, catalog_directory, read_package
 from replica_manager.protocol.control_errors import NoCertificate
-from tests.replica_manager.hosts.fake_hosts import TEXT, config_of
+from tests.replica_manager.hosts.fake_hosts import IMAGE, TEXT, FakeHosts, config_of
 
 SERVER = MemberId.server(1)
 
 
 def run_init(directory: Path, *words: str) -> str:
-    return CliRunner().invoke(init, [str(directory), *words], catch_exceptions=False).output
+    return CliRunner().invoke(init, [str(directory), *words], catch_exceptions=False, **spare.context_settings).output
 
 
 @pytest.mark.parametrize("service", ["key-value", "rubis-mariadb", "dokuwiki"])
@@ -96,6 +102,32 @@ def test_an_edit_keeps_encoding_line_endings_and_owner(tmp_path: Path, encoding:
     _rewrite(path, move_member(text, SERVER, Host("d")))
     assert path.read_bytes() == text.replace('"b', '"d').replace("\n", newline).encode(encoding)
     assert path.stat().st_uid == owner
+
+
+def test_a_description_that_is_newer_than_its_image_is_noted(tmp_path: Path) -> None:
+    cell, image = FakeHosts(), tmp_path / IMAGE
+    survey = dataclasses.replace(cell.survey(), request=Request(str(tmp_path / "spare.toml")))
+    image.mkdir()
+    os.utime(image, (1, 1))
+    assert not _is_outdated(survey, image)
+    for name, is_outdated in (("other", False), ("kv", True)):
+        (tmp_path / "service.toml").write_text(f'name = "{name}"')
+        assert _is_outdated(survey, image) == is_outdated
+    os.utime(tmp_path / "service.toml", (0, 0))
+    assert not _is_outdated(survey, image)
+    assert "spare image build ." in cell.plan(dataclasses.replace(cell.supplies(), is_description_newer=True)).notes[-1]
+
+
+def test_a_workstation_builds_into_the_catalog_that_it_deploys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SPARE_DATA_DIR", str(tmp_path / "data"))
+    (tmp_path / "data/images" / IMAGE).mkdir(parents=True)
+    (tmp_path / "spare.toml").write_text(TEXT.replace("/var/lib/spare/images", f"{tmp_path}/own"))
+    config, _ = examine(tmp_path / "spare.toml")
+    assert local_catalog(config).directory == tmp_path / "own", "a server has no keys next to its cell file"
+    for created, expected in (("keys", "data/images"), ("own", "own")):
+        (tmp_path / created).mkdir()
+        built = site_catalog(Settings(), None, tmp_path).directory
+        assert built == catalog_directory(Request(""), config) == tmp_path / expected
 
 
 def test_an_existing_cell_file_is_kept(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.hosts.facts import Request
 from replica_manager.hosts.layout import layout_of
 from replica_manager.hosts.playbook import ANSIBLE
+from replica_manager.protocol.reasons import BOOT_FAILED
 from tests.operations.conftest import make_cell as make_cell
 from tests.operations.live_cell import LiveCell
 from tests.replica_manager.hosts.fake_hosts import TEXT, config_of
@@ -36,6 +37,15 @@ def test_no_member_restarts_during_a_drill(module: ModuleType) -> None:
 
     assert module.gap_of(status(""), "whole") == "waits for the end of a drill"
     assert module.gap_of(status("restored"), "whole") == ""
+
+
+def test_a_wait_says_why_domains_cannot_boot(module: ModuleType) -> None:
+    events = [{"kind": "domain_gone", "data": {"reason": BOOT_FAILED.format(text="no memory.")}}] * 2
+    module.ask = lambda _, method, **__: {"result": events if method == "events" else {"state": "restarting"}}
+    module.ATTEMPT_S, layout = -1, layout_of(config_of(TEXT), Request(""), "a")
+    assert module.wait(layout, [], "serving")["progress"] == "server 0 is restarting; domains cannot boot: no memory"
+    events.append({"kind": "domain_ready", "data": {}})
+    assert module.wait(layout, [], "serving")["progress"] == "server 0 is restarting"
 
 
 @pytest.mark.slow

@@ -52,6 +52,14 @@ def test_a_host_of_the_second_version_alone_uses_that(tmp_path: Path) -> None:
     assert Partition(Path("/run/spare/shop/s0/hv"), only_second).pids_group is None
 
 
+@pytest.mark.parametrize(
+    ("listed", "missing"), [("", ["cpu", "memory"]), ("cpuset memory", ["cpu"]), ("cpu memory", [])]
+)
+def test_cgroup_v2_needs_cpu_and_memory(tmp_path: Path, listed: str, missing: list[str]) -> None:
+    (tmp_path / "cgroup.controllers").write_text(listed + "\n")
+    assert missing_controllers([Hierarchy(tmp_path, frozenset(), True)]) == missing
+
+
 @pytest.mark.parametrize(("table", "words"), [("", "cpu, cpuacct, memory"), (BOTH_VERSIONS, "")])
 def test_an_operator_is_told_what_is_missing_before_anything_starts(tmp_path: Path, table: str, words: str) -> None:
     """A machine without control groups cannot limit or suspend a container."""

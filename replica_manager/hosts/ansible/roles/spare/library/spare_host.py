@@ -26,6 +26,7 @@ LEAVE_S = 180.0
 RESTARTS_MAX = 2
 """A member that systemd has restarted this often since the role started it is failing."""
 SERVES = ("serving", "degraded")
+BOOT_FAILED = "it could not be booted: "
 BUSY = {"repair": "a repair", "recovery": "a recovery", "roll_out": "a roll-out"}
 
 
@@ -80,13 +81,13 @@ def unit_state(unit: str) -> dict[str, str]:
     return {key: value for key, _, value in (line.partition("=") for line in done.stdout.splitlines())}
 
 
-def ask(path: str, method: str) -> Any:
+def ask(path: str, method: str, **params: Any) -> Any:
     """Return the response of a control socket; empty if there is none."""
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(10)
             connection.connect(path)
-            connection.sendall(json.dumps({"id": 1, "method": method, "params": {}}).encode() + b"\n")
+            connection.sendall(json.dumps({"id": 1, "method": method, "params": params}).encode() + b"\n")
             with connection.makefile("rb") as reader:
                 return json.loads(reader.readline(16 << 20))
     except (OSError, ValueError):
@@ -334,11 +335,22 @@ def wait(layout: Any, started: list[str], goal: str) -> dict[str, Any]:
                     raise failure_of(name, member, "has exited")
             is_awaited = member["storage"] and (goal != "joined" or name in started)
             if is_awaited and (gap := gap_of(ask_status(member["socket"]), goal)):
-                gaps.append(f"{titles([name])} {gap}")
+                gaps.append(f"{titles([name])} {gap}{boot_failure(member['socket'])}")
         if not gaps or time.monotonic() > deadline_s:
             hint = "see `spare status`, or raise --wait; `spare deploy --stop` lets all members restart together"
             return {"waiting": bool(gaps), "progress": "; ".join(gaps), "hint": hint if gaps else ""}
         time.sleep(0.5)
+
+
+def boot_failure(path: str) -> str:
+    """Return why a server's domains fail to boot, to be added to a message; empty if one has booted since."""
+    reasons: list[str] = []
+    for event in ask(path, "events", kinds=["domain_gone", "domain_ready"], limit=4).get("result", ()):
+        if event["kind"] == "domain_ready":
+            reasons = []
+        elif (reason := event["data"]["reason"]).startswith(BOOT_FAILED):
+            reasons.append(reason.removeprefix(BOOT_FAILED).rstrip("."))
+    return f"; domains cannot boot: {'; '.join(sorted(set(reasons)))}" if reasons else ""
 
 
 def gap_of(status: Any, goal: str) -> str:
