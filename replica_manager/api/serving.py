@@ -2,7 +2,6 @@
 
 import ipaddress
 import os
-import signal
 import socket
 import sys
 import threading
@@ -53,8 +52,8 @@ def url_of(listening: socket.socket, name: str, tls: Tls | None) -> str:
     return f"{'https' if tls else 'http'}://{host}:{listening.getsockname()[1]}/"
 
 
-def serve(app: ASGIApp, listening: socket.socket, tls: Tls | None) -> None:
-    """Serve until SIGINT or SIGTERM. Requests are not logged."""
+def serve(app: ASGIApp, listening: socket.socket, tls: Tls | None, *, exits_with_stdin: bool = False) -> None:
+    """Serve until SIGINT or SIGTERM, or with `exits_with_stdin` until the parent exits. Requests are not logged."""
     settings = uvicorn.Config(
         app,
         ssl_certfile=tls and tls[0],
@@ -69,15 +68,13 @@ def serve(app: ASGIApp, listening: socket.socket, tls: Tls | None) -> None:
         limit_concurrency=CONNECTIONS_MAX,
         timeout_graceful_shutdown=STOP_TIMEOUT_S,
     )
-    uvicorn.Server(settings).run([listening])
+    server = uvicorn.Server(settings)
+    if exits_with_stdin:
+        threading.Thread(target=_stop_at_end_of_input, args=(server,), daemon=True).start()
+    server.run([listening])
 
 
-def exit_with_stdin() -> None:
-    """Stop this process when its standard input ends, which happens when the parent exits for any reason."""
-
-    def wait() -> None:
-        while os.read(sys.stdin.fileno(), 1024):
-            pass
-        os.kill(os.getpid(), signal.SIGTERM)
-
-    threading.Thread(target=wait, daemon=True).start()
+def _stop_at_end_of_input(server: uvicorn.Server) -> None:
+    while os.read(sys.stdin.fileno(), 1024):
+        pass
+    server.should_exit = True

@@ -58,9 +58,7 @@ def dashboard(
                 # Output that is not a terminal may be a log, which must not contain a token.
                 file = tokens.token_file(directory, role)
                 click.echo(f"{role + ':':7} {tokens.login_url(url, token) if sys.stdout.isatty() else file}")
-            if exit_with_stdin:
-                serving.exit_with_stdin()
-            serving.serve(app, listening, tls)
+            serving.serve(app, listening, tls, exits_with_stdin=exit_with_stdin)
 
 
 def _parse_listen(text: str) -> "Address":

@@ -1,5 +1,6 @@
 """Allocates ports on 127.0.0.1 for cells that run at the same time."""
 
+import errno
 import fcntl
 import functools
 import os
@@ -9,6 +10,7 @@ import tempfile
 from pathlib import Path
 
 LOWEST = 10_000
+ATTEMPTS_MAX = 10_000
 _RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _handed_out: set[int] = set()
 
@@ -21,12 +23,13 @@ def free_port() -> int:
     it is opened.
     """
     first_outgoing = int(_RANGE_FILE.read_text().split()[0])
-    while True:
+    for _ in range(ATTEMPTS_MAX):
         # A test may have seeded the global generator, and parallel tests would then draw the same ports.
         port = random.SystemRandom().randrange(LOWEST, first_outgoing)
         if port not in _handed_out and _reserve(port) and _is_free(port):
             _handed_out.add(port)
             return port
+    raise OSError(errno.EADDRNOTAVAIL, "no port on 127.0.0.1 can be opened; check that the loopback device is up")
 
 
 def _reserve(port: int) -> bool:
@@ -34,8 +37,9 @@ def _reserve(port: int) -> bool:
 
     The kernel releases the lock when the process exits.
     """
+    reservations = _reservations()  # an error here would recur for every port
     try:
-        fcntl.lockf(_reservations(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+        fcntl.lockf(reservations, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
     except (BlockingIOError, PermissionError):
         return False
     return True

@@ -59,8 +59,8 @@ def commands(command: click.Command = spare, words: tuple[str, ...] = ()) -> Ite
         return
     for parameter in command.params:
         is_argument, is_path = isinstance(parameter, click.Argument), isinstance(parameter.type, click.Path)
-        if parameter.name == "yes":
-            words += ("--yes",)
+        if parameter.name in ("yes", "exit_with_stdin"):  # without the second, `dashboard` would serve forever
+            words += (parameter.opts[-1],)
         elif parameter.required or (is_path and (is_argument or parameter.name in ("directory", "images", "key"))):
             words += (*(() if is_argument else parameter.opts[-1:]), _value(parameter))
     yield words
@@ -148,6 +148,7 @@ def run(words: tuple[str, ...], situation: str) -> tuple[int, str]:
     reading, writing = os.pipe()
     if (child := os.fork()) == 0:
         os.dup2(writing, 2)
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         os.closerange(3, 100)
         os.chdir(tempfile.mkdtemp(dir="/run" if situation == "full disk" else "/dev/shm"))
