@@ -1,5 +1,6 @@
 """Starts a proactive recovery, reports its progress, and waits for it to finish."""
 
+import re
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -11,6 +12,9 @@ from replica_manager.protocol.control_errors import ControlTimeout
 from replica_manager.system.host_load import LoadTimer
 
 POLL_S = 0.3
+PARTS_REPORT_S = 10.0
+"""Progress that differs only in the number of parts is reported at this interval."""
+_PART_COUNTS = re.compile(r"\d+ of \d+ parts")
 
 
 def recover_and_wait(
@@ -28,7 +32,7 @@ def recover_and_wait(
     number = int(order(config, "recover", kind="resilient" if is_resilient else "lightweight")["number"])
     report(f"recovery {number} has started")
     timer = LoadTimer(limit_s, is_fixed=is_fixed)
-    shown = ""
+    latest, shown_s = "", 0.0
     while timer.left_s():
         view = look_at_servers(config)
         for answer in view.answers.values():
@@ -36,13 +40,17 @@ def recover_and_wait(
             if last and int(last["number"]) == number:
                 return dict(last)
         text = recovery_text(merged_recovery(view))
-        if text and text != shown:
-            report(text)
-            shown = text
+        if text and text != latest:
+            is_same_step = _PART_COUNTS.sub("", text) == _PART_COUNTS.sub("", latest)
+            if not is_same_step or time.monotonic() - shown_s >= PARTS_REPORT_S:
+                report(text)
+                shown_s = time.monotonic()
+            latest = text
             timer.restart()
         time.sleep(POLL_S)
     raise ControlTimeout(
-        f"recovery {number} has not finished after {limit_s:g} s: {shown}", "the recovery continues; see `spare status`"
+        f"recovery {number} has not finished after {limit_s:g} s: {latest}",
+        "the recovery continues; see `spare status`",
     )
 
 
