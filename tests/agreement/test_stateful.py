@@ -3,6 +3,7 @@
 After every step the checkers of the simulation hold; at the end everything heals, and the cell must become whole.
 """
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -12,6 +13,8 @@ from agreement.identifiers import MemberId
 from agreement.paxos.messages import ServerJoined, ServerLeft
 from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import LocalCell
+
+pytestmark = pytest.mark.slow
 
 SETTINGS = AgreementSettings(
     heartbeat_ms=100,

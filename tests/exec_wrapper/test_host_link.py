@@ -3,6 +3,7 @@
 import logging
 import queue
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -233,6 +234,9 @@ def test_a_cancelled_concurrent_state_sends_nothing_more() -> None:
         channel.say(TakeState(2, 3, 3), NextPart(9))
         parts = [message for message in channel.hear(5) if isinstance(message, StatePart)]
         assert parts == [StatePart(3, 0, False, b"a"), StatePart(3, 1, True, b"b")]
+    deadline_s = time.monotonic() + 30  # a snapshot's own thread closes it, after the last part
+    while adapter.closed_snapshots < 2 and time.monotonic() < deadline_s:
+        time.sleep(0.01)
     assert adapter.closed_snapshots == 2
 
 

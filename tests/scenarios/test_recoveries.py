@@ -17,6 +17,8 @@ from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
 
+pytestmark = pytest.mark.slow
+
 ROWS = 100
 """Thirteen parts: more than are in flight."""
 OLD = [DomainId(f"s{server}.g{generation}") for server in (0, 1) for generation in (1, 2)]

@@ -21,6 +21,8 @@ from benchmarks.evaluation.tables import report_text
 from benchmarks.harness.statistics import median_interval, ratio_interval
 from tests.benchmarks.evaluation.made_samples import CPU, PROFILE, sample_of, samples_of
 
+pytestmark = pytest.mark.slow
+
 
 def by_name(found: list[Figure]) -> dict[str, Figure]:
     return {one.figure: one for one in found}

@@ -16,6 +16,8 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 
 from exec_wrapper.adapters.shim import Shim
 
+pytestmark = pytest.mark.slow
+
 NOW_S = 1_500_000_000
 SEED = bytes(range(32))
 PRELUDE = "import ctypes, os, queue, select, socket, subprocess, sys, threading, time\nc = ctypes.CDLL(None)\n"

@@ -17,6 +17,8 @@ from replica_manager.protocol.control_errors import ProcessError
 from tests.replica_manager.cli.test_cli_process import SPARE, TIMEOUT_S, cell_file, finish, run, start
 from tests.replica_manager.lab.test_cell_processes import FILE, Cell
 
+pytestmark = pytest.mark.slow
+
 HOLDER = """\
 import sys
 from pathlib import Path

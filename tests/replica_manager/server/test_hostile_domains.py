@@ -26,6 +26,8 @@ from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
 from tests.simulation.fake_hypervisor import FakeHypervisor
 
+pytestmark = pytest.mark.slow
+
 BAD = DomainId("s0.g1")
 FAR = 2**64 - 1
 

@@ -24,6 +24,8 @@ from replica_manager.server.witness import WitnessServer, named
 from replica_manager.system.errors import CellHasServed
 from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, make_transport, until
 
+pytestmark = pytest.mark.slow
+
 Durability = Literal["sync", "async", "none"]
 
 

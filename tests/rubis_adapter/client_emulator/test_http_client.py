@@ -10,6 +10,8 @@ from rubis_adapter.client_emulator.replies import FailedRequest, Failure, Reply
 from rubis_adapter.client_emulator.requests import HttpRequest
 from tests.rubis_adapter.client_emulator.small_site import Answer, SeenRequest, SmallSite, http, page_for
 
+pytestmark = pytest.mark.slow
+
 PATIENT_S = 60.0
 """A time-out that no test waits for."""
 

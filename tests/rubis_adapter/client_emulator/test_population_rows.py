@@ -18,6 +18,8 @@ from rubis_adapter.population.errors import UnknownDataSet
 from rubis_adapter.population.rows import Population
 from rubis_adapter.schema import COMMENT_CHARACTERS_MAX, DESCRIPTION_CHARACTERS_MAX, metadata
 
+pytestmark = pytest.mark.slow
+
 START = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
 START_US = int(START.timestamp()) * 1_000_000
 NOW = START.replace(tzinfo=None)

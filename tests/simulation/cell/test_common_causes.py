@@ -18,6 +18,8 @@ from tests.replica_manager.core.lockstep_cell import RecordingSink
 from tests.simulation.cell.options import ALL_END, COMMON_CAUSES, POISON, Options, quiet, with_common_cause
 from tests.simulation.cell.run import Run, draw_options
 
+pytestmark = pytest.mark.slow
+
 
 def newest(f: int = 1) -> Options:
     return with_common_cause(quiet(f), "")

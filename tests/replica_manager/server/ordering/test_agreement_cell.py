@@ -26,6 +26,8 @@ from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.clock import monotonic_ms
 from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, tls_of, until
 
+pytestmark = pytest.mark.slow
+
 MEMBERS = (S0, S1, W0)
 IDENTITIES = [Identity(member, 1) for member in MEMBERS]
 PATIENT = AgreementSettings(

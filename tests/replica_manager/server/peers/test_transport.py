@@ -32,6 +32,8 @@ from tests.replica_manager.server.peers.peers import (
     until,
 )
 
+pytestmark = pytest.mark.slow
+
 HELLO = greeting_of(DEFAULT_HELLO, is_hello_known=True)
 
 

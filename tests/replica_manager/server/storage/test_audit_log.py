@@ -15,6 +15,8 @@ from replica_manager.records.audit.record import BORN
 from replica_manager.server.storage.audit_log import WAITING_MAX, AuditLog
 from tests.replica_manager.records.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog, cell_at
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def log(tmp_path: Path) -> ServerLog:
