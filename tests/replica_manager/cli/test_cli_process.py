@@ -96,14 +96,18 @@ def short_directory() -> Iterator[Path]:
 
 
 def test_help_costs_little() -> None:
-    """At most 150 ms of CPU in the best of five; the clock on the wall depends on everybody else."""
-    costs_s = []
-    for _ in range(5):
+    """Under 1.7 times the CPU time of importing the libraries that it needs. Absolute times depend on the machine."""
+
+    def cpu_s(*arguments: str) -> float:
         before = os.times()
-        assert run("--help")[0] == 0
+        subprocess.run([sys.executable, *arguments], check=True, capture_output=True)
         after = os.times()
-        costs_s.append(after.children_user + after.children_system - before.children_user - before.children_system)
-    assert min(costs_s) < 0.15
+        return after.children_user + after.children_system - before.children_user - before.children_system
+
+    pairs = [
+        (cpu_s("-m", "replica_manager", "--help"), cpu_s("-c", "import click, importlib.metadata")) for _ in range(7)
+    ]
+    assert min(help_s for help_s, _ in pairs) < 1.7 * min(libraries_s for _, libraries_s in pairs), pairs
 
 
 @pytest.mark.parametrize("words", [("events", "-f"), ("status", "-w", "0.1", "-o", "json")])
