@@ -102,7 +102,7 @@ class Step(Model):
 
 
 class Task(Model):
-    """A repair, recovery, roll-out, export or drill in progress, whoever started it."""
+    """A repair, recovery, roll-out, export or drill in progress, also one started elsewhere."""
 
     title: str
     steps: list[Step]

@@ -44,8 +44,8 @@ class FittedTable:
         cells = [[heading, *(row[index].plain for row in self.rows)] for index, heading in enumerate(self.columns)]
         widths = [max(map(cell_len, column)) for column in cells]
         needed = [max(map(_narrowest, column)) for column in cells]
-        room = width_max - len(GAP) * (len(widths) - 1)
-        while sum(widths) > room and not self.is_unlimited:
+        available = width_max - len(GAP) * (len(widths) - 1)
+        while sum(widths) > available and not self.is_unlimited:
             loose = [index for index, width in enumerate(widths) if width > needed[index]]
             if not loose:
                 return None

@@ -56,11 +56,11 @@ class Evidence:
 
     def hold(self, records: Iterable[RequestRecord]) -> None:
         """Hold exactly these stable requests, up to `OVERDUE_BYTES_MAX`, because a late local vote may still differ."""
-        earlier, self._overdue, room = self._overdue, {}, OVERDUE_BYTES_MAX
+        earlier, self._overdue, bytes_left = self._overdue, {}, OVERDUE_BYTES_MAX
         for record in records:
             kept = self._overdue[record.sequence] = earlier.get(record.sequence) or Kept.of(record)
-            room -= kept.byte_count + RECORD_BYTES
-            if room <= 0:
+            bytes_left -= kept.byte_count + RECORD_BYTES
+            if bytes_left <= 0:
                 return
 
     def keep(self, record: RequestRecord) -> None:

@@ -1,6 +1,6 @@
 """The control methods that read and update a member's certificates and revocations.
 
-A member stores only what an authority has signed, so it need not trust whoever delivers it. A revocation is a
+A member stores only what an authority has signed, so it need not trust the sender. A revocation is a
 certificate from the operators' authority that names the revoked key. It comes with a private key that has no other
 use, because `ssl` can verify a certificate only in a handshake. Revocations are only ever added, so copies can be
 merged in any order.
