@@ -12,9 +12,11 @@ made durable with `sync()`.
 Source: SPARE Fig. 4.2; docs/write-an-adapter.md.
 """
 
-from typing import Iterator, Literal, NamedTuple, Protocol, Sequence, runtime_checkable
+import os
+from typing import Iterator, Literal, NamedTuple, Optional, Protocol, Sequence, runtime_checkable
 
 Snapshot = Literal["concurrent", "blocking"]
+LANES_VARIABLE = "SPARE_LANES"
 
 
 class RequestContext(NamedTuple):
@@ -156,3 +158,43 @@ class Rewindable(Protocol):
             cursor: between the durable cursor and `cursor()`, both included.
         """
         ...
+
+
+@runtime_checkable
+class ConcurrentReader(Protocol):
+    """Optional methods with which a `ServiceAdapter` executes read-only requests in parallel *lanes*.
+
+    The wrapper calls `begin_reads`, then `read` any number of times, then `end_reads`, and nothing else in between. The
+    state is therefore constant during a run of reads. A cell answers such requests without writing its log.
+    """
+
+    @property
+    def read_prefixes(self) -> Sequence[bytes]:
+        """Requests that start with one of these are tried with `read` first. Empty: the methods are never called."""
+        ...
+
+    @property
+    def lanes(self) -> int:
+        """How many calls of `read` may run at the same time; normally `configured_lanes()`."""
+        ...
+
+    def begin_reads(self) -> None:
+        """Prepare the lanes for the current state."""
+        ...
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+        """Return the reply that `execute` would give, or None if the request tries to write or cannot complete.
+
+        Writes must be prevented, not detected afterwards, because other lanes would see them. After None, the wrapper
+        passes the request to `execute`. Each `lane`, from 0 to `lanes` − 1, has one call at a time, in any thread.
+        """
+        ...
+
+    def end_reads(self, up_to: int) -> None:
+        """End the run; afterwards `cursor() == up_to + 1`. No request from `cursor()` to `up_to` changed anything."""
+        ...
+
+
+def configured_lanes() -> int:
+    """Return the number of lanes that the cell's configuration gives this domain."""
+    return max(1, int(os.environ.get(LANES_VARIABLE) or 1))

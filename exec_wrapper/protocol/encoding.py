@@ -20,6 +20,9 @@ from exec_wrapper.protocol.layout import (
     KIND_OMIT_UPDATES,
     KIND_PING,
     KIND_PONG,
+    KIND_READ,
+    KIND_READ_DONE,
+    KIND_READABLE,
     KIND_REWIND,
     KIND_REWOUND,
     KIND_SET_PART,
@@ -34,6 +37,8 @@ from exec_wrapper.protocol.layout import (
     LENGTH_BYTES,
     MAGIC,
     NUMBER_LAYOUT,
+    READ_DONE_LAYOUT,
+    READABLE_LAYOUT,
     SET_PART_LAYOUT,
     SET_STATE_LAYOUT,
     STATE_PART_LAYOUT,
@@ -58,6 +63,9 @@ from exec_wrapper.protocol.wire import (
     OmitUpdates,
     Ping,
     Pong,
+    Read,
+    Readable,
+    ReadDone,
     Rewind,
     Rewound,
     SetPart,
@@ -90,6 +98,23 @@ def encode_executed(sequence: int, reply: bytes, update: bytes) -> bytes:
     reply_bytes = len(reply)
     length = 13 + reply_bytes + len(update)
     return b"".join((EXECUTED_LAYOUT.pack(length, KIND_EXECUTED, sequence, reply_bytes), reply, update))
+
+
+def encode_read_done(token: int, is_answered: bool, reply: bytes) -> bytes:
+    """Return the same frame as `encode_frame(ReadDone(…))`, without allocating the message object."""
+    return READ_DONE_LAYOUT.pack(10 + len(reply), KIND_READ_DONE, token, is_answered) + reply
+
+
+def _encode_read(message: Read) -> bytes:
+    token, sequence, timestamp_us, seed, payload = message
+    if len(seed) != SEED_BYTES:
+        raise ValueError("a seed must have %d bytes, not %d" % (SEED_BYTES, len(seed)))
+    return EXECUTE_LAYOUT.pack(57 + len(payload), KIND_READ, token, sequence, timestamp_us, seed) + payload
+
+
+def _encode_readable(message: Readable) -> bytes:
+    prefixes = b"".join(TEXT_LENGTH_LAYOUT.pack(len(prefix)) + prefix for prefix in message.prefixes)
+    return READABLE_LAYOUT.pack(3 + len(prefixes), KIND_READABLE, message.lanes) + prefixes
 
 
 def _encode_hello(message: Hello) -> bytes:
@@ -178,6 +203,9 @@ _ENCODERS: Dict[type, Callable[[Any], bytes]] = {
     StatePart: _encode_state_part,
     StateSet: lambda m: NUMBER_LAYOUT.pack(9, KIND_STATE_SET, m.point),
     Failed: _encode_failed,
+    Read: _encode_read,
+    Readable: _encode_readable,
+    ReadDone: lambda m: encode_read_done(*m),
 }
 
 

@@ -29,6 +29,9 @@ from exec_wrapper.protocol.layout import (
     KIND_OMIT_UPDATES,
     KIND_PING,
     KIND_PONG,
+    KIND_READ,
+    KIND_READ_DONE,
+    KIND_READABLE,
     KIND_REWIND,
     KIND_REWOUND,
     KIND_SET_PART,
@@ -42,6 +45,8 @@ from exec_wrapper.protocol.layout import (
     KIND_WRAPPER_HELLO,
     MAGIC,
     NUMBER_LAYOUT,
+    READ_DONE_LAYOUT,
+    READABLE_LAYOUT,
     SET_PART_LAYOUT,
     SET_STATE_LAYOUT,
     STATE_PART_LAYOUT,
@@ -52,6 +57,7 @@ from exec_wrapper.protocol.layout import (
 )
 from exec_wrapper.protocol.wire import (
     FRAME_BYTES_MAX,
+    READ_PREFIXES_MAX,
     TEXT_BYTES_MAX,
     Applied,
     ApplyUpdates,
@@ -65,6 +71,9 @@ from exec_wrapper.protocol.wire import (
     OmitUpdates,
     Ping,
     Pong,
+    Read,
+    Readable,
+    ReadDone,
     Rewind,
     Rewound,
     SetPart,
@@ -134,6 +143,13 @@ def _decode_execute(data: bytes, start: int, stop: int) -> Execute:
     return Execute(previous, sequence, timestamp_us, seed, data[start + 56 : stop])
 
 
+def _decode_read(data: bytes, start: int, stop: int) -> Read:
+    if stop - start < 56:
+        raise _wrong_length("Read", stop - start)
+    _, _, token, sequence, timestamp_us, seed = EXECUTE_LAYOUT.unpack_from(data, start - 5)
+    return Read(token, sequence, timestamp_us, seed, data[start + 56 : stop])
+
+
 def _decode_apply_updates(data: bytes, start: int, stop: int) -> ApplyUpdates:
     if stop - start < 20:
         raise _wrong_length("ApplyUpdates", stop - start)
@@ -182,13 +198,18 @@ def _decode_wrapper_hello(data: bytes, start: int, stop: int) -> WrapperHello:
 
 
 def _decode_text(data: bytes, position: int, stop: int) -> Tuple[str, int]:
+    field, end = _decode_short(data, position, stop)
+    return _utf8(field), end
+
+
+def _decode_short(data: bytes, position: int, stop: int) -> Tuple[bytes, int]:
     begin = position + TEXT_LENGTH_LAYOUT.size
     if begin > stop:
         raise WireError("a frame ends within a text field")
     end = begin + TEXT_LENGTH_LAYOUT.unpack_from(data, position)[0]
     if end > stop or end - begin > TEXT_BYTES_MAX:
         raise WireError("a text field of %d bytes exceeds its frame or the size limit" % (end - begin))
-    return _utf8(data[begin:end]), end
+    return data[begin:end], end
 
 
 def _utf8(data: bytes) -> str:
@@ -206,6 +227,26 @@ def _decode_executed(data: bytes, start: int, stop: int) -> Executed:
     if middle > stop:
         raise WireError("an Executed frame ends within its reply")
     return Executed(sequence, data[start + 12 : middle], data[middle:stop])
+
+
+def _decode_readable(data: bytes, start: int, stop: int) -> Readable:
+    if stop - start < 2:
+        raise _wrong_length("Readable", stop - start)
+    position = start + 2
+    prefixes: List[bytes] = []
+    while position < stop:
+        if len(prefixes) == READ_PREFIXES_MAX:
+            raise WireError("a Readable frame has more than %d prefixes" % READ_PREFIXES_MAX)
+        prefix, position = _decode_short(data, position, stop)
+        prefixes.append(prefix)
+    return Readable(READABLE_LAYOUT.unpack_from(data, start - 5)[2], tuple(prefixes))
+
+
+def _decode_read_done(data: bytes, start: int, stop: int) -> ReadDone:
+    if stop - start < 9:
+        raise _wrong_length("ReadDone", stop - start)
+    _, _, token, is_answered = READ_DONE_LAYOUT.unpack_from(data, start - 5)
+    return ReadDone(token, is_answered == 1 or _flag(is_answered), data[start + 9 : stop])
 
 
 def _decode_state_part(data: bytes, start: int, stop: int) -> StatePart:
@@ -235,6 +276,7 @@ _TO_WRAPPER: Dict[int, BodyDecoder] = {
     KIND_OMIT_UPDATES: _fixed(HEADER_LAYOUT, OmitUpdates, "OmitUpdates"),
     KIND_SYNC_BEFORE: _fixed(NUMBER_LAYOUT, SyncBefore, "SyncBefore"),
     KIND_REWIND: _fixed(NUMBER_LAYOUT, Rewind, "Rewind"),
+    KIND_READ: _decode_read,
 }
 
 _FROM_WRAPPER: Dict[int, BodyDecoder] = {
@@ -247,6 +289,8 @@ _FROM_WRAPPER: Dict[int, BodyDecoder] = {
     KIND_STATE_SET: _fixed(NUMBER_LAYOUT, StateSet, "StateSet"),
     KIND_FAILED: _decode_failed,
     KIND_REWOUND: _fixed(NUMBER_LAYOUT, Rewound, "Rewound"),
+    KIND_READABLE: _decode_readable,
+    KIND_READ_DONE: _decode_read_done,
 }
 
 Message = TypeVar("Message")

@@ -18,6 +18,9 @@ SEED_BYTES = 32
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 """Default frame size limit. A request's reply and update must fit in one frame together with its header."""
 TEXT_BYTES_MAX = 1024
+READS_TOKEN = 2**64 - 1
+"""A wrapper that supports `Read` answers a `Ping` with this token by `Readable`. Any other wrapper answers `Pong`."""
+READ_PREFIXES_MAX = 64
 
 
 class WireError(Exception):
@@ -137,6 +140,20 @@ class Rewind(NamedTuple):
     cursor: int
 
 
+class Read(NamedTuple):
+    """Execute a request on the current state with writes prevented; answered by `ReadDone`. The cursor stays.
+
+    Sent only to a wrapper that has answered `Readable`.
+    """
+
+    token: int
+    sequence: int
+    """The sequence number that the service sees. It is above every request that the state includes."""
+    timestamp_us: int
+    seed: bytes
+    payload: bytes
+
+
 class WrapperHello(NamedTuple):
     """The wrapper's answer to `Hello`."""
 
@@ -200,6 +217,24 @@ class Rewound(NamedTuple):
     cursor: int
 
 
+class Readable(NamedTuple):
+    """The answer to `Ping(READS_TOKEN)` of a wrapper that supports `Read`."""
+
+    lanes: int
+    """How many reads the service executes at the same time."""
+    prefixes: Tuple[bytes, ...]
+    """A request that starts with one of these is likely to change nothing. At most `READ_PREFIXES_MAX`."""
+
+
+class ReadDone(NamedTuple):
+    """The outcome of `Read(token)`. Reads may finish in any order, but before any later feed frame is answered."""
+
+    token: int
+    is_answered: bool
+    """False if the request tried to write or could not complete. It changed nothing, and `reply` is empty."""
+    reply: bytes
+
+
 class Failed(NamedTuple):
     """Reports a service failure or a protocol error. It is the last frame of the connection."""
 
@@ -220,5 +255,8 @@ ToWrapper = Union[
     OmitUpdates,
     SyncBefore,
     Rewind,
+    Read,
 ]
-FromWrapper = Union[WrapperHello, Pong, Executed, Applied, Synced, StatePart, StateSet, Rewound, Failed]
+FromWrapper = Union[
+    WrapperHello, Pong, Executed, Applied, Synced, StatePart, StateSet, Rewound, Failed, Readable, ReadDone
+]

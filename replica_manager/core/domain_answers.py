@@ -13,6 +13,8 @@ from exec_wrapper.protocol.wire import (
     FromWrapper,
     NextPart,
     Pong,
+    Readable,
+    ReadDone,
     Rewound,
     StatePart,
     StateSet,
@@ -123,7 +125,7 @@ class DomainAnswers:
                 raise FeedMisuse(WRAPPER_ERROR.format(text=text))
             case Pong() | StateSet():
                 self._repair.on_frame(feed.domain, frame, output)
-            case WrapperHello():
+            case WrapperHello() | Readable() | ReadDone():
                 raise FeedMisuse(UNREQUESTED.format(kind=type(frame).__name__))
 
     def _note_work(self, feed: Feed) -> None:
