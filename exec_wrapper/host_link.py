@@ -40,7 +40,8 @@ class HostLink:
 
         Args:
             image: the name of the image that this domain was booted from.
-            on_idle: called once all frames read so far have been handled and their responses sent.
+            on_idle: called once all frames read so far have been handled and their responses sent, unless the
+                adapter is in a run of reads.
         """
         self._on_idle = on_idle
         self._link = link
@@ -75,7 +76,8 @@ class HostLink:
                     return
                 self._session.feed(data)
                 self._handle_input()
-                self._on_idle()
+                if not self._session.is_reading:
+                    self._on_idle()
         except ProtocolError as error:
             _logger.warning("closing the connection after a protocol error: %s", error)
             self._send_last()

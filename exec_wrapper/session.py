@@ -11,11 +11,12 @@ from collections import deque
 from typing import Callable, Deque, Dict, Iterator, List, Optional
 
 from exec_wrapper.errors import AdapterError, ProtocolError, StateInterrupted
+from exec_wrapper.inbox import Inbox
 from exec_wrapper.protocol.encoding import encode_executed, encode_frame
-from exec_wrapper.protocol.framing import FrameDecoder, decode_to_wrapper
-from exec_wrapper.protocol.layout import EXECUTED_OVERHEAD_BYTES, HELLO_BYTES, HELLO_PREFIX
+from exec_wrapper.protocol.layout import EXECUTED_OVERHEAD_BYTES
 from exec_wrapper.protocol.wire import (
     PROTOCOL_VERSION,
+    READS_TOKEN,
     Applied,
     ApplyUpdates,
     CancelState,
@@ -26,6 +27,8 @@ from exec_wrapper.protocol.wire import (
     OmitUpdates,
     Ping,
     Pong,
+    Read,
+    Readable,
     Rewind,
     Rewound,
     SetPart,
@@ -36,9 +39,9 @@ from exec_wrapper.protocol.wire import (
     Synced,
     TakeState,
     ToWrapper,
-    WireError,
     WrapperHello,
 )
+from exec_wrapper.reads import Reads
 from exec_wrapper.service_adapter import RequestContext, Rewindable, SequencedUpdate, ServiceAdapter
 from exec_wrapper.state_stream import InlineStream, PartReader, StateStream
 
@@ -51,6 +54,9 @@ REPLY_TOO_LARGE = b"HTTP/1.1 502 Bad Gateway\r\nContent-Type: text/plain\r\nCont
     _TOO_LARGE_TEXT,
 )
 """Replaces a reply that does not fit in a frame. It is HTTP whatever protocol the service uses."""
+
+_DURING_READS = frozenset((Read, Ping, NextPart, CancelState))
+"""The frames that do not end a run of reads."""
 
 StartStream = Callable[[PartReader], StateStream]
 WaitForInput = Callable[[], None]
@@ -80,20 +86,18 @@ class Session:
         self._wait_for_input = wait_for_input
         self._start_stream = start_stream if adapter.snapshot == "concurrent" else None
         self._covered = adapter.cursor() - 1
-        self._decoder: Optional[FrameDecoder[ToWrapper]] = None
-        self._stale = b""
-        self._hello_again = HELLO_PREFIX
-        """The first bytes of this manager's next `Hello`, which include the epoch of the current connection."""
-        self._inbox: Deque[ToWrapper] = deque()
+        self._inbox = Inbox()
+        self._messages = self._inbox.messages
         self._held: Deque[ToWrapper] = deque()
-        self._wire_error = ""
         self._output: List[bytes] = []
+        self._reads = Reads(adapter, self._output.append)
         self._stream: Optional[StateStream] = None
         self._frame_bytes_max = 0
         self._part_bytes_max = 0
         self._wants_updates = True
         self._handlers: Dict[type, Callable[..., None]] = {
             Execute: self._execute,
+            Read: self._read,
             ApplyUpdates: self._apply_updates,
             TakeState: self._take_state,
             NextPart: self._next_part,
@@ -112,14 +116,7 @@ class Session:
 
     def feed(self, data: bytes) -> None:
         """Decode received bytes and queue the messages for `step`."""
-        data = self._find_hello(data) if self._decoder is None else self._cut_at_hello(data)
-        if self._decoder is None:
-            return
-        try:
-            self._inbox.extend(self._decoder.feed(data))
-        except WireError as error:
-            self._inbox.extend(error.messages)  # type: ignore[arg-type]  # they come from the same decoder
-            self._wire_error = str(error)
+        self._inbox.feed(data)
 
     def step(self) -> bool:
         """Handle one message. Return False if there was none.
@@ -129,12 +126,15 @@ class Session:
             AdapterError, or any exception from the adapter: the wrapper must exit.
         """
         try:
-            if self._inbox:
-                message = self._inbox.popleft()
-                self._handlers[type(message)](message)
+            if self._messages:
+                message = self._messages.popleft()
+                kind = type(message)
+                if self._reads.is_open and kind not in _DURING_READS:
+                    self._end_reads()
+                self._handlers[kind](message)
                 return True
-            if self._wire_error:
-                raise ProtocolError(self._wire_error)
+            if self._inbox.error:
+                raise ProtocolError(self._inbox.error)
         except ProtocolError as error:
             output = self.take_output()
             self.disconnected()
@@ -153,6 +153,11 @@ class Session:
         """Whether frames are waiting to be sent."""
         return bool(self._output)
 
+    @property
+    def is_reading(self) -> bool:
+        """Whether the adapter is in a run of reads, during which nothing else may call it."""
+        return self._reads.is_open
+
     def emit(self, frame: bytes) -> None:
         """Append a frame to the output."""
         self._output.append(frame)
@@ -160,52 +165,18 @@ class Session:
     def disconnected(self) -> None:
         """Discard all connection state: buffered input, pending output, and any snapshot stream."""
         self._drop_stream()
-        self._decoder = None
-        self._stale = b""
-        self._inbox.clear()
+        self._inbox.disconnected()
         self._held.clear()
         self._output.clear()
-        self._wire_error = ""
 
     # ── connection setup ──
-
-    def _find_hello(self, data: bytes) -> bytes:
-        """Discard input before the first `Hello`. Once that frame is complete, return the bytes from its start."""
-        data = self._stale + data
-        begin = data.find(HELLO_PREFIX)
-        if begin < 0:
-            self._stale = data[-(len(HELLO_PREFIX) - 1) :]
-            return b""
-        data = data[begin:]
-        if len(data) < HELLO_BYTES:
-            self._stale = data
-            return b""
-        self._stale = b""
-        self._decoder = decode_to_wrapper()
-        return data
-
-    def _cut_at_hello(self, data: bytes) -> bytes:
-        """Detect an unannounced reconnect: return `data` from the new `Hello` on, or all of it if there is none.
-
-        On a virtio-serial port the wrapper can miss a disconnect, for example while the service is executing or the VM
-        is paused. The stream may then contain half a frame, followed by the new `Hello`. Every read is therefore
-        searched for that `Hello`, regardless of frame boundaries. A client cannot forge it in a payload, because it
-        contains the previous connection's epoch, which only the manager and this wrapper know. It is never split across
-        reads, because the manager sends it in one small write and the port does not split such writes.
-        """
-        position = data.rfind(self._hello_again)
-        if position < 0:
-            return data
-        self._decoder = decode_to_wrapper()
-        return data[position:]
 
     def _hello(self, message: Hello) -> None:
         self._drop_stream()
         self._held.clear()
         self._output.clear()
-        self._hello_again = HELLO_PREFIX + message.epoch
-        if self._decoder is not None:
-            self._decoder.frame_bytes_max = message.frame_bytes_max
+        self._inbox.connected(message)
+        self._reads.reply_bytes_max = message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES
         self._frame_bytes_max = message.frame_bytes_max
         self._part_bytes_max = message.state_part_bytes_max
         self._wants_updates = True
@@ -224,12 +195,23 @@ class Session:
             )
 
     def _ping(self, message: Ping) -> None:
-        self.emit(encode_frame(Pong(message.token)))
+        is_offer = message.token == READS_TOKEN and self._reads.prefixes
+        self.emit(encode_frame(Readable(self._reads.lanes, self._reads.prefixes) if is_offer else Pong(message.token)))
+
+    # ── reads ──
+
+    def _read(self, message: Read) -> None:
+        if self._stream is None or not self._is_held(message):
+            self._reads.answer(message)
+
+    def _end_reads(self) -> None:
+        self._reads.end(self._covered)
+        self._check_cursor("end_reads")
 
     # ── feed frames ──
 
     def _execute(self, message: Execute) -> None:
-        if self._is_held(message):
+        if self._stream is not None and self._is_held(message):
             return
         previous, sequence, timestamp_us, seed, payload = message
         if previous != self._covered or sequence <= previous:
@@ -350,7 +332,7 @@ class Session:
 
     def _release_held(self) -> None:
         if self._stream is None or not self._stream.is_open:
-            self._inbox.extendleft(reversed(self._held))
+            self._messages.extendleft(reversed(self._held))
             self._held.clear()
 
     # ── loading a snapshot ──
@@ -391,11 +373,11 @@ class Session:
             expected_index += 1
 
     def _next_message(self) -> ToWrapper:
-        while not self._inbox:
-            if self._wire_error:
-                raise ProtocolError(self._wire_error)
+        while not self._messages:
+            if self._inbox.error:
+                raise ProtocolError(self._inbox.error)
             self._wait_for_input()
-        return self._inbox.popleft()
+        return self._messages.popleft()
 
     def _unexpected_part(self, message: SetPart) -> None:
         raise ProtocolError("received %s without SetState" % describe(message))

@@ -23,7 +23,7 @@ from exec_wrapper.examples.key_value_commands import (
     encode_field,
 )
 from exec_wrapper.examples.key_value_files import KeyValueFiles
-from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
+from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
 from exec_wrapper.state_parts import cut_into_parts
 
 PUT = b"P"
@@ -31,8 +31,13 @@ REMOVE = b"R"
 """The kinds of update: `PUT key value` and `REMOVE key`. An update records the result, not the operation."""
 NO_UPDATE = b""
 STATE_FORMAT = 1
+READ_PREFIXES = (commands.GET, commands.SCAN, commands.ECHO)
 
 _Handler = Callable[[List[bytes], RequestContext], Outcome]
+
+
+class _WritePrevented(BaseException):
+    """Aborts a read that tries to write. It is no `Exception`, so that a subclass's error handling lets it pass."""
 
 
 class KeyValueAdapter:
@@ -41,6 +46,7 @@ class KeyValueAdapter:
     service = "key-value"
     version = "1"
     state_format = STATE_FORMAT
+    _is_reading = False
 
     def __init__(self, directory: Optional[Path] = None, snapshot: Snapshot = "concurrent") -> None:
         """Load the state from `directory`.
@@ -50,6 +56,7 @@ class KeyValueAdapter:
             snapshot: whether a snapshot may be streamed while requests are executed.
         """
         self.snapshot: Snapshot = snapshot
+        self.lanes = configured_lanes()
         self._values: Dict[bytes, bytes] = {}
         self._sorted_keys: Optional[List[bytes]] = None
         self._cursor = 1
@@ -86,7 +93,8 @@ class KeyValueAdapter:
             outcome = handler(decode_fields(request, 1), context)
         except ValueError as error:
             outcome = Outcome(BAD_REQUEST + encode_field(str(error).encode()), NO_UPDATE)
-        self._cursor = context.sequence + 1
+        if not self._is_reading:
+            self._cursor = context.sequence + 1
         if outcome.update:
             self._apply(outcome.update)
             self._log([outcome.update])
@@ -137,6 +145,34 @@ class KeyValueAdapter:
         """Close the files. Only needed by programs that create more than one adapter."""
         if self._files is not None:
             self._files.close()
+
+    # ── the ConcurrentReader interface ──
+
+    @property
+    def read_prefixes(self) -> Sequence[bytes]:
+        """The commands that cannot write.
+
+        A subclass with its own `apply_updates` has state of its own, which `read` cannot protect. It has no prefixes
+        unless it overrides this property too.
+        """
+        return READ_PREFIXES if type(self).apply_updates is KeyValueAdapter.apply_updates else ()
+
+    def begin_reads(self) -> None:
+        """Prevent writes until `end_reads`."""
+        self._is_reading = True
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+        """Call `execute`, which a subclass may have overridden, and decline the request if it tries to write."""
+        try:
+            reply, update = self.execute(request, context)
+        except _WritePrevented:
+            return None
+        return None if update else reply
+
+    def end_reads(self, up_to: int) -> None:
+        """Allow writes again, and move the cursor past the reads."""
+        self._is_reading = False
+        self._cursor = up_to + 1
 
     # ── commands ──
 
@@ -196,6 +232,8 @@ class KeyValueAdapter:
     # ── state ──
 
     def _apply(self, update: bytes) -> None:
+        if self._is_reading:
+            raise _WritePrevented
         change = update[:1]
         fields = decode_fields(update, 1)
         if change == PUT:

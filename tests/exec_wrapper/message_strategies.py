@@ -17,6 +17,9 @@ from exec_wrapper.protocol.wire import (
     OmitUpdates,
     Ping,
     Pong,
+    Read,
+    Readable,
+    ReadDone,
     Rewind,
     Rewound,
     SetPart,
@@ -54,6 +57,7 @@ to_wrapper: st.SearchStrategy[ToWrapper] = st.one_of(
     st.builds(SyncBefore, u64),
     st.builds(Rewind, u64),
     st.just(OmitUpdates()),
+    st.builds(Read, u64, u64, u64, seeds, payloads),
 )
 
 from_wrapper: st.SearchStrategy[FromWrapper] = st.one_of(
@@ -66,4 +70,6 @@ from_wrapper: st.SearchStrategy[FromWrapper] = st.one_of(
     st.builds(StatePart, u64, u32, st.booleans(), payloads),
     st.builds(StateSet, u64),
     st.builds(Failed, texts),
+    st.builds(Readable, u16, st.lists(payloads, max_size=5).map(tuple)),
+    st.builds(ReadDone, u64, st.booleans(), payloads),
 )

@@ -48,6 +48,7 @@ ENCODERS: dict[str, Callable[[Any], bytes]] = {
     "text": lambda value: struct.pack(">H", len(value.encode())) + value.encode(),
     "blob": blob,
     "rest": raw,
+    "prefixes": lambda value: b"".join(struct.pack(">H", len(prefix)) + prefix for prefix in value),
     "updates": lambda value: struct.pack(">I", len(value)) + b"".join(struct.pack(">Q", s) + blob(u) for s, u in value),
 }
 

@@ -4,12 +4,12 @@ import logging
 import os
 import threading
 import time
-from typing import Any, Callable, Iterator, Sequence
+from typing import Any, Callable, Iterator, Optional, Sequence, cast
 
-from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, ServiceAdapter
+from exec_wrapper.service_adapter import ConcurrentReader, Outcome, RequestContext, SequencedUpdate, ServiceAdapter
 
 from .order_file import OrderFile
-from .orders import FaultKind
+from .orders import FaultKind, find_orders
 from .treachery import FaultInjector
 
 CRASH_EXIT_CODE = 86
@@ -44,6 +44,12 @@ class FaultyAdapter:
         self._injector.stage(context.sequence, FaultKind.GARBAGE, FaultKind.EQUIVOCATION, FaultKind.FLOOD)
         self._take_orders(request)
         return outcome
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+        """Decline a read if it carries a fault command or one is armed, so that `execute` injects the faults."""
+        if self._injector.is_armed(*FaultKind) or find_orders(request):
+            return None
+        return cast(ConcurrentReader, self._honest).read(lane, request, context)
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
         """Apply the batch, unless a `FALSE_APPLIED` fault is due, and inject the other faults that are due."""
