@@ -22,6 +22,8 @@ def check_unused(config: Config, report: Report) -> None:
         (has_witnesses, ("cell", "witnesses"), "unless witnesses = 0",
          (("cell", "fencing"), ("timeouts", "fence_ms"), ("timeouts", "fence_delay_ms"))),
         (is_subprocess, DRIVER, "on child processes", (("service", "memory_mib"), ("hypervisor", "acceleration"))),
+        (is_subprocess and config.service.lanes > 0, DRIVER, "on child processes if `lanes` is set",
+         (("service", "vcpus"),)),
         (not config.service.record, ("service", "record"), "without `record` in [service]",
          (("limits", "record_bytes_max"),)),
         (not config.alarm.command, ("alarm", "command"), "without `command` in [alarm]",

@@ -19,6 +19,7 @@ from replica_manager.config.value_types import (
     ExtraActive,
     Faults,
     HeadBytes,
+    Lanes,
     MemberId,
     MemoryMib,
     Milliseconds,
@@ -26,6 +27,7 @@ from replica_manager.config.value_types import (
     ProtocolVersion,
     Share,
     Span,
+    Vcpus,
 )
 from replica_manager.protocol.modes import ModeName
 from replica_manager.protocol.version import NEWEST_VERSION
@@ -102,7 +104,7 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     `spare resolve`."""
 
 
-class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
     """`[service]`: what runs in the domains."""
 
     image: str = ""
@@ -128,6 +130,12 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`strict`: a replica whose result differs is faulty; `best-effort`: correct replicas may differ, and the adapter
     must be able to rewind. It cannot change later, and defaults to `best-effort` for an image built from a service
     description."""
+    vcpus: Vcpus = 1
+    """Virtual processors of each virtual machine, or the CPU limit of each container. More than one mainly helps
+    reads; see `lanes`."""
+    lanes: Lanes = 0
+    """Read-only requests that a replica executes at the same time, if its adapter supports that; 0 uses `vcpus`. Use
+    more for requests that wait. A lane may cost a worker's memory. Servers may use different values."""
 
 
 class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -37,6 +37,8 @@ Share = Annotated[float, Meta(ge=0.01, le=1.0)]
 ClockStart = Annotated[int, Meta(ge=0, lt=1 << 62)]
 DiskMib = Annotated[int, Meta(ge=0, le=1 << 20)]
 ProtocolVersion = Annotated[int, Meta(ge=OLDEST_VERSION, le=NEWEST_VERSION)]
+Lanes = Annotated[int, Meta(ge=0, le=64)]
+Vcpus = Annotated[int, Meta(ge=1, le=64)]
 MemoryMib = Annotated[int, Meta(ge=0, le=1 << 20)]
 ProbePath = Annotated[
     str, Meta(pattern=r"^(/[!-~]{0,999})?\Z", description="at most 1000 URL characters that is empty or starts with /")

@@ -47,6 +47,8 @@ class DomainSpec:
     """Keep the existing disk, as in a restart of the cell. Otherwise anything at `disk_path` is stale and is
     replaced.
     """
+    lanes: int = 1
+    """How many reads the wrapper may execute at the same time. It finds the number in `$SPARE_LANES`."""
 
 
 @dataclass(frozen=True, slots=True)

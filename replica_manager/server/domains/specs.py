@@ -28,6 +28,7 @@ class DomainSpecs:
         self._config = config
         self._paths = CellPaths.of(config)
         self._server: ServerSection = next(server for server in config.server if server.id == server_id)
+        self._lanes = config.service.lanes or config.service.vcpus
         self.image_override = ""
         """An image to boot instead of the configured one. Only fault injection sets it."""
 
@@ -58,6 +59,7 @@ class DomainSpecs:
                 command=tuple(_with_program(self._config.service.command, program)),
                 environment=_wrapper_environment(self._config.service.command, runtime),
                 reuse_disk=reuse_disk,
+                lanes=self._lanes,
             )
         disk = storage / disk_name(self._config, domain)
         return self._of_image(domain, image, channel, disk, console, reuse_disk=reuse_disk)
@@ -93,11 +95,13 @@ class DomainSpecs:
             disk_path=disk,
             console_path=console,
             memory_mib=self._config.service.memory_mib or image.memory_mib or GUEST_MEMORY_MIB_DEFAULT,
+            vcpu_count=self._config.service.vcpus,
             kernel=image.kernel,
             initrd=image.initrd,
             disk_base=base,
             cmdline=image.cmdline,
             reuse_disk=reuse_disk,
+            lanes=self._lanes,
         )
 
 

@@ -59,7 +59,12 @@ def test_the_wrapper_is_told_of_the_socket_that_it_inherits() -> None:
     """The image's first program reads the same names as in a virtual machine, from its environment."""
     domain = described()
     told = {element.attrib["name"]: element.text for element in domain.iterfind("./os/initenv")}
-    assert told == {"SPARE_IMAGE": "shop-0123456789ab", "SPARE_DOMAIN": "s0.g1", "SPARE_LINK": "fd:3"}
+    assert told == {
+        "SPARE_IMAGE": "shop-0123456789ab",
+        "SPARE_DOMAIN": "s0.g1",
+        "SPARE_LINK": "fd:3",
+        "SPARE_LANES": "1",
+    }
     assert domain.findtext("./os/init") == "/bin/busybox"
     assert [element.text for element in domain.iterfind("./os/initarg")][-1] == (
         "exec /usr/sbin/spare-init < /dev/null >&4 2>&1 4>&-"
