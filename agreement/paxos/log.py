@@ -9,6 +9,7 @@ Rules: docs/protocol.md, A1: order; A2: at most once; A3: membership in the orde
 
 from collections import OrderedDict, deque
 from collections.abc import Iterable
+from itertools import islice
 from typing import NamedTuple
 
 from agreement.changes import Batch, Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
@@ -99,6 +100,10 @@ class _Boundary(NamedTuple):
 
 _BOUNDARY_BYTES = 704
 """Memory overhead of one retained batch, measured with two origins. It makes empty batches count towards the limit."""
+_ABOVE_BASE_MAX = 16_384
+"""Beyond this many slot boundaries, every second one is forgotten, so that memory stays bounded while the application
+cannot compact the log. `compact` then stops at an earlier boundary, which only keeps more of the log.
+"""
 
 
 class Log:
@@ -111,7 +116,7 @@ class Log:
         self.skip_through = 0
         """Entries up to this sequence number are covered by a snapshot and are not delivered."""
         self._above_base: deque[LogState] = deque()
-        """The state after each slot above `base`."""
+        """The states to which `base` may move: the one after each slot above it, unless there are too many."""
         self._history: OrderedDict[tuple[int, int], _Boundary] = OrderedDict()
         """The most recent batches by position, without gaps, ending at `state`."""
         self._history_start = base
@@ -150,6 +155,8 @@ class Log:
         position = self.state.position
         self.state, deliveries = fold(self.state, batch)
         self._above_base.append(self.state)
+        if self.state.next_slot % _ABOVE_BASE_MAX == 0 and len(self._above_base) > _ABOVE_BASE_MAX:
+            self._above_base = deque(islice(self._above_base, 0, None, 2))
         self._history[position] = _Boundary(raw, self.state)
         size = len(raw)
         self.decided_bytes += size

@@ -7,6 +7,8 @@ once, without follow-up errors. `admin.checks.preflight` adds the checks that de
 
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from images.typed_text import NotText, decode_text
 from replica_manager.config.decode import decode
 from replica_manager.config.defaults import complete
@@ -71,10 +73,19 @@ def examine(path: Path) -> tuple[Config, Report]:
     config = decode(parsed.values, report)
     check_paths(config, report)
     config = complete(with_image_defaults(config, path, report), path)
-    config = derive_sizes(config, report)
+    config = _derive_weight(derive_sizes(config, report), report)
     for rule in (check_values, check_unused, check_request_size, check_http, check_members):
         rule(config, report)
     return config, report
+
+
+def _derive_weight(config: Config, report: Report) -> Config:
+    """A file that sets only `cpu_weight_background` means it for recoveries too, as in release 0.1.0."""
+    given = [report.is_given(("hypervisor", key)) for key in ("cpu_weight_background", "cpu_weight_recovery")]
+    if given != [True, False]:
+        return config
+    weight = config.hypervisor.cpu_weight_background
+    return replace(config, hypervisor=replace(config.hypervisor, cpu_weight_recovery=weight))
 
 
 def read_text(path: Path) -> str | Finding:

@@ -195,6 +195,9 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     qemu_user: str = "auto"
     """User that QEMU runs as with the embedded driver; `root` disables the confinement. `auto` gives each machine its
     own unprivileged user id, or uses the server's user, with a warning, if the host does not allow that."""
+    cpu_weight_recovery: Share = 0.02
+    """Replaces `cpu_weight_background` in a proactive recovery or roll-out while no replica is missing. If only that
+    key is set, it is the default."""
 
 
 class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -20,11 +20,14 @@ class UpdatesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     refresh_bytes_max: Bytes = 4 * 1024 * 1024
     """A passive replica is also refreshed when this many bytes are buffered."""
     buffer_entries_max: Count = 100_000
-    """Capacity of the update buffer, in updates. When it is full, the server answers `unavailable`."""
+    """Capacity of the update buffer, in updates in memory. When it is full, the server answers `unavailable`."""
     buffer_bytes_max: Bytes = 256 * 1024 * 1024
-    """Capacity of the update buffer, in bytes. The default grows to at least 4 times `frame_bytes_max`."""
+    """Capacity of the update buffer, in bytes of memory. The default grows to at least 4 times `frame_bytes_max`."""
     applied_timeout_ms: Milliseconds = 30_000
     """A passive replica that does not confirm a batch of updates within this time is suspected."""
+    buffer_disk_bytes_max: Bytes = 4 * 1024 * 1024 * 1024
+    """Space in `state_dir` for updates that wait during a snapshot transfer. Beyond it, or on a full disk, they stay in
+    memory."""
 
 
 class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -28,6 +28,7 @@ PASSIVE_REPLICA_KEYS: Sequence[KeyPath] = (
     ("updates", "refresh_bytes_max"),
     ("updates", "buffer_entries_max"),
     ("updates", "buffer_bytes_max"),
+    ("updates", "buffer_disk_bytes_max"),
     ("recovery", "interval_s"),
     ("recovery", "updates"),
     ("recovery", "resilient_every"),

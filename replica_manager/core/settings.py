@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 
 from replica_manager.core.execution.feed import FeedSettings
+from replica_manager.core.execution.update_buffer import SpoolSettings
 from replica_manager.core.faults.fault_handling import FaultSettings
 from replica_manager.core.faults.watch import WatchSettings
 from replica_manager.core.fragmentation import FragmentSettings
@@ -51,3 +52,4 @@ class CoreSettings:
     spool_bytes_max: int = 1024 * 1024 * 1024
     """Total size of the requests that are too large for one entry and wait on disk."""
     disputes: DisputeSettings = field(default_factory=DisputeSettings)
+    spool: SpoolSettings = field(default_factory=SpoolSettings)

@@ -60,7 +60,7 @@ from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.snapshots import delete_all_checkpoints
 from replica_manager.server.storage.startup import ServerLog, make_directories
-from replica_manager.server.transfer.part_spool import DirectorySpool
+from replica_manager.server.transfer.part_spool import DirectorySpool, UpdateSpool
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.server.transfer.state_import import StateImport
 from replica_manager.system.clock import OffsetClock, monotonic_ms
@@ -188,6 +188,7 @@ class ServerAssembly:
         self._make_domains()
         spool = DirectorySpool(self._paths.state("server", self._id))
         self._stack.callback(spool.close)
+        core.buffer.store = UpdateSpool(spool)
         part_bytes_max = self._config.limits.state_part_bytes_max
         source = StateSource(self._config.cell.name, part_bytes_max, self.domains.service, self._clock.wall_us)
         self.server.attach(self.driver, self._channel, self.domains, spool, self._provisioner.boot, source)
@@ -372,6 +373,8 @@ class ServerAssembly:
         hypervisor = open_hypervisor(config, self._id, on_acceleration=self._on_acceleration)
         connect = wrapper_connector(config, self._spool.new_buffer) if self._import is None else self._import.connect
         self.domains: LocalDomains = LocalDomains(hypervisor, connect, self.server, weight, boot_s)
+        recovery, recovery_weight = self.server.core.recovery, config.hypervisor.cpu_weight_recovery
+        self.domains.background_weight = lambda: recovery_weight if recovery.is_unhurried else weight
         self._provisioner = Provisioner(
             self.server.core, self.domains, self._specs, storage, self._set_aside, self._log
         )

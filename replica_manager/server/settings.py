@@ -6,6 +6,7 @@ from replica_manager.config.schema import Config
 from replica_manager.core.cell.entries import Fragment, Request, decode_entry, encode_entry
 from replica_manager.core.cell.recoveries import BOOTS_MAX
 from replica_manager.core.execution.feed import FeedSettings
+from replica_manager.core.execution.update_buffer import SpoolSettings
 from replica_manager.core.faults.fault_handling import FaultSettings
 from replica_manager.core.faults.watch import WatchSettings
 from replica_manager.core.membership.lag_monitor import LagSettings
@@ -48,6 +49,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         resolves_held=config.cell.held_requests == "resolve",
         witness_count=len(config.witness),
         newest_version=config.cell.speak_at_most,
+        spool=_spool_settings(config),
         feed=_feed_settings(config),
         faults=FaultSettings(
             stall_start_ms=timeouts.stall_start_ms,
@@ -77,6 +79,16 @@ def _recovery_settings(config: Config) -> RecoverySettings:
     timeout_ms = BOOTS_MAX * config.timeouts.boot_ms + config.timeouts.state_ms
     return RecoverySettings(
         recovery.updates, 1000 * recovery.interval_s, recovery.resilient_every, timeout_ms, recovery.proving_votes
+    )
+
+
+def _spool_settings(config: Config) -> SpoolSettings:
+    """Updates move to disk well before the limits on memory are reached, in segments that fit into one batch."""
+    updates, usual = config.updates, SpoolSettings()
+    return SpoolSettings(
+        updates.buffer_disk_bytes_max,
+        min(usual.memory_entries, updates.buffer_entries_max // 2),
+        min(usual.memory_bytes, updates.buffer_bytes_max // 2, 4 * config.limits.frame_bytes_max),
     )
 
 

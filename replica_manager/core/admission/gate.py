@@ -26,7 +26,7 @@ class GateSettings:
     """Answered requests that are retained for a lagging server, plus those in progress, which will be retained too."""
     kept_bytes_max: int
     buffer_entries_max: int
-    """Updates that some local domain has not received yet."""
+    """Updates in memory that some local domain has not received yet."""
     buffer_bytes_max: int
 
 
@@ -101,6 +101,6 @@ class IntakeGate:
             or self._requests.kept_count + max(open_count, waiting_count) >= settings.kept_requests_max
             or self._requests.kept_bytes >= settings.kept_bytes_max
             or self._admission.waiting_bytes >= settings.waiting_bytes_max
-            or buffer.entry_count >= settings.buffer_entries_max
-            or buffer.byte_count >= settings.buffer_bytes_max
+            or buffer.memory_count >= settings.buffer_entries_max
+            or buffer.memory_bytes >= settings.buffer_bytes_max
         )

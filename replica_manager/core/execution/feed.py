@@ -76,17 +76,18 @@ class Feed(FeedProgress):
             self.power = Power.SUSPENDING
             return PowerAction.SUSPEND
         if self.state_point or not self.has_full_share:
-            return self._plan_share()
+            return self._plan_share(buffer)
         return None
 
-    def _plan_share(self) -> PowerAction | None:
+    def _plan_share(self, buffer: UpdateBuffer) -> PowerAction | None:
         """Return the action that changes the domain's CPU share, if one is needed.
 
         No client waits for a domain that is booting or loading its state, or for a passive replica that is sending a
-        snapshot, so these get a low share. A passive replica gets the full share again while a vote is stalled.
+        snapshot, so these get a low share. A passive replica gets the full share again while a vote is stalled. Both
+        get it when the space for waiting updates runs low, because clients would be refused next.
         """
         sends_snapshot = self.role is Role.PASSIVE and self.state_point and not self.is_alert
-        is_awaited = self.role is not Role.STARTING and not sends_snapshot
+        is_awaited = buffer.is_filling_up or (self.role is not Role.STARTING and not sends_snapshot)
         if is_awaited == self.has_full_share:
             return None
         self.has_full_share = is_awaited
@@ -164,6 +165,9 @@ class Feed(FeedProgress):
             return False
         if self._maybe_take_state(out):
             return True
+        if self.role is Role.STARTING and self.is_sync_due and self._has_reached_prefix:
+            # It gets its role only after a sync, and under steady writes another refresh would always be due first.
+            self._maybe_sync(out)
         if self.is_refresh_due(buffer) and self.cursor <= buffer.prefix:
             # A snapshot or a long log refreshes the passive replicas of all servers at once. Stagger them again.
             is_common = bool(self.points) or self.cursor <= buffer.wanted_on_disk
@@ -201,7 +205,7 @@ class Feed(FeedProgress):
             return False
         batch = buffer.batch(self.cursor, limit, self._settings.batch_bytes_max)
         out.append(ApplyUpdates(self.previous, batch.up_to, batch.updates))
-        self._applying_from = self.cursor
+        self._applying_from, self._has_reached_prefix = self.cursor, batch.up_to == buffer.prefix
         self.applying_up_to = self.previous = batch.up_to
         self.applying_count = len(batch.updates)
         self.cursor = batch.up_to + 1

@@ -97,6 +97,8 @@ class FeedProgress:
         """The last sequence number of the batch that it is applying; 0 if none."""
         self.applying_count = 0
         self._applying_from = 0
+        self._has_reached_prefix = False
+        """Whether its last batch contained every update that was stable at the time."""
         self.rewinding_to = 0
         """The first sequence number that it must undo; 0 if none. See `TentativeFeed`."""
         self._settings = settings

@@ -13,7 +13,9 @@ from replica_manager.core.cell.state_points import REPAIR
 from replica_manager.core.execution.evidence import Evidence
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog
-from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.execution.tentative_feed import TentativeFeed
+from replica_manager.core.execution.update_buffer import SpoolSettings, UpdateBuffer
+from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
@@ -21,6 +23,10 @@ DIGESTS_KEPT = 64
 """How many past digests of the cell state are kept, to compare them with the reports of slower servers."""
 FOLLOWER_LAG_MAX = 5_000
 """Values are retained for a peer below `stable_all` only while it lags by at most this many sequence numbers."""
+RECORDS_KEPT = 25_000
+"""Records of stable requests that are kept for domains that need only their updates. A passive replica is refreshed
+before it lags this far, but a fresh domain that loads a large snapshot may lag by millions.
+"""
 OVERRUN_FACTOR = 2
 """At this multiple of the buffer limits, the slowest local domain is retired.
 
@@ -30,7 +36,7 @@ one faulty passive replica could exhaust the memory.
 
 
 class Held(NamedTuple):
-    """The amount of data that is buffered for this server's domains."""
+    """The amount of data that is buffered in memory for this server's domains."""
 
     entries: int
     bytes: int
@@ -62,6 +68,8 @@ class Retention:
         """
         self.evidence = Evidence()
         """`Components` sets it to the voter's."""
+        self.records_kept = RECORDS_KEPT
+        self._is_spool_blocked = False
         self._digests: dict[int, bytes] = {}
         self._last_request = 0
         self._reported: tuple[int, int, int] = (0, 0, 0)
@@ -132,7 +140,31 @@ class Retention:
         self.evidence.trim()
         self._requests.forget_values_through(min([stable_all, *(first - 1 for first in replayed)]))
         self._requests.drop_through(min(stable_all, needed_from - 1))
+        if self._requests.first <= stable_all - self.records_kept:
+            executing = [feed.confirmed for feed in self._present() if _needs_records(feed)]
+            self._requests.drop_through(min([stable_all - self.records_kept, *executing]))
         self._buffer.drop_below(needed_from)
+
+    def maybe_spool(self, settings: SpoolSettings, output: CoreOutput) -> None:
+        """Move updates to disk if too many wait in memory. Report when that begins, and when it is not possible.
+
+        Only a snapshot transfer starts this. A replica that lags without one is of no use in a fault, and is retired at
+        the lower limits on memory.
+        """
+        buffer = self._buffer
+        if not buffer.is_filling_up and not buffer.is_above(settings):
+            return
+        if not buffer.disk_count and not any(one.role is Role.STARTING or one.state_point for one in self._present()):
+            buffer.is_filling_up = self._is_spool_blocked = False
+            return
+        self.drop()  # updates that the domains have confirmed since the last report need no disk space
+        was_empty, obstacle = not buffer.disk_count, buffer.spool(settings)
+        if was_empty and buffer.disk_count:
+            output.events.append(NamedEvent("updates_spooled", {"updates": buffer.entry_count}))
+        if obstacle and not self._is_spool_blocked:
+            detail = f"waiting updates stay in memory: {obstacle}"
+            output.events.append(NamedEvent("limit_reached", {"limit": "buffer_disk", "detail": detail}))
+        self._is_spool_blocked = buffer.is_filling_up and (self._is_spool_blocked or bool(obstacle))
 
     def _held_for_followers(self) -> list[int]:
         """Return the positions above which values must be retained for peers that `stable_all` does not cover.
@@ -163,7 +195,7 @@ class Retention:
     def held(self) -> Held:
         """What is buffered for the slowest local domain. Requests are counted only at each progress report."""
         if self._cell.mode.has_passive_replicas:
-            return Held(self._buffer.entry_count, self._buffer.byte_count, "updates")
+            return Held(self._buffer.memory_count, self._buffer.memory_bytes, "updates")
         return self._requests_held
 
     def _count_requests(self) -> Held:
@@ -183,3 +215,9 @@ class Retention:
 
     # Alias for release 0.1.0.
     laggard = lagging_replica
+
+
+def _needs_records(feed: Feed) -> bool:
+    """Whether a domain will execute a request that is already stable, or has an answer that must still be checked."""
+    is_unchecked = feed.executing or (isinstance(feed, TentativeFeed) and feed.tentative)
+    return bool(is_unchecked) or feed.executes_from is not None

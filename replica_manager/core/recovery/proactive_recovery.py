@@ -30,6 +30,7 @@ from replica_manager.core.cell.transitions.rollout import may_recover
 from replica_manager.core.execution.feed import Feed, Power
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import Role
 
 ORDER_AGAIN_MS = 2_000
 """An entry that had no effect is proposed again after this time: it may have been lost, or ignored as stale."""
@@ -80,6 +81,14 @@ class ProactiveRecovery:
         """The result of the latest recovery; None if none has ended since this process started."""
         self.asked: dict[int, int | None] = {}
         """Operator commands received here: token → number of the recovery; 0: refused; None: not delivered yet."""
+
+    @property
+    def is_unhurried(self) -> bool:
+        """Whether a recovery or roll-out step is in progress that replaces no missing or suspected replica."""
+        cell = self._cell
+        sound = sum(not one.suspicion for role in (Role.ACTIVE, Role.PASSIVE) for one in cell.domains_in(role))
+        is_whole = cell.has_all_roles and sound >= cell.mode.server_count * len(cell.mode.first_roles)
+        return cell.recoveries.current is not None and is_whole
 
     # -- events ------------------------------------------------------------------------------------------------
 

@@ -87,6 +87,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("state_given state_cancelled", "A donor sent its snapshot, or stopped to handle a fault."),
         Entry("repair_state_agreed state_vote_exceeded", "Enough snapshots are equal, or too many differ."),
         Entry("filling_began state_handed_over", "A fresh domain received its first or last snapshot part."),
+        Entry("updates_spooled", "Updates that wait for a snapshot transfer begin to go to disk.", "updates"),
         Entry("state_part_lost state_part_damaged", "A snapshot part could not be stored, or was corrupted on disk."),
         Entry("recovery_began recovery_refused", "A proactive recovery started, or was refused."),
         Entry("next_booting next_filled", "A recovery's fresh domain boots, or has loaded the snapshot."),

@@ -59,6 +59,7 @@ _SERVER_MEASURES = (
     _Measure("spare_clients", "Entries in the client table.", ("clients",)),
     _Measure("spare_update_buffer_updates", "Stable updates buffered for the passive replica.", ("buffer", "updates")),
     _Measure("spare_update_buffer_bytes", "Bytes of updates buffered for the passive replica.", ("buffer", "bytes")),
+    _Measure("spare_update_buffer_disk_bytes", "The part of those bytes that is on disk.", ("buffer", "disk_bytes")),
     _Measure("spare_refreshes", "Times the passive replica was resumed and brought up to date.", ("refreshes",), True),
     _Measure("spare_last_refresh_updates", "Updates applied by the last refresh.", ("last_refresh", "updates")),
     _Measure(

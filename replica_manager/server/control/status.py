@@ -36,7 +36,11 @@ def cell_report(core: ManagerCore) -> dict[str, Any]:
             {"server": server, "live": member.is_live, "stable": member.stable, "durable": member.durable}
             for server, member in sorted(cell.members.items())
         ],
-        "buffer": {"updates": core.buffer.entry_count, "bytes": core.buffer.byte_count},
+        "buffer": {
+            "updates": core.buffer.entry_count,
+            "bytes": core.buffer.byte_count,
+            "disk_bytes": core.buffer.disk_bytes,
+        },
         "clients": len(cell.clients),
         "standing": core.standing.value,
         "waits_for": core.restart.missing if core.standing in COMING_BACK else [],

@@ -127,7 +127,8 @@ class LocalDomains:
             background_weight: the CPU share of domains that no client waits for, such as booting ones.
             boot_limit_s: the timeout of `connect`. A domain that has used half of it gets a full CPU share.
         """
-        self._background_weight = background_weight
+        self.background_weight: Callable[[], float] = lambda: background_weight
+        """Returns the weight that applies now. The assembly sets it, because a planned recovery has its own."""
         self._boot_limit_s = boot_limit_s
         self._hypervisor = hypervisor
         self._connect = connect
@@ -177,7 +178,7 @@ class LocalDomains:
             await self._hypervisor.define(spec)
             # A fresh domain must not take CPU from serving ones. A domain with state boots when none is serving.
             is_urgent = is_filled or record.is_hurried
-            await self._set_weight(record, 1.0 if is_urgent else self._background_weight)
+            await self._set_weight(record, 1.0 if is_urgent else self.background_weight())
             await self._hypervisor.start(domain)
             answer = await self._first_answer(record)
         except HypervisorError:
@@ -196,7 +197,7 @@ class LocalDomains:
         record.service = hello.service
         if record.is_hurried and not is_filled:
             with contextlib.suppress(UnknownDomain):
-                await self._set_weight(record, self._background_weight)
+                await self._set_weight(record, self.background_weight())
         if record.is_gone:
             return False
         self._handler.on_domain_event("domain_booted", domain, boot_ms=round(1000 * (time.monotonic() - started_s)))
@@ -321,7 +322,7 @@ class LocalDomains:
             case PowerAction.SERVE:
                 await self._set_weight(record, 1.0)
             case PowerAction.YIELD:
-                await self._set_weight(record, self._background_weight)
+                await self._set_weight(record, self.background_weight())
             case PowerAction.DESTROY:
                 if record.link is not None:
                     record.link.close()
@@ -407,6 +408,14 @@ class LocalDomains:
         }
         for domain in self._starvation.starved(cpu_s, slowdown(), time.monotonic()):
             self._spawn(self._raise_weight(self._domains[domain]))
+        for domain in cpu_s:
+            self._spawn(self._follow_weight(self._domains[domain]))
+
+    async def _follow_weight(self, record: _Domain) -> None:
+        """Adjust a background domain's weight, for example when a fault makes a planned recovery urgent."""
+        if record.weight not in (1.0, self.background_weight()):
+            with contextlib.suppress(HypervisorError):
+                await self._set_weight(record, self.background_weight())
 
     async def _raise_weight(self, record: _Domain) -> None:
         with contextlib.suppress(HypervisorError):  # the domain keeps its current share

@@ -1,15 +1,19 @@
 """Keeps the parts of snapshots on the server's disk until their snapshot position is released.
 
 A domain sends its snapshot once, at one position. Which copy is needed, and by which server, is known only after the
-vote on the snapshots. Keeping the parts on disk bounds the manager's memory, whatever the size of the state.
+vote on the snapshots. Keeping the parts on disk bounds the manager's memory, whatever the size of the state. The
+updates that wait for a fresh domain meanwhile are kept in the same way (`UpdateSpool`).
 """
 
 import errno
 import os
 import tempfile
+import threading
 from pathlib import Path
 from typing import NamedTuple, Protocol
+from zlib import crc32
 
+from agreement.errors import StorageError
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.system.durable_files import PRIVATE
 
@@ -17,6 +21,10 @@ RESERVE_SHARE, RESERVE_BYTES_MAX = 0.05, 1 << 30
 """The share of the file system that stays free, and its upper limit. The agreement log is on the same disk, and a
 faulty domain may send parts without end. Its parts are not needed, and a correct domain's parts have other copies.
 """
+CLOSED_IN_THREAD_BYTES = 16 << 20
+"""Closing an unlinked file frees its pages and blocks. For gigabytes, that could outlast an election timeout."""
+SEGMENTS_PER_FILE = 32
+"""Segments of updates that share a file. Their disk space is freed together."""
 
 
 class PartSpool(Protocol):
@@ -103,9 +111,54 @@ class DirectorySpool:
     def drop(self, point: int) -> None:
         """See `PartSpool`."""
         for key in [key for key in self._files if key[0] == point]:
-            os.close(self._files.pop(key).descriptor)
+            descriptor = self._files.pop(key).descriptor
+            if os.fstat(descriptor).st_size < CLOSED_IN_THREAD_BYTES:
+                os.close(descriptor)
+            else:
+                threading.Thread(target=os.close, args=(descriptor,), name="spool-close", daemon=True).start()
 
     def close(self) -> None:
         """See `PartSpool`."""
         for point in {key[0] for key in self._files}:
             self.drop(point)
+
+
+class UpdateSpool:
+    """A `SegmentStore` in a `PartSpool`. Its files have negative numbers, which no snapshot position has."""
+
+    _OWNER = DomainId("updates")
+
+    def __init__(self, spool: PartSpool) -> None:
+        """Share the disk space and the reserve of `spool`."""
+        self._spool = spool
+        self._next_key = 0
+        self._checksums: dict[int, int] = {}
+
+    def keep(self, data: bytes) -> int:
+        """See `SegmentStore`."""
+        key = self._next_key
+        self._spool.keep(_file_of(key), self._OWNER, key, data)
+        self._checksums[key] = crc32(data)
+        self._next_key += 1
+        return key
+
+    def read(self, key: int) -> bytes:
+        """See `SegmentStore`. No vote would catch a damaged update before a domain has applied it.
+
+        Raises:
+            StorageError: the disk has lost or changed the segment.
+        """
+        data = self._spool.read(_file_of(key), self._OWNER, key)
+        if data is None or crc32(data) != self._checksums[key]:
+            raise StorageError("updates that were spooled to state_dir are unreadable or damaged; check that disk")
+        return data
+
+    def release(self, key: int) -> None:
+        """See `SegmentStore`."""
+        del self._checksums[key]
+        if not self._checksums or _file_of(key + 1) != _file_of(key):
+            self._spool.drop(_file_of(key))
+
+
+def _file_of(key: int) -> int:
+    return -1 - key // SEGMENTS_PER_FILE

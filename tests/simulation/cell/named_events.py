@@ -44,6 +44,7 @@ NAMED_EVENTS = (
     "next_booting",
     "state_given",
     "filling_began",
+    "updates_spooled",
     "repair_state_agreed",
     "part fetched",
     "state_handed_over",

@@ -7,6 +7,8 @@ from typing import Any
 
 from agreement.paxos.settings import AgreementSettings
 from replica_manager.core.execution.feed import FeedSettings
+from replica_manager.core.execution.retention import RECORDS_KEPT
+from replica_manager.core.execution.update_buffer import SpoolSettings
 from replica_manager.core.faults.fault_handling import FaultSettings
 from replica_manager.core.faults.watch import WatchSettings
 from replica_manager.core.membership.lag_monitor import LagSettings
@@ -138,6 +140,9 @@ class Options:
     """Bytes of the log between two checkpoints of the cell state; not drawn either."""
     is_host_broken: bool = False
     """One server can run no domain for longer than it stays in the cell without one."""
+    spool: SpoolSettings = SpoolSettings()  # noqa: RUF009  (frozen)
+    """When waiting updates go to disk."""
+    records_kept: int = RECORDS_KEPT
 
     @property
     def mode(self) -> Mode:
@@ -174,6 +179,7 @@ class Options:
                 extra_active=self.mode.extra_active(self.extra_active),
             ),
             lag=self.lag_settings(),
+            spool=self.spool,
             disputes=DISPUTES,
             resolves_held=self.resolves_held,
             recovery=RecoverySettings(
@@ -239,11 +245,21 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     In all other seeds every server runs the newest version from the start.
     """
     drawn = replace(draw_pinned_options(seed, mode_name), new_version=NEWEST_VERSION)
+    drawn = _draw_spool(seed, drawn)
     draw = random.Random(f"versions {seed}")
     old_version = draw.choice((1, 2, *[NEWEST_VERSION] * 8))
     if old_version == NEWEST_VERSION:
         return _draw_determinism(seed, _draw_common_cause(seed, replace(drawn, is_upgraded=True, old_servers=())))
     return replace(drawn, old_version=old_version, old_servers=drawn.old_servers or (draw.randrange(drawn.f + 1),))
+
+
+def _draw_spool(seed: int, drawn: Options) -> Options:
+    """Let half of the cells treat every snapshot as a large one: updates go to disk, and old records are dropped."""
+    draw = random.Random(f"spool {seed}")
+    if draw.random() < 0.5:
+        return drawn
+    spool = SpoolSettings(draw.choice((300, 1 << 20, 1 << 20)), memory_entries=draw.choice((0, 0, 2, 8)))
+    return replace(drawn, spool=spool, records_kept=draw.choice((0, 20)))
 
 
 def _draw_common_cause(seed: int, drawn: Options) -> Options:

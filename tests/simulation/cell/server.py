@@ -31,6 +31,7 @@ from replica_manager.server.settings import lower_timestamp
 from replica_manager.server.storage.compaction import LogKeeping, LogStep
 from replica_manager.server.storage.snapshots import delete_all_checkpoints
 from replica_manager.server.storage.stored_state import StartState, recall
+from replica_manager.server.transfer.part_spool import UpdateSpool
 from tests.simulation.cell.checkers import SKEW_US
 from tests.simulation.cell.domain_checkers import check_can_go_on, check_log_is_kept
 from tests.simulation.cell.exported import ExportedFile
@@ -105,6 +106,8 @@ class SimulatedServer(SimulatedMember):
         self.core = ManagerCore(settings, self.world.now_ms, memory.standing, memory.cell, life=self.life + 1)
         self.core.voter.on_prefix = self._on_stable
         self.spool = MemorySpool()
+        self.core.buffer.store = UpdateSpool(self.spool)
+        self.core.retention.records_kept = self.options.records_kept
         self.file = ExportedFile(self)
         self.linked_cursors: dict[DomainId, int] = {}
         """Of domains that came back: what they had done before is not voted on again."""

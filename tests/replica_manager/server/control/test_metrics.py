@@ -21,7 +21,7 @@ STATUS: dict[str, Any] = {
     "delivered": 120,
     "stable": 118,
     "clients": 7,
-    "buffer": {"updates": 5, "bytes": 4096},
+    "buffer": {"updates": 5, "bytes": 4096, "disk_bytes": 1024},
     "last_refresh": {"at_us": 1_700_000_000_000_000, "updates": 100, "duration_ms": 42.0},
     "refreshes": 9,
     "recoveries": {"begun": 12, "incomplete_in_a_row": 2},
