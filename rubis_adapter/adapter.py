@@ -3,6 +3,10 @@
 A request passes through the web server to the application. Its update returns on the update manager's connection, and
 is matched with the reply by sequence number. Updates from other replicas are written directly to the database.
 
+It is also a `ConcurrentReader`. Each lane has its own connection to the web server and its own worker process, in which
+the update manager prevents writes. Lane 0 shares both with `execute`, which never runs at the same time. Workers cache
+no data, so a lane sees every commit and needs no preparation.
+
 The cursor is kept in two places. The copy in the database advances in the same transaction as each change, whether the
 application or the adapter makes it. The copy in memory also advances past requests that changed nothing. `sync` writes
 the in-memory value to the database.
@@ -18,11 +22,17 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
-from rubis_adapter.auction.agreed_context import OUTCOME_UNCHANGED, OUTCOME_UPDATE, TIMESTAMP_US_MAX, UPDATE_HEADER
+from rubis_adapter.auction.agreed_context import (
+    OUTCOME_DECLINED,
+    OUTCOME_UNCHANGED,
+    OUTCOME_UPDATE,
+    TIMESTAMP_US_MAX,
+    UPDATE_HEADER,
+)
 from rubis_adapter.canonical_reply import WebReply, canonical_reply, plain_reply
 from rubis_adapter.databases import commit_durably
 from rubis_adapter.errors import FeedMisuse, ServiceFailed
-from rubis_adapter.request_gate import Rejection, examine, service_request_bytes
+from rubis_adapter.request_gate import READ_PREFIXES, Rejection, examine, service_request_bytes
 from rubis_adapter.state_parts import StateParts
 from rubis_adapter.tiers.tier_process import Account
 from rubis_adapter.update_application import (
@@ -45,12 +55,13 @@ NO_STATE: Final = 0
 
 
 class RubisAdapter:
-    """One replica of the auction site. Calls are sequential; only the iterator of `take_state` runs concurrently."""
+    """One replica of the auction site. Only `read` and the iterator of `take_state` run concurrently."""
 
     service = "rubis"
     version = VERSION
     state_format = FORMAT
     snapshot: Snapshot = "concurrent"
+    read_prefixes: Sequence[bytes] = READ_PREFIXES
 
     def __init__(
         self,
@@ -59,6 +70,7 @@ class RubisAdapter:
         update_socket: Path,
         web_account: Account,
         request_timeout_seconds: float = REQUEST_TIMEOUT_SECONDS,
+        lanes: int = 1,
     ) -> None:
         """Start listening for updates, and read the cursor from the database.
 
@@ -68,12 +80,15 @@ class RubisAdapter:
           update_socket: the socket to listen on. The update manager connects when it has its first update.
           web_account: the account that runs the application.
           request_timeout_seconds: the timeout for one request.
+          lanes: the number of workers that the application server runs.
         """
         self._engine = engine
         self._is_closed = False
-        self._selector = selectors.DefaultSelector()
-        self._receiver = UpdateReceiver(update_socket, self._selector, web_account.user_id, web_account.group_id)
-        self._web = WebClient(web_socket, self._selector, self._receiver, request_timeout_seconds)
+        self.lanes = lanes
+        self._selectors = first, *others = [selectors.DefaultSelector() for _ in range(lanes)]
+        self._receiver = UpdateReceiver(update_socket, first, web_account.user_id, web_account.group_id)
+        self._web = WebClient(web_socket, first, self._receiver, request_timeout_seconds)
+        self._lane_clients = [self._web, *(WebClient(web_socket, own, None, request_timeout_seconds) for own in others)]
         with engine.connect() as connection:
             self._cursor = read_cursor(connection)
 
@@ -82,13 +97,15 @@ class RubisAdapter:
         if self._is_closed:
             return
         self._is_closed = True
-        self._web.close()
+        for client in self._lane_clients:
+            client.close()
         self._receiver.close()
-        self._selector.close()
+        for selector in self._selectors:
+            selector.close()
         self._engine.dispose()
 
     def warm_up(self, requests: Sequence[bytes]) -> None:
-        """Execute read-only requests outside the agreed log, and discard the replies.
+        """Execute read-only requests outside the agreed log, in every worker, and discard the replies.
 
         Raises:
           ServiceFailed: a tier failed, or a request changed the database, so that this replica has diverged.
@@ -100,6 +117,8 @@ class RubisAdapter:
             _, update = self._serve(service_request_bytes(examined, context), context.sequence)
             if update:
                 raise ServiceFailed(f"a warm-up request has changed the database: {request!r}")
+            for lane in range(1, self.lanes):
+                self.read(lane, request, context)
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         """Execute one HTTP request; see `ServiceAdapter`.
@@ -120,6 +139,33 @@ class RubisAdapter:
             reply, update = self._serve(service_request_bytes(examined, context), context.sequence)
         self._cursor = context.sequence + 1
         return Outcome(canonical_reply(reply, context.timestamp_us, examined.is_head), update)
+
+    def begin_reads(self) -> None:
+        """Do nothing; see `ConcurrentReader`."""
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
+        """Execute one HTTP request with writes prevented; see `ConcurrentReader`.
+
+        Raises:
+          ServiceFailed: the web server or the application server failed.
+        """
+        if not 0 <= context.timestamp_us <= TIMESTAMP_US_MAX:
+            return None
+        examined = examine(request)
+        if isinstance(examined, Rejection):
+            reply = plain_reply(examined.status)
+        else:
+            reply = self._lane_clients[lane].exchange(service_request_bytes(examined, context, lane))
+            if reply.headers.get(UPDATE_HEADER.lower()) == OUTCOME_DECLINED:
+                return None
+            reply = _reply_without_update(reply, context.sequence)
+        return canonical_reply(reply, context.timestamp_us, examined.is_head)
+
+    def end_reads(self, up_to: int) -> None:
+        """Advance the cursor past the reads; see `ConcurrentReader`. Raises `FeedMisuse` if it would move back."""
+        if up_to + 1 < self._cursor:
+            raise FeedMisuse(f"the reads up to {up_to} end below the cursor {self._cursor}")
+        self._cursor = up_to + 1
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
         """Apply a batch of updates in one transaction; see `ServiceAdapter`.
@@ -197,16 +243,19 @@ class RubisAdapter:
     def _serve(self, request: bytes, sequence: int) -> tuple[WebReply, bytes]:
         """Send a request to the web server, and return the reply and the update."""
         reply = self._web.exchange(request)
-        outcome = reply.headers.get(UPDATE_HEADER.lower())
-        if outcome == OUTCOME_UPDATE:
+        if reply.headers.get(UPDATE_HEADER.lower()) == OUTCOME_UPDATE:
             return reply, self._web.await_update(sequence)
-        if outcome == OUTCOME_UNCHANGED:
-            return reply, b""
-        if outcome is not None or reply.status >= 500:
-            raise ServiceFailed(f"request {sequence}: a tier has failed (HTTP status {reply.status})")
-        if reply.status != 200:
-            return plain_reply(reply.status, reply.headers.get("location")), b""
-        return reply, b""
+        return _reply_without_update(reply, sequence), b""
+
+
+def _reply_without_update(reply: WebReply, sequence: int) -> WebReply:
+    """Check the reply to a request without an update, and replace a web server's own pages. Raises `ServiceFailed`."""
+    outcome = reply.headers.get(UPDATE_HEADER.lower())
+    if outcome == OUTCOME_UNCHANGED:
+        return reply
+    if outcome is not None or reply.status >= 500:
+        raise ServiceFailed(f"request {sequence}: a tier has failed (HTTP status {reply.status})")
+    return reply if reply.status == 200 else plain_reply(reply.status, reply.headers.get("location"))
 
 
 @contextmanager

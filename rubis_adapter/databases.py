@@ -1,7 +1,7 @@
 """Holds all SQL differences between MariaDB and PostgreSQL that affect the adapter and the update manager."""
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from sqlalchemy import URL, Connection, Engine, Table, create_engine
 
@@ -9,6 +9,8 @@ ISOLATION: Final = "READ COMMITTED"
 """Requests execute one at a time. At this level, locking reads and plain reads see the same rows in both databases."""
 
 STATEMENTS_REMEMBERED_MAX: Final = 256
+_IS_READ_ONLY: Final = "is_read_only"
+"""A key of `Connection.info`, which lasts as long as the session in the database."""
 _statements: dict[tuple[str, str, int, bool | None], str] = {}
 
 
@@ -77,6 +79,21 @@ def _remember(key: tuple[str, str, int, bool | None], statement: str) -> None:
     if len(_statements) >= STATEMENTS_REMEMBERED_MAX:
         _statements.clear()
     _statements[key] = statement
+
+
+def set_read_only(connection: Connection, is_read_only: bool) -> None:
+    """Make the database refuse or allow writes in the connection's later transactions. Call it between transactions.
+
+    A change of mode costs a round trip on MariaDB. psycopg sends the mode with `BEGIN`.
+    """
+    if connection.info.get(_IS_READ_ONLY, False) == is_read_only:
+        return
+    if is_postgres(connection):
+        driver_connection: Any = connection.connection.driver_connection
+        driver_connection.read_only = is_read_only
+    else:
+        connection.exec_driver_sql(f"SET SESSION TRANSACTION READ {'ONLY' if is_read_only else 'WRITE'}")
+    connection.info[_IS_READ_ONLY] = is_read_only
 
 
 def commit_durably(connection: Connection) -> None:

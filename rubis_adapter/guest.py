@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.main import run
-from exec_wrapper.service_adapter import ServiceAdapter
+from exec_wrapper.service_adapter import ServiceAdapter, configured_lanes
 from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.databases import open_engine
 from rubis_adapter.errors import RubisError
@@ -31,6 +31,7 @@ class ReplicaOfRubis:
     def __init__(self, configuration: ServiceConfiguration) -> None:
         """Prepare the replica without starting it."""
         self._update_socket = configuration.run_dir / "updates" / "updates.sock"
+        self._lanes = configuration.lanes
         self.processes = ServiceProcesses(configuration, self._update_socket)
         self._adapter: RubisAdapter | None = None
 
@@ -51,7 +52,7 @@ class ReplicaOfRubis:
         account = self.processes.web_account
         account.own_directory(self._update_socket.parent)
         engine = open_engine(self.processes.database.administrator_url())
-        self._adapter = RubisAdapter(engine, self.processes.web.socket, self._update_socket, account)
+        self._adapter = RubisAdapter(engine, self.processes.web.socket, self._update_socket, account, lanes=self._lanes)
         return self._adapter
 
     def close_adapter(self) -> None:
@@ -76,7 +77,13 @@ def main(arguments: Sequence[str] | None = None, serve: Serve = run) -> int:
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(name)s: %(message)s")
     options = _parser().parse_args(arguments)
     configuration = ServiceConfiguration(
-        options.database, options.data_dir, options.run_dir, options.cache_mib, options.web_account, is_bound=True
+        options.database,
+        options.data_dir,
+        options.run_dir,
+        options.cache_mib,
+        options.web_account,
+        is_bound=True,
+        lanes=configured_lanes(),
     )
     replica = ReplicaOfRubis(configuration)
     signal.signal(signal.SIGTERM, _end)

@@ -9,12 +9,26 @@ import re
 from typing import Final, NamedTuple
 
 from exec_wrapper.service_adapter import RequestContext
-from rubis_adapter.auction.addresses import BODY_BYTES_MAX, FORM_TYPE, SERVLETS, STATIC_ADDRESSES
-from rubis_adapter.auction.agreed_context import OMIT_UPDATE_HEADER, SEED_HEADER, SEQUENCE_HEADER, TIMESTAMP_HEADER
+from rubis_adapter.auction.addresses import BODY_BYTES_MAX, FORM_TYPE, READ_ONLY_SERVLETS, SERVLETS, STATIC_ADDRESSES
+from rubis_adapter.auction.agreed_context import (
+    LANE_HEADER,
+    OMIT_UPDATE_HEADER,
+    SEED_HEADER,
+    SEQUENCE_HEADER,
+    TIMESTAMP_HEADER,
+)
 
 TARGET_BYTES_MAX: Final = 30 * 1024
 """Large enough for an item with the longest ASCII description, percent-encoded."""
 CHUNKS_MAX: Final = 4096
+READ_PREFIXES: Final = tuple(
+    prefix.encode("ascii")
+    for prefix in (
+        *(f"{method} {SERVLETS}{name}" for method in ("GET", "POST", "HEAD") for name in READ_ONLY_SERVLETS),
+        *(f"{method} {address} " for method in ("GET", "HEAD") for address in sorted(STATIC_ADDRESSES)),
+    )
+)
+"""The beginnings of requests that do not write. The method does not tell: a GET can bid, and login forms use POST."""
 
 _REQUEST_LINE: Final = re.compile(rb"([A-Z]{1,16}) ([\x21\x22\x24-\x7e]+) HTTP/1\.[01]")
 _ABSOLUTE: Final = re.compile(rb"https?://[^/?]*", re.IGNORECASE)
@@ -68,8 +82,8 @@ def examine(request: bytes) -> ServiceRequest | Rejection:
     return ServiceRequest(b"POST" if method == b"POST" else b"GET", is_head, target, body, is_form)
 
 
-def service_request_bytes(request: ServiceRequest, context: RequestContext) -> bytes:
-    """Encode a request for the web server, with the agreed context in its headers."""
+def service_request_bytes(request: ServiceRequest, context: RequestContext, lane: int | None = None) -> bytes:
+    """Encode a request for the web server, with the agreed context in its headers. In a `lane`, it cannot write."""
     lines = [
         request.method + b" " + request.target + b" HTTP/1.1",
         b"Host: rubis",
@@ -78,7 +92,9 @@ def service_request_bytes(request: ServiceRequest, context: RequestContext) -> b
         f"{SEED_HEADER}: {context.seed.hex()}".encode("ascii"),
         b"Connection: keep-alive",
     ]
-    if not context.wants_update:
+    if lane is not None:
+        lines.append(f"{LANE_HEADER}: {lane}".encode("ascii"))
+    elif not context.wants_update:
         lines.append(f"{OMIT_UPDATE_HEADER}: 1".encode("ascii"))
     if request.method == b"POST":
         media_type = FORM_TYPE if request.is_form else "application/octet-stream"

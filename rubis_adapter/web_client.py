@@ -29,14 +29,14 @@ class WebClient:
     """A persistent connection to this replica's web server."""
 
     def __init__(
-        self, path: Path, selector: selectors.BaseSelector, receiver: UpdateReceiver, timeout_seconds: float
+        self, path: Path, selector: selectors.BaseSelector, receiver: UpdateReceiver | None, timeout_seconds: float
     ) -> None:
         """Create the client. It connects when the first request is sent.
 
         Args:
           path: the web server's Unix socket.
           selector: a selector on which the sockets of `receiver` are already registered.
-          receiver: receives the data from the update manager.
+          receiver: receives the data from the update manager; None for a connection that carries only reads.
           timeout_seconds: the timeout for a reply, and for an update. A slower tier is considered hung.
         """
         self._path = path
@@ -69,6 +69,7 @@ class WebClient:
 
     def await_update(self, sequence: int) -> bytes:
         """Wait for the update that the application has announced for a request. Raises `ServiceFailed`."""
+        assert self._receiver is not None, "a read has no update"
         deadline = time.monotonic() + self._timeout_seconds
         while (update := self._receiver.take(sequence)) is None:
             self._wait(deadline, f"the update of request {sequence}")
@@ -106,7 +107,7 @@ class WebClient:
     def _handle(self, ready: list[tuple[selectors.SelectorKey, int]]) -> None:
         for key, _ in ready:
             assert isinstance(key.fileobj, socket.socket)
-            if key.data is self._receiver:
+            if self._receiver is not None and key.data is self._receiver:
                 self._receiver.receive(key.fileobj)
             elif data := key.fileobj.recv(_READ_BYTES):
                 self._buffer += data

@@ -16,6 +16,8 @@ STATIC_ADDRESSES: Final = frozenset(
     + [f"/{path.relative_to(STATIC_ROOT)}" for path in STATIC_ROOT.rglob("*") if path.is_file()]
 )
 """All valid paths other than servlets."""
+READ_ONLY_SERVLETS: Final = ("View", "Search", "Browse", "Put", "BuyNow", "AboutMe", "SellItemForm")
+"""The servlets that never write have names that start with one of these."""
 
 FORM_TYPE: Final = "application/x-www-form-urlencoded"
 BODY_BYTES_MAX: Final = 256 * 1024

@@ -11,16 +11,20 @@ TIMESTAMP_HEADER: Final = "X-Spare-Timestamp-Us"
 SEED_HEADER: Final = "X-Spare-Seed"
 OMIT_UPDATE_HEADER: Final = "X-Spare-Omit-Update"
 """A request header. If present, with any value, no replica will apply the request's update."""
+LANE_HEADER: Final = "X-Spare-Lane"
+"""A request header with a lane number. The web server passes the request to that lane's worker; it must not write."""
 UPDATE_HEADER: Final = "X-Spare-Update"
 """A reply header that tells the adapter whether an update follows.
 
 `OUTCOME_UPDATE`: an update follows on the update manager's connection. `OUTCOME_UNCHANGED`: there is none.
-`OUTCOME_FAILED`: the application cannot continue. If the header is missing, the web server itself replied.
+`OUTCOME_FAILED`: the application cannot continue. `OUTCOME_DECLINED`: a request in a lane tried to write or could not
+complete. If the header is missing, the web server itself replied.
 """
 
 OUTCOME_UPDATE: Final = "1"
 OUTCOME_UNCHANGED: Final = "0"
 OUTCOME_FAILED: Final = "failed"
+OUTCOME_DECLINED: Final = "declined"
 
 _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - the databases hold UTC without a zone
 TIMESTAMP_US_MAX: Final = (datetime(9000, 1, 1) - _EPOCH) // timedelta(microseconds=1)  # noqa: DTZ001

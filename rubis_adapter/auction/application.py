@@ -15,6 +15,8 @@ from sqlalchemy.exc import DBAPIError, InterfaceError, InternalError, Operationa
 
 from rubis_adapter.auction.addresses import BODY_BYTES_MAX, FORM_TYPE, SERVLETS
 from rubis_adapter.auction.agreed_context import (
+    LANE_HEADER,
+    OUTCOME_DECLINED,
     OUTCOME_FAILED,
     OUTCOME_UNCHANGED,
     OUTCOME_UPDATE,
@@ -54,18 +56,24 @@ class AuctionSite:
 
     def serve(self, name: str) -> Response:
         """Handle one request."""
+        headers = dict(request.headers)
         try:
-            context = read_context(dict(request.headers))
+            context = read_context(headers)
         except MissingContext as error:
             return Response(f"{error}\n", HTTPStatus.BAD_REQUEST, content_type="text/plain; charset=utf-8")
+        if LANE_HEADER in headers:
+            return _response(self._read(name, context), OUTCOME_UNCHANGED, OUTCOME_DECLINED)
         self._reporter.begin(context.sequence, wants_update=context.wants_update)
         rendered = self._supervise(name, context)
         has_changed = self._reporter.finish(context.sequence)
-        if rendered is None:
-            return Response(status=HTTPStatus.SERVICE_UNAVAILABLE, headers={UPDATE_HEADER: OUTCOME_FAILED})
-        outcome = OUTCOME_UPDATE if has_changed else OUTCOME_UNCHANGED
-        headers = {UPDATE_HEADER: outcome, "Cache-Control": "no-store"}
-        return Response(rendered[1], rendered[0], headers, content_type="text/html; charset=utf-8")
+        return _response(rendered, OUTCOME_UPDATE if has_changed else OUTCOME_UNCHANGED, OUTCOME_FAILED)
+
+    def _read(self, name: str, context: AgreedContext) -> _Rendered | None:
+        """Run a page function with writes prevented. Return None if it tried to write or failed."""
+        try:
+            return self._reporter.run_read_only(lambda: self._run(name, context))
+        except Exception:  # noqa: BLE001 - the request is executed again, and `_supervise` then reports the error
+            return None
 
     def _supervise(self, name: str, context: AgreedContext) -> _Rendered | None:
         """Run a page function. A bug in it produces an error page, which is the same on every replica.
@@ -102,6 +110,13 @@ class AuctionSite:
     def _render(self, name: str, template: str, values: Any) -> str:
         page = name if name in PAGES else "Unknown"
         return self._environment.get_template(template).render(values, page=page)
+
+
+def _response(rendered: _Rendered | None, outcome: str, outcome_without_page: str) -> Response:
+    if rendered is None:
+        return Response(status=HTTPStatus.SERVICE_UNAVAILABLE, headers={UPDATE_HEADER: outcome_without_page})
+    headers = {UPDATE_HEADER: outcome, "Cache-Control": "no-store"}
+    return Response(rendered[1], rendered[0], headers, content_type="text/html; charset=utf-8")
 
 
 def _call(function: Any, page_request: PageRequest) -> Page:

@@ -1,6 +1,9 @@
 """The interface through which the site reports each request's update before it sends the reply."""
 
-from typing import Protocol
+from collections.abc import Callable
+from typing import Protocol, TypeVar
+
+Result = TypeVar("Result")
 
 
 class UpdateReporter(Protocol):
@@ -12,6 +15,9 @@ class UpdateReporter(Protocol):
     def finish(self, sequence: int) -> bool:
         """End a request whose transaction has ended, and return whether an update was sent."""
 
+    def run_read_only(self, request: Callable[[], Result]) -> Result | None:
+        """Run a request with writes prevented, without `begin` and `finish`. Return None if it tried to write."""
+
 
 class Unreported:
     """The reporter for a site that runs without a cell. It reports nothing."""
@@ -22,3 +28,7 @@ class Unreported:
     def finish(self, sequence: int) -> bool:
         """Return False."""
         return False
+
+    def run_read_only(self, request: Callable[[], Result]) -> Result | None:
+        """Return None without running the request, because nothing would prevent its writes."""
+        return None

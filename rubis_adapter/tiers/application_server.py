@@ -1,4 +1,8 @@
-"""The base class of the application tier, which is gunicorn or waitress. It handles one request at a time."""
+"""The base class of the application tier, which is gunicorn or waitress.
+
+It runs one worker process per lane. Each worker has its own socket and handles one request at a time. Workers that
+shared a socket would all wake for every request, and could not be warmed up one by one.
+"""
 
 import os
 import sys
@@ -15,14 +19,22 @@ APPLICATION: Final = "rubis_adapter.auction.wsgi:application"
 START_TIMEOUT_SECONDS: Final = 180.0
 
 
+def lane_sockets(socket: Path, lanes: int) -> Sequence[Path]:
+    """Return the socket of each lane's worker. `socket` is that of lane 0, which also executes all writes."""
+    return [socket, *(socket.with_stem(f"lane-{lane}") for lane in range(1, lanes))]
+
+
 class ApplicationServer(ABC):
     """Runs the auction site behind a Unix socket."""
 
-    def __init__(self, run_dir: Path, account: Account, database: URL, update_socket: Path | None) -> None:
+    def __init__(
+        self, run_dir: Path, account: Account, database: URL, update_socket: Path | None, lanes: int = 1
+    ) -> None:
         """`update_socket` is where the adapter receives updates, or None if the site runs without a cell."""
         self._account = account
         self._run_dir = run_dir
         self.socket = run_dir / "application.sock"
+        self._sockets = lane_sockets(self.socket, lanes)
         environment = {
             "PATH": os.environ.get("PATH", "/usr/bin:/bin"),
             "PYTHONPATH": os.pathsep.join(path for path in (str(_code_root()), *sys.path) if path),
@@ -40,7 +52,7 @@ class ApplicationServer(ABC):
         self._account.own_directory(self._run_dir)
         self._process.start()
         self._process.wait_until(
-            lambda: accepts_connections(self.socket), START_TIMEOUT_SECONDS, "accepted connections"
+            lambda: all(map(accepts_connections, self._sockets)), START_TIMEOUT_SECONDS, "accepted connections"
         )
 
     def stop(self) -> None:

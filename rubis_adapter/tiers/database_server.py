@@ -20,6 +20,7 @@ DATABASE: Final = "rubis"
 APPLICATION_USER: Final = "rubis_application"
 """This database user may only read and write rows."""
 CONNECTIONS_MAX: Final = 16
+"""The limit with one lane. Each further lane adds one."""
 START_TIMEOUT_SECONDS: Final = 180.0
 """Log recovery can take more than a minute on an emulated CPU and a busy host."""
 
@@ -30,12 +31,13 @@ class DatabaseServer(ABC):
     Call `initialise` and `create_tables` once per data directory, and `start` and `stop` any number of times.
     """
 
-    def __init__(self, data_dir: Path, run_dir: Path, account: Account, cache_mib: int = 32) -> None:
+    def __init__(self, data_dir: Path, run_dir: Path, account: Account, cache_mib: int = 32, lanes: int = 1) -> None:
         """`account` owns the processes and files. `cache_mib` is the size of the server's page cache."""
         self._data_dir = data_dir
         self._run_dir = run_dir
         self._account = account
         self._cache_mib = cache_mib
+        self._connections_max = CONNECTIONS_MAX + lanes - 1
         self._process: TierProcess | None = None
 
     @property

@@ -1,13 +1,16 @@
-"""gunicorn as the application tier: a master process with one worker."""
+"""gunicorn as the application tier: a master process with one worker per lane.
 
+With several lanes, this module is also gunicorn's configuration, which has the hooks `pre_fork` and `post_fork`.
+"""
+
+import gc
 import signal
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from rubis_adapter.tiers.application_server import APPLICATION, ApplicationServer
 
 _OPTIONS: Final = (
-    "--workers=1",
     "--worker-class=sync",
     # nginx has already parsed the request. With HTTP, Python would parse it a second time.
     "--protocol=uwsgi",
@@ -16,14 +19,30 @@ _OPTIONS: Final = (
     "--no-control-socket",
     "--log-level=warning",
 )
+_LANE_OPTIONS: Final = ("--preload", f"--config=python:{__name__}")
+"""The master loads the application, so that the workers share its memory."""
 
 
 class Gunicorn(ApplicationServer):
-    """`gunicorn` with one synchronous worker; it speaks the uwsgi protocol, not HTTP."""
+    """`gunicorn` with synchronous workers; it speaks the uwsgi protocol, not HTTP."""
 
     def _module_and_options(self) -> Sequence[str]:
-        places = (f"--bind=unix:{self.socket}", f"--worker-tmp-dir={self._run_dir}")
-        return ("gunicorn", *places, *_OPTIONS, APPLICATION)
+        places = (*(f"--bind=unix:{socket}" for socket in self._sockets), f"--worker-tmp-dir={self._run_dir}")
+        lanes = len(self._sockets)
+        workers = (f"--workers={lanes}", *(_LANE_OPTIONS if lanes > 1 else ()))
+        return ("gunicorn", *places, *workers, *_OPTIONS, APPLICATION)
 
     def _stop_signal(self) -> int:
         return signal.SIGQUIT  # SIGTERM would wait for an idle worker
+
+
+def pre_fork(master: Any, worker: Any) -> None:
+    """Give a new worker the first lane that has none. Runs in the master."""
+    taken = {other.lane for other in master.WORKERS.values()}
+    worker.lane = min(set(range(len(worker.sockets))) - taken)
+    gc.freeze()  # A collection in the worker would write to every inherited object, and so copy the shared memory.
+
+
+def post_fork(_master: Any, worker: Any) -> None:
+    """Make a worker listen only on the socket of its lane. Runs in the worker."""
+    worker.sockets = [worker.sockets[worker.lane]]

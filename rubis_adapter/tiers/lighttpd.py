@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from rubis_adapter.auction.addresses import SERVLETS, STATIC
+from rubis_adapter.auction.agreed_context import LANE_HEADER
 from rubis_adapter.tiers.tier_process import find_program
 from rubis_adapter.tiers.web_server import CACHE_CONTROL, WebServer
 
@@ -42,9 +43,12 @@ url.redirect = ("^/(rubis_servlets)?(\\?|$)" => "{static}")
 url.redirect-code = 302
 $HTTP["url"] =~ "^{servlets}" {{
   proxy.server = ("" => (("host" => "{application_socket}")))
-}} else $HTTP["url"] =~ "^{static}" {{
+{lanes}}} else $HTTP["url"] =~ "^{static}" {{
   setenv.add-response-header = ("Cache-Control" => "{cache_control}")
 }}
+"""
+_LANE: Final = """\
+  $REQUEST_HEADER["{header}"] == "{lane}" {{ proxy.server = ("" => (("host" => "{socket}"))) }}
 """
 
 
@@ -55,7 +59,9 @@ class Lighttpd(WebServer):
         return "lighttpd.conf"
 
     def _configuration(self, root: Path) -> str:
+        further_lanes = enumerate(self._lane_sockets[1:], 1)
         return _CONFIGURATION.format(
+            lanes="".join(_LANE.format(header=LANE_HEADER, lane=lane, socket=socket) for lane, socket in further_lanes),
             run_dir=self._run_dir,
             root=root,
             socket=self.socket,

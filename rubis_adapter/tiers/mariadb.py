@@ -8,7 +8,7 @@ from typing import Final
 import pymysql
 from sqlalchemy import URL
 
-from rubis_adapter.tiers.database_server import APPLICATION_USER, CONNECTIONS_MAX, DATABASE, DatabaseServer
+from rubis_adapter.tiers.database_server import APPLICATION_USER, DATABASE, DatabaseServer
 from rubis_adapter.tiers.tier_process import accepts_connections, find_program
 
 ADMINISTRATOR: Final = "root"
@@ -28,7 +28,6 @@ _OPTIONS: Final = (
     "--sql-mode=STRICT_ALL_TABLES,NO_ZERO_DATE,NO_ZERO_IN_DATE,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION",
     "--default-time-zone=+00:00",
     "--transaction-isolation=READ-COMMITTED",
-    f"--max-connections={CONNECTIONS_MAX}",
     "--max-allowed-packet=16M",
     # Idle connections must survive a long suspension. By default they are closed after eight hours.
     "--wait-timeout=31536000",
@@ -91,6 +90,7 @@ class MariaDbServer(DatabaseServer):
             f"--pid-file={self._run_dir / 'mariadb.pid'}",
             f"--tmpdir={self._run_dir}",
             f"--innodb-buffer-pool-size={self._cache_mib}M",
+            f"--max-connections={self._connections_max}",
             *_OPTIONS,
         )
 

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from rubis_adapter.auction.addresses import BODY_BYTES_MAX, SERVLETS, STATIC
+from rubis_adapter.auction.agreed_context import LANE_HEADER
 from rubis_adapter.tiers.tier_process import find_program
 from rubis_adapter.tiers.web_server import CACHE_CONTROL, WebServer
 
@@ -15,7 +16,7 @@ _CONFIGURATION: Final = """\
 worker_processes 1;
 pid {run_dir}/nginx.pid;
 error_log stderr warn;
-events {{ worker_connections 64; }}
+events {{ worker_connections {connections_max}; }}
 http {{
   access_log off;
   # The log is in the guest's memory, and clients could fill it by requesting missing pages.
@@ -42,7 +43,7 @@ http {{
   proxy_temp_path {run_dir}/proxy;
   fastcgi_temp_path {run_dir}/fastcgi;
   uwsgi_temp_path {run_dir}/uwsgi;
-  upstream application {{ server unix:{application_socket} max_fails=0; }}
+{upstreams}
   server {{
     listen unix:{socket};
     server_name _;
@@ -54,7 +55,7 @@ http {{
       add_header Cache-Control "{cache_control}";
     }}
     location {servlets} {{
-      uwsgi_pass application;
+      uwsgi_pass application{lane_variable};
       # REQUEST_URI is omitted, because all parameters together must fit in 64 KiB.
       uwsgi_param REQUEST_METHOD $request_method;
       uwsgi_param PATH_INFO $document_uri;
@@ -71,6 +72,7 @@ http {{
   }}
 }}
 """
+_UPSTREAM: Final = "  upstream application{lane} {{ server unix:{socket} max_fails=0; }}"
 
 
 class Nginx(WebServer):
@@ -80,13 +82,16 @@ class Nginx(WebServer):
         return "nginx.conf"
 
     def _configuration(self, root: Path) -> str:
+        sockets = [("", self._application_socket), *enumerate(self._lane_sockets)]
         return _CONFIGURATION.format(
             # Started as root, nginx would run its worker as the user `nobody`, which cannot enter the run directory.
             user_line="user root root;\n" if self._account.user_id == 0 else "",
             run_dir=self._run_dir,
             root=root,
             socket=self.socket,
-            application_socket=self._application_socket,
+            connections_max=64 + 2 * len(self._lane_sockets),
+            upstreams="\n".join(_UPSTREAM.format(lane=lane, socket=socket) for lane, socket in sockets),
+            lane_variable="$http_" + LANE_HEADER.lower().replace("-", "_"),
             static=STATIC,
             servlets=SERVLETS,
             body_bytes_max=BODY_BYTES_MAX,

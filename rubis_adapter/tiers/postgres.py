@@ -8,7 +8,7 @@ from typing import Final
 import psycopg
 from sqlalchemy import URL
 
-from rubis_adapter.tiers.database_server import APPLICATION_USER, CONNECTIONS_MAX, DATABASE, DatabaseServer
+from rubis_adapter.tiers.database_server import APPLICATION_USER, DATABASE, DatabaseServer
 from rubis_adapter.tiers.tier_process import find_program
 
 ADMINISTRATOR: Final = "rubis_administrator"
@@ -17,7 +17,6 @@ PACKAGE: Final = "postgresql"
 _SETTINGS: Final = {
     "listen_addresses": "",
     "unix_socket_permissions": "0700",
-    "max_connections": str(CONNECTIONS_MAX),
     "superuser_reserved_connections": "2",
     "synchronous_commit": "off",
     "wal_level": "minimal",
@@ -67,6 +66,7 @@ class PostgresServer(DatabaseServer):
         settings = _SETTINGS | {
             "unix_socket_directories": str(self._run_dir),
             "shared_buffers": f"{self._cache_mib}MB",
+            "max_connections": str(self._connections_max),
         }
         arguments = [part for name, value in settings.items() for part in ("-c", f"{name}={value}")]
         return (_program("postgres"), "-D", str(self._data_dir), *arguments)

@@ -54,13 +54,16 @@ class ServiceConfiguration:
     """The account for the web and application servers, or None for the current one. It needs access to `run_dir`."""
     is_bound: bool = False
     """See `Account.is_bound`."""
+    lanes: int = 1
+    """How many reads can execute at the same time. Each lane is a worker process with a database connection."""
 
 
 def database_server(configuration: ServiceConfiguration) -> DatabaseServer:
     """Return the database tier alone, for creating and loading a data directory. Raises `MissingProgram`."""
     account = _account(configuration, DATABASE_ACCOUNTS[configuration.database])
     make = _database_class(configuration.database)
-    return make(configuration.data_dir, configuration.run_dir / "database", account, configuration.cache_mib)
+    run_dir = configuration.run_dir / "database"
+    return make(configuration.data_dir, run_dir, account, configuration.cache_mib, configuration.lanes)
 
 
 def _database_class(kind: DatabaseKind) -> type[DatabaseServer]:
@@ -98,8 +101,10 @@ class ServiceProcesses:
         self.database = database_server(configuration)
         url = self.database.application_url()
         application_server = _APPLICATION_SERVERS[configuration.database]
-        self.application = application_server(run_dir, self.web_account, url, update_socket)
-        self.web = _WEB_SERVERS[configuration.database](run_dir, self.web_account, self.application.socket)
+        self.application = application_server(run_dir, self.web_account, url, update_socket, configuration.lanes)
+        self.web = _WEB_SERVERS[configuration.database](
+            run_dir, self.web_account, self.application.socket, configuration.lanes
+        )
 
     def start(self) -> None:
         """Start all tiers on an existing data directory, and wait until requests can be served.

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from rubis_adapter.auction.addresses import STATIC_ROOT
+from rubis_adapter.tiers.application_server import lane_sockets
 from rubis_adapter.tiers.tier_process import Account, TierProcess, accepts_connections
 
 START_TIMEOUT_SECONDS: Final = 60.0
@@ -21,11 +22,12 @@ CACHE_CONTROL: Final = "public, max-age=3600"
 class WebServer(ABC):
     """A web server with a generated configuration. It writes only to the run directory."""
 
-    def __init__(self, run_dir: Path, account: Account, application_socket: Path) -> None:
-        """`application_socket` is where the application server listens."""
+    def __init__(self, run_dir: Path, account: Account, application_socket: Path, lanes: int = 1) -> None:
+        """`application_socket` is where the application server listens for requests without a lane, and for lane 0."""
         self._run_dir = run_dir
         self._account = account
         self._application_socket = application_socket
+        self._lane_sockets = lane_sockets(application_socket, lanes)
         self.socket = run_dir / "web.sock"
         self._process: TierProcess | None = None
 

@@ -5,14 +5,18 @@ A request consists of `begin(sequence)`, statements with at most one modifying c
 Just before the commit, the manager reads back the touched rows and advances the cursor past the request. Both happen in
 the request's transaction, so the change and the cursor become durable together, and a rollback discards both. If the
 request's update is not needed, no rows are read, but the cursor still advances.
+
+A request in a lane runs in `run_read_only` instead. Two independent guards prevent its writes: the manager passes only
+plain SELECTs to the driver, and the database runs them in a read-only transaction.
 """
 
 import re
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, Delete, Engine, ExceptionContext, Insert, Update, event
 
+from rubis_adapter.databases import set_read_only
 from rubis_adapter.errors import UnsupportedStatement
 from rubis_adapter.schema import SPARE_STATE_ROW, spare_state
 from rubis_adapter.update_manager.reading_back import Key, Values, read_back
@@ -25,6 +29,8 @@ STATEMENTS_REMEMBERED_MAX: Final = 1000
 
 _READS: Final = re.compile(r"\s*\(?\s*select\b", re.IGNORECASE)
 _MAY_WRITE: Final = re.compile(r";|\binto\b", re.IGNORECASE)
+
+Result = TypeVar("Result")
 
 
 class UpdateManager:
@@ -40,6 +46,9 @@ class UpdateManager:
         self._wants_update = True
         self._is_changing = False
         """Whether a modifying statement is being passed to the driver."""
+        self._is_read_only = False
+        self._has_refused = False
+        """Whether the manager or the database has refused a statement since `run_read_only` began."""
         self._harmless: set[str] = set()
         event.listen(engine, "before_execute", self._before_execute)
         event.listen(engine, "after_execute", self._after_execute)
@@ -64,6 +73,27 @@ class UpdateManager:
         self._sequence = None
         self._pending = None
         return self._update
+
+    def run_read_only(self, request: Callable[[], Result]) -> Result | None:
+        """Run a request with writes prevented. Its transactions must begin and end within the call.
+
+        Returns:
+          The request's result, or None if a statement was refused, even if the request caught the error.
+        """
+        assert self._sequence is None, "another request is in progress"
+        self._is_read_only, self._has_refused = True, False
+        try:
+            result = request()
+        except Exception:
+            if not self._has_refused:
+                raise
+        finally:
+            self._is_read_only = False
+        return None if self._has_refused else result
+
+    def _refusal(self, reason: str) -> UnsupportedStatement:
+        self._has_refused = True
+        return UnsupportedStatement(reason)
 
     # --- statements
 
@@ -98,7 +128,7 @@ class UpdateManager:
         pending = self._pending
         is_another = pending is not None and (pending.connection is not connection or pending.is_committed)
         if self._sequence is None or is_another:
-            raise UnsupportedStatement("a change is not allowed outside the one modifying transaction of a request")
+            raise self._refusal("a change is not allowed outside the one modifying transaction of a request")
         if connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT":
             raise UnsupportedStatement("a change in autocommit mode cannot be captured")
         self._pending = pending or _Pending(connection)
@@ -121,7 +151,7 @@ class UpdateManager:
         if self._is_changing and (context.isinsert or context.isupdate or context.isdelete):
             return
         if not _READS.match(statement) or _MAY_WRITE.search(statement):
-            raise UnsupportedStatement(f"cannot capture the effect of: {statement[:200]}")
+            raise self._refusal(f"cannot capture the effect of: {statement[:200]}")
         if len(self._harmless) >= STATEMENTS_REMEMBERED_MAX:
             self._harmless.clear()
         self._harmless.add(statement)
@@ -165,12 +195,18 @@ class UpdateManager:
         if passed.rowcount != 1:
             raise UnsupportedStatement(f"request {self._sequence} has already been applied to the database")
 
-    def _on_begin(self, _connection: Connection) -> None:
+    def _on_begin(self, connection: Connection) -> None:
+        was_reading, self._is_reading = self._is_reading, True
+        try:
+            set_read_only(connection, self._is_read_only)
+        finally:
+            self._is_reading = was_reading
         # A new transaction shows that the previous commit succeeded, so a later rollback must not discard its update.
         if self._pending is not None and self._pending.is_committed:
             self._pending.is_sealed = True
 
     def _on_error(self, context: ExceptionContext) -> None:
+        self._has_refused = True
         # The database refused a COMMIT. SQLAlchemy sends no rollback event in this case.
         if context.connection is not None and context.statement is None:
             self._on_rollback(context.connection)
@@ -182,7 +218,7 @@ class UpdateManager:
             self._update = b""
 
     def _refuse_transaction(self, *_arguments: object) -> None:
-        raise UnsupportedStatement("savepoints and two-phase commits cannot be captured")
+        raise self._refusal("savepoints and two-phase commits cannot be captured")
 
 
 class _Pending:

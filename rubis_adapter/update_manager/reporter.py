@@ -1,7 +1,9 @@
 """Connects the update manager to its socket. The site calls this before and after every request."""
 
+from collections.abc import Callable
+
 from rubis_adapter.update_manager.channel import UpdateSender
-from rubis_adapter.update_manager.manager import UpdateManager
+from rubis_adapter.update_manager.manager import Result, UpdateManager
 
 
 class SocketReporter:
@@ -22,3 +24,7 @@ class SocketReporter:
         if update:
             self._sender.send(sequence, update)
         return bool(update)
+
+    def run_read_only(self, request: Callable[[], Result]) -> Result | None:
+        """See `UpdateManager.run_read_only`."""
+        return self._manager.run_read_only(request)

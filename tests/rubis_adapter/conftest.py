@@ -11,11 +11,11 @@ from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.rubis_adapter.running_replica import RunningReplica
 
 
-def _running(kind: DatabaseKind) -> Iterator[RunningReplica]:
+def running(kind: DatabaseKind, lanes: int = 1) -> Iterator[RunningReplica]:
     # Not below pytest's own directory: databases run as accounts that cannot enter it.
     directory = Path(tempfile.mkdtemp(prefix=f"rubis-{kind}-"))
     directory.chmod(0o711)
-    replica = RunningReplica(kind, directory)
+    replica = RunningReplica(kind, directory, lanes)
     try:
         replica.create()
         yield replica
@@ -26,12 +26,12 @@ def _running(kind: DatabaseKind) -> Iterator[RunningReplica]:
 
 @pytest.fixture(scope="session")
 def running_mariadb() -> Iterator[RunningReplica]:
-    yield from _running(DatabaseKind.MARIADB)
+    yield from running(DatabaseKind.MARIADB)
 
 
 @pytest.fixture(scope="session")
 def running_postgres() -> Iterator[RunningReplica]:
-    yield from _running(DatabaseKind.POSTGRESQL)
+    yield from running(DatabaseKind.POSTGRESQL)
 
 
 @pytest.fixture(params=list(DatabaseKind))

@@ -61,9 +61,9 @@ def parse_reply(reply: bytes) -> Reply:
 class RunningReplica:
     """Three real tiers and an adapter over the mini data set."""
 
-    def __init__(self, kind: DatabaseKind, directory: Path) -> None:
+    def __init__(self, kind: DatabaseKind, directory: Path, lanes: int = 1) -> None:
         self.kind = kind
-        self.configuration = ServiceConfiguration(kind, directory / "data", directory / "run")
+        self.configuration = ServiceConfiguration(kind, directory / "data", directory / "run", lanes=lanes)
         self.replica = ReplicaOfRubis(self.configuration)
         self.pristine: list[bytes] = []
         self._is_changed = False
@@ -106,9 +106,9 @@ class RunningReplica:
     def state(self) -> list[bytes]:
         return list(self.adapter.take_state(self.adapter.cursor(), 1, PART_BYTES_MAX))
 
-    def context(self) -> RequestContext:
-        """The context of the next request."""
-        sequence = self.adapter.cursor()
+    def context(self, ahead: int = 0) -> RequestContext:
+        """The context of the next request, or of the one `ahead` places after it."""
+        sequence = self.adapter.cursor() + ahead
         return context_of(sequence - self._base)._replace(sequence=sequence)
 
     def execute(self, request: bytes) -> Outcome:
