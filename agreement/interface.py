@@ -111,6 +111,11 @@ class AgreementNode(MemberCore, Protocol):
         ...
 
     @property
+    def proposed_sequence(self) -> int:
+        """On the leader, the sequence number that its last proposed entry is expected to get. Only an estimate."""
+        ...
+
+    @property
     def is_cut_off(self) -> bool:
         """Whether this node has been without a quorum for longer than it takes to evict silent members."""
         ...

@@ -270,6 +270,15 @@ class Node:
         return self._context.log.delivered
 
     @property
+    def proposed_sequence(self) -> int:
+        """See `AgreementNode`."""
+        log, proposer = self._context.log, self._context.proposer
+        if proposer is None or not proposer.in_flight:
+            return log.delivered
+        undecided = (proposal for slot, proposal in proposer.in_flight.items() if slot > log.decided)
+        return log.delivered + sum(len(proposal.batch.entries) for proposal in undecided)
+
+    @property
     def undelivered_count(self) -> int:
         """The number of entries submitted here that have not been delivered yet."""
         return self._router.origin.waiting_count

@@ -136,6 +136,8 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     lanes: Lanes = 0
     """Read-only requests that a replica executes at the same time, if its adapter supports that; 0 uses `vcpus`. Use
     more for requests that wait. A lane may cost a worker's memory. Servers may use different values."""
+    unordered_reads: bool = True
+    """Answer read-only requests without a log entry, if the adapter supports it."""
 
 
 class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -28,6 +28,8 @@ from replica_manager.core.membership.membership import Membership
 from replica_manager.core.membership.reboot import Rebooting
 from replica_manager.core.membership.version_upgrade import VersionRaising
 from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.reads.execution import ReadExecution
+from replica_manager.core.reads.origin import ReadOrigin
 from replica_manager.core.recovery.boot import Booting
 from replica_manager.core.recovery.deletion import DeletionRule
 from replica_manager.core.recovery.fresh_need import FreshNeed
@@ -169,6 +171,13 @@ class Components:
         learners = self.membership.learners
         self.resolving = Resolving(settings.server, self.cell, self.requests, self.feeds, self.voter)
         self.auto_resolving = AutoResolving(server, self.cell, self.requests, self.buffer, self.resolving)
+        self.read_execution = ReadExecution(
+            server, self.cell, self.feeds, lambda: self.membership.standing is MemberState.SERVING
+        )
+        clock = self.faults.clock
+        self.reads = ReadOrigin(
+            server, self.cell, self.buffer, self.admission, self.gate, self.read_execution, clock, lambda: self.output
+        )
         self.answers = DomainAnswers(
             self.cell,
             self.feeds,
@@ -178,7 +187,8 @@ class Components:
             self.repair,
             self.export,
             self.rest,
-            self.faults.clock.note_work,
+            clock.note_work,
+            self.read_execution if settings.asks_for_reads else None,
         )
         self.retention = Retention(self.cell, self.requests, self.buffer, self.feeds)
         self.laggards = LagMonitor(settings.server, settings.lag, self.cell, self.requests)

@@ -6,6 +6,7 @@ Source: docs/reference/wrapper-protocol.md.
 from collections.abc import Callable, Mapping, Sequence
 
 from exec_wrapper.protocol.wire import (
+    READS_TOKEN,
     Applied,
     CancelState,
     Executed,
@@ -32,6 +33,7 @@ from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.state_rest import StateRest
 from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.reads.execution import ReadExecution
 from replica_manager.core.recovery.repair import Repair
 from replica_manager.core.transfer.checkpoint_board import CheckpointBoard
 from replica_manager.core.transfer.export import Export
@@ -46,6 +48,8 @@ from replica_manager.protocol.state_digest import StateOrderError, StateReader
 
 REPEATED_PARTS = 512
 """Part digests per repeated report. The next report continues where this one ended."""
+LANES_MAX = 64
+"""A domain that claims more lanes is treated as if it had this many."""
 STATE_CREDIT = 4
 """Snapshot parts that a domain may have in flight: enough to hide a round trip, few enough to bound memory."""
 
@@ -64,9 +68,11 @@ class DomainAnswers:
         export: Export,
         rest: StateRest,
         on_worked: Callable[[int], None] = lambda _worked_ms: None,
+        reads: ReadExecution | None = None,
     ) -> None:
         """`on_worked` is called with the time, in milliseconds, that a local domain needed for an answer."""
         self._on_worked = on_worked
+        self._reads = reads
         self._cell = cell
         self._repair = repair
         self._export = export
@@ -96,7 +102,12 @@ class DomainAnswers:
         feed = self._feeds[domain]
         try:
             for frame in frames:
-                self._take_one(feed, frame, output)
+                if type(frame) is ReadDone and self._reads is not None:  # the common case
+                    self._reads.on_done(feed, frame)
+                    if feed.working_since_ms != self._voter.now_ms:
+                        self._note_work(feed)
+                else:
+                    self._take_one(feed, frame, output)
         except (FeedMisuse, StateOrderError) as misuse:
             return str(misuse)
         return None
@@ -123,6 +134,10 @@ class DomainAnswers:
                 self._on_state_part(feed, frame, output)
             case Failed(text=text):
                 raise FeedMisuse(WRAPPER_ERROR.format(text=text))
+            case Readable(lanes=lanes, prefixes=prefixes) if self._reads is not None and not feed.read_prefixes:
+                feed.lanes, feed.read_prefixes = max(1, min(lanes, LANES_MAX)), prefixes
+            case Pong(token=token) if token == READS_TOKEN:
+                pass  # the wrapper has no reads
             case Pong() | StateSet():
                 self._repair.on_frame(feed.domain, frame, output)
             case WrapperHello() | Readable() | ReadDone():
@@ -279,7 +294,7 @@ class DomainAnswers:
     def pump(self, feed: Feed, buffer: UpdateBuffer, output: CoreOutput) -> None:
         """Add to `output` the frames that can be sent to a domain now."""
         frames: list[ToWrapper] = []
-        if not feed.executing:
+        if not feed.executing and not feed.reading:
             feed.working_since_ms = self._voter.now_ms
         feed.pump(self._requests, buffer, frames)
         for frame in frames:

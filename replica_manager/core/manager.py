@@ -90,8 +90,9 @@ class ManagerCore(Components):
         self.gate.open_client(sink, token, random, self.output)
 
     def submit(self, sink: ReplySink, submission: Submission, now_us: int, random: bytes) -> None:
-        """Propose a client request. `now_us` is the wall-clock time, and `random` is 16 random bytes."""
-        self.gate.submit(sink, submission, now_us, random, self.output)
+        """Propose a client request, or try it as a read. `now_us` is the wall clock; `random` is 16 random bytes."""
+        if not (self.reads.prefixes and self.reads.maybe_open(sink, submission, now_us, random)):
+            self.gate.submit(sink, submission, now_us, random, self.output)
 
     # -- agreement ---------------------------------------------------------------------------------------------
 
@@ -178,7 +179,7 @@ class ManagerCore(Components):
 
     def on_domain_frames(self, domain: DomainId, frames: Sequence[FromWrapper], now_ms: int) -> None:
         """Frames have arrived from a local domain."""
-        self.now_ms = self.voter.now_ms = now_ms
+        self.now_ms = self.voter.now_ms = self.reads.now_ms = now_ms
         self.domain_handler.on_frames(domain, frames, now_ms)
 
     def on_domain_gone(self, domain: DomainId, reason: str, *, is_final: bool = False) -> None:
@@ -204,7 +205,7 @@ class ManagerCore(Components):
 
     def on_peer_message(self, server: int, message: ManagerMessage, now_ms: int) -> None:
         """A message has arrived from another replica manager. Agreement messages do not pass through here."""
-        self.now_ms = self.voter.now_ms = now_ms
+        self.now_ms = self.voter.now_ms = self.reads.now_ms = now_ms
         self.peer_handler.on_message(server, message, now_ms)
 
     def on_part(self, part: Part) -> None:
@@ -227,10 +228,11 @@ class ManagerCore(Components):
 
     def on_timer(self, now_ms: int) -> None:
         """Run periodic work. The caller does this every 20 to 100 ms, and at `next_due_ms`."""
-        self.now_ms = self.voter.now_ms = now_ms
+        self.now_ms = self.voter.now_ms = self.reads.now_ms = now_ms
         self.needs_pump = True
         self.gate.retry(self.output)
         self.fragmenting.retry()
+        self.reads.on_timer(now_ms, self.settings.faults.stall_max_ms)
         self.transfer.on_timer(now_ms, self.output)
         self.membership.maybe_ask(now_ms, self.output)
         if self.membership.is_coming_back:
@@ -278,6 +280,10 @@ class ManagerCore(Components):
 
     def take_output(self) -> CoreOutput:
         """Return the work that the inputs since the last call have produced."""
+        reads = self.reads
+        if reads.unsent or reads.unplaced:
+            reads.send(self.output)
+            self.needs_pump |= reads.leader == self.settings.server
         if self.settling is not None and self.needs_pump:
             self.settling.advance(self.feeds, self.output, is_serving=self.membership.standing is MemberState.SERVING)
         if self.needs_look:
@@ -288,6 +294,10 @@ class ManagerCore(Components):
             self._pump()
             self.answers.flush_votes(self.output)  # votes come from domain frames, which always set `needs_pump`
         output = self.output
+        if reads.agreed:
+            reads.release(output)
+        if self.read_execution.votes:
+            self.read_execution.flush(output)
         self.output = CoreOutput()
         if self.rebooting.paused_ms is not None:
             output.replies.clear()

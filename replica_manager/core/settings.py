@@ -53,3 +53,5 @@ class CoreSettings:
     """Total size of the requests that are too large for one entry and wait on disk."""
     disputes: DisputeSettings = field(default_factory=DisputeSettings)
     spool: SpoolSettings = field(default_factory=SpoolSettings)
+    asks_for_reads: bool = False
+    """Whether wrappers are asked for their lanes and read prefixes. Without them, every request is ordered."""

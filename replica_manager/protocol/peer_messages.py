@@ -149,6 +149,41 @@ class ResultReceived(_PeerMessage, frozen=True, tag=61):
     """Number of bytes received so far; the full size if the result is not needed."""
 
 
+class Reads(_PeerMessage, frozen=True, tag=62):
+    """Unordered reads, from their origin to the leader, and from the leader to all servers; from version 3 on."""
+
+    origin: int
+    key: bytes
+    """16 random bytes that identify the batch. The seeds derive from them."""
+    position: int
+    """The reads see every entry up to this one and no other; 0 until the leader has named it."""
+    now_us: int
+    """The leader's wall clock."""
+    payloads: list[bytes]
+
+
+DECLINED, REFUSED, CRASHED, CONFIRMED = b"d", b"r", b"x", b"c"
+"""Votes that are not a digest: the service wants the request ordered; the server cannot take part; its domain crashed
+with the read outstanding; the server confirms the position, in a mode that does not compare replies.
+"""
+
+
+class ReadVotes(_PeerMessage, frozen=True, tag=63):
+    """A domain's votes on some reads of a batch, for their origin."""
+
+    key: bytes
+    position: int
+    domain: str
+    indexes: list[int]
+    votes: list[bytes]
+    """For each index, the SHA-256 digest of the reply or one of the values above."""
+
+    def __post_init__(self) -> None:
+        """Check the number of votes, as `Votes` does."""
+        if len(self.indexes) != len(self.votes):
+            raise ValueError(f"{len(self.votes)} votes for {len(self.indexes)} reads")
+
+
 class Overloaded(_PeerMessage, frozen=True, tag=70):
     """The sender's host is overloaded; sent every second while that lasts, from version 3 on."""
 
@@ -199,5 +234,7 @@ ManagerMessage = (
     | ResultPart
     | ResultReceived
     | Overloaded
+    | Reads
+    | ReadVotes
 )
 PeerMessage = AgreementMessage | ManagerMessage | Links

@@ -84,6 +84,7 @@ ROLL_OUT_HALTED = _reason("roll-out halted: {reason}", "the roll-out was halted:
 
 VOTE_TIMED_OUT = _reason("no vote on {sequence} in time", "it did not vote on request {sequence} in time")
 DISSENT = _reason("its results differ from the agreed ones")
+READ_DIFFERS = _reason("it or another domain gave a wrong reply to the read that became request {sequence}")
 IMAGE_UNWANTED = _reason("its image is not wanted any more", "it runs an image that its server no longer uses")
 
 # -- computed by the cell state: why a recovery or roll-out halts, or continues without a server -----------------

@@ -12,7 +12,7 @@ Never: guesses the meaning of a newer version.
 | 2 | 0.1.0 | the entry `SkipConsent`; simultaneous crashes at one request are one fault; a skip leaves `T` domains |
 | 2 | 0.1.0 | after a restart no vote depends on a server that may crash; a halted roll-out waits for joining servers |
 | 3 | unreleased | the entries with tags from 29 on, and the sections that they add to the cell state |
-| 3 | unreleased | members announce their addresses when a link opens |
+| 3 | unreleased | members announce their addresses when a link opens; unordered reads |
 
 Version 3 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
@@ -75,5 +75,7 @@ def require_known(what: str, version: int, newest: int) -> None:
 FRAGMENTS_SINCE = 3
 """The first protocol version that has fragments."""
 
+READS_SINCE = 3
+"""The first protocol version that has unordered reads."""
 
 FIRST_VERSION_OF_SETTLEMENT = 3

@@ -145,6 +145,8 @@ class ServerAssembly:
         settings = core_settings(self._config, self._id)
         core = ManagerCore(settings, monotonic_ms(), self._log.standing, self._log.start.cell, self._clock.wall_us())
         core.use_buffers(self._spool.new_buffer)
+        if not self._config.service.unordered_reads:
+            core.read_execution.holds.add("configuration")
         self.server = ReplicaServer(
             core,
             self.events,
@@ -244,6 +246,7 @@ class ServerAssembly:
         )
         self._stack.callback(recorder.close)
         self.server.recorder = recorder
+        self.server.core.read_execution.holds.add("recording")
         self.server.core.voter.on_prefix = recorder.record
 
     def _make_agreement(self) -> None:

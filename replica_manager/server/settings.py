@@ -70,6 +70,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         ),
         recovery=_recovery_settings(config),
         disputes=DisputeSettings(timeouts.stall_max_ms, 1000 * config.recovery.dissent_interval_s),
+        asks_for_reads=True,
     )
 
 

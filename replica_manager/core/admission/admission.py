@@ -32,7 +32,7 @@ class Admission:
         """
         self._cell = cell
         self.replies = ReplyCache(entries_max)
-        self._request_bytes_max = request_bytes_max
+        self.request_bytes_max = request_bytes_max
         self._waiting: dict[ClientId, Waiting] = {}
         self._opening: dict[int, tuple[ReplySink, int]] = {}
         self._next_token = 1
@@ -51,11 +51,17 @@ class Admission:
         self.small_bytes_max = request_bytes_max
         """A request above this size counts as large. `Components` sets it."""
         self.answered = 0
+        self.reading_count = 0
+        """The number of open unordered reads. `ReadOrigin` maintains it."""
 
     @property
     def waiting_count(self) -> int:
         """The number of undecided requests, including requests for a client id."""
-        return len(self._waiting) + len(self._opening)
+        return len(self._waiting) + len(self._opening) + self.reading_count
+
+    def is_waiting(self, client: ClientId) -> bool:
+        """Whether an ordered request of this client is in progress here."""
+        return client in self._waiting
 
     # -- from clients ------------------------------------------------------------------------------------------
 
@@ -68,7 +74,7 @@ class Admission:
 
     def judge(self, submission: Submission) -> Outcome:
         """Return `ANSWERED` if the submission may be proposed; otherwise the outcome with which to refuse it."""
-        if len(submission.payload) > self._request_bytes_max:
+        if len(submission.payload) > self.request_bytes_max:
             return Outcome.TOO_LARGE
         if len(submission.client) != CLIENT_ID_BYTES:
             return Outcome.UNKNOWN_CLIENT

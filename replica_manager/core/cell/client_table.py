@@ -25,6 +25,7 @@ _LAST_REQUEST = struct.Struct(f">QQ{PAYLOAD_DIGEST_BYTES}s")
 
 Rows are packed because the table may hold 50,000 clients. Objects would double its size and slow garbage collection.
 """
+_NUMBERS = struct.Struct(">QQ")
 _NO_DIGEST = bytes(PAYLOAD_DIGEST_BYTES)
 ROW_BYTES = CLIENT_ID_BYTES + _LAST_REQUEST.size
 
@@ -64,6 +65,11 @@ class ClientTable:
         self._clients[client] = _LAST_REQUEST.pack(0, sequence, _NO_DIGEST)
         if len(self._clients) > self.entries_max:
             self._clients.popitem(last=False)
+
+    def last_request(self, client: ClientId) -> tuple[int, int]:
+        """Return the number and the position of the client's last ordered request; two zeros for an unknown client."""
+        last = self._clients.get(client)
+        return (0, 0) if last is None else _NUMBERS.unpack_from(last)
 
     def judge(self, client: ClientId, number: int, payload: bytes, sequence: int) -> Verdict:
         """Classify the request at `sequence`, and record it if it is new."""

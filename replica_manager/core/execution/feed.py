@@ -8,6 +8,8 @@ from there on.
 A role change never moves the cursor, so nothing is skipped or applied twice. If a domain were instead "active from
 sequence number s", it could not vote on an older request that is not yet stable, and the cell would deadlock.
 
+Unordered reads do not move the cursor. They are sent when it has just passed their position.
+
 There are three special cases:
 
 - Requests that a cell restart has settled have no updates. The domain executes them itself, whatever its role.
@@ -18,8 +20,9 @@ Source: docs/protocol.md, L1: one feed per domain.
 """
 
 import enum
+from hashlib import sha256
 
-from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Sync, TakeState, ToWrapper
+from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Read, Sync, TakeState, ToWrapper
 from replica_manager.core.execution.feed_progress import FeedProgress, FeedSettings, Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
@@ -98,7 +101,7 @@ class Feed(FeedProgress):
             return True
         busy = self.applying_up_to or self.is_syncing or self.state_point or self.executing or self.is_replaying
         is_sync_wanted = self._has_unsynced and self.synced_cursor <= buffer.wanted_on_disk
-        return bool(busy) or is_sync_wanted or self.is_refresh_due(buffer)
+        return bool(busy or self.reading) or is_sync_wanted or self.is_refresh_due(buffer)
 
     # -- what to send next -------------------------------------------------------------------------------------
 
@@ -118,6 +121,8 @@ class Feed(FeedProgress):
         return self._step_passive(buffer, out)
 
     def _step_active(self, requests: RequestLog, buffer: UpdateBuffer, out: list[ToWrapper]) -> bool:
+        if self.reads and self.reads[0].position < self.cursor:
+            return self._send_reads(out)
         if self.is_sync_due and self._maybe_sync(out):
             return True
         if self._maybe_take_state(out):
@@ -136,6 +141,17 @@ class Feed(FeedProgress):
         if record.is_held or record.is_frozen or self._waits_for_survivor(record):
             return False
         return self._execute(record, out)
+
+    def _send_reads(self, out: list[ToWrapper]) -> bool:
+        if len(self.reading) >= EXECUTES_IN_FLIGHT_MAX:
+            return False
+        position, timestamp_us, reads = self.reads.popleft()
+        assert position + 1 == self.cursor, "the feed has passed the position of a read"
+        for index, payload in enumerate(reads.payloads):
+            self._read_token = token = self._read_token + 1
+            self.reading[token] = (reads, index)
+            out.append(Read(token, self.cursor, timestamp_us, sha256(b"%b%d" % (reads.key, index)).digest(), payload))
+        return True
 
     def _waits_for_survivor(self, record: RequestRecord) -> bool:
         """Whether to withhold a request that crashed a domain before this one was activated, and has no vote yet.
@@ -201,6 +217,8 @@ class Feed(FeedProgress):
 
     def _apply(self, buffer: UpdateBuffer, out: list[ToWrapper]) -> bool:
         limit = min(buffer.prefix, self.points[0] - 1) if self.points else buffer.prefix
+        if self.reads:
+            limit = min(limit, self.reads[0].position)
         if limit < self.cursor:
             return False
         batch = buffer.batch(self.cursor, limit, self._settings.batch_bytes_max)

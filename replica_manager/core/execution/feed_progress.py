@@ -3,11 +3,13 @@
 import enum
 from collections import deque
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.open_answers import OpenAnswers
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import Reads
 from replica_manager.protocol.reasons import (
     CURSOR_INVALID,
     CURSOR_TOO_HIGH,
@@ -45,6 +47,14 @@ class FeedSettings:
     is_passive_kept_running: bool
     has_updates: bool = True
     """Whether domains report updates for other domains to apply. If not, every domain executes every request."""
+
+
+class PlacedReads(NamedTuple):
+    """Unordered reads that a domain must execute when its state includes exactly the entries up to `position`."""
+
+    position: int
+    timestamp_us: int
+    reads: Reads
 
 
 class FeedProgress:
@@ -86,6 +96,14 @@ class FeedProgress:
         """Whether its service cannot execute requests while it sends a snapshot."""
         self.executing: deque[int] = deque()
         """Requests sent and not yet answered, ascending."""
+        self.read_prefixes: tuple[bytes, ...] = ()
+        """How the requests start that the domain executes as reads, as its wrapper reports."""
+        self.lanes = 1
+        self.reads: deque[PlacedReads] = deque()
+        """Reads that have not been sent, by ascending position."""
+        self.reading: dict[int, tuple[Reads, int]] = {}
+        """Reads that were sent and not yet answered, oldest first: token → batch and index."""
+        self._read_token = 0
         self.working_since_ms = 0
         """When the domain started to work on its next answer, if a request is outstanding."""
         self._executing_bytes: deque[int] = deque()

@@ -4,8 +4,8 @@ An answer is *tentative* until its request has a result on this server. If the d
 answer is confirmed. Otherwise the domain rewinds to that request, its later answers are discarded, and it applies the
 settled update like a passive replica.
 
-Invariant: everything up to `confirmed` equals the settled history. Only that part is synced, sent as a snapshot, or
-extended by updates.
+Invariant: everything up to `confirmed` equals the settled history. Only that part is synced, sent as a snapshot,
+read by unordered reads, or extended by updates.
 
 Source: docs/best-effort.md, rule 4.
 """
@@ -24,7 +24,7 @@ from replica_manager.protocol.roles import Role
 
 TENTATIVE_MAX = 4
 """Unconfirmed requests per domain: enough to hide the ordering of a `Settle`, few enough that a rewind wastes little
-work. This also bounds the memory for a domain's answers.
+work. This also bounds the memory for a domain's answers. Each further lane adds one.
 """
 
 
@@ -147,9 +147,12 @@ class TentativeFeed(Feed):
 
     def _execute(self, record: RequestRecord, out: list[ToWrapper]) -> bool:
         # A result above the stable prefix came from the log; its update follows when the prefix reaches it.
-        if record.is_complete or len(self.executing) + len(self.tentative) >= TENTATIVE_MAX:
+        if record.is_complete or len(self.executing) + len(self.tentative) >= TENTATIVE_MAX + self.lanes - 1:
             return False
         return super()._execute(record, out)
+
+    def _send_reads(self, out: list[ToWrapper]) -> bool:
+        return not self._is_unconfirmed and super()._send_reads(out)
 
     def _sync_frame(self) -> ToWrapper:
         # The wrapper's cursor does not move past commands by itself.

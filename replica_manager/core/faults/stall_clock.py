@@ -62,6 +62,10 @@ class StallClock:
         """Record the time that a local domain took to produce a reply."""
         self._worked_ms += worked_ms
 
+    def note_wait(self, waited_ms: int) -> None:
+        """Record time during which an unordered read had some of its votes, but not all."""
+        self._waited_ms += waited_ms
+
     def forgive(self) -> None:
         """Reset the accumulated waiting time, because a newly activated domain did not cause it."""
         self._waited_ms = 0.0

@@ -45,6 +45,9 @@ class _Waiting:
 
     owed: tuple[int, int, bool, int, int, bool] = (0, 0, False, 0, 0, False)
     since_ms: int = 0
+    read: int = 0
+    """The token of its oldest unanswered read."""
+    read_since_ms: int = 0
 
 
 class DomainWatch:
@@ -85,6 +88,8 @@ class DomainWatch:
                 self._suspect(feed.domain, reason, output)
             if feed.executing and waited_ms >= self._settings.execution_limit_ms:
                 stopped.append((feed.domain, f"request {feed.executing[0]} exceeded the execution limit"))
+            elif feed.reading and self._read_ms(feed, now_ms, is_late) >= self._settings.execution_limit_ms:
+                stopped.append((feed.domain, "a read exceeded the execution limit"))
         self._waiting = {domain: waiting for domain, waiting in self._waiting.items() if domain in self._feeds}
         return stopped
 
@@ -103,6 +108,14 @@ class DomainWatch:
         if self._overload is None or self._overload.slowdown == 1:
             return now_ms - waiting.since_ms
         return int((now_ms - waiting.since_ms) / self._overload.factor(feed.domain, now_ms))
+
+    def _read_ms(self, feed: Feed, now_ms: int, is_late: bool) -> float:
+        """Return how long the same read has been the domain's oldest unanswered one."""
+        waiting, oldest = self._waiting[feed.domain], next(iter(feed.reading))
+        if is_late or oldest != waiting.read or feed.is_held_up or feed.applying_up_to or feed.is_syncing:
+            waiting.read, waiting.read_since_ms = oldest, now_ms
+        factor = 1 if self._overload is None else self._overload.factor(feed.domain, now_ms)
+        return (now_ms - waiting.read_since_ms) / factor
 
     def _is_agreed(self, sequence: int) -> bool:
         record = self._requests.get(sequence)

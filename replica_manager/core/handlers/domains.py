@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
+from exec_wrapper.protocol.wire import READS_TOKEN, FromWrapper, Ping, WrapperHello
 from replica_manager.core.cell.entries import (
     PointClosed,
     Stopped,
@@ -50,6 +50,8 @@ class DomainHandler:
             reason = STATE_FORMAT_TOO_OLD.format(number=hello.state_format, limit=core.cell.roll_outs.state_format)
             self.on_gone(domain, reason, now_ms, is_final=True)
             return
+        if core.settings.asks_for_reads:
+            core.output.frames.append((domain, Ping(READS_TOKEN)))
         core.emit("domain_ready", domain=domain, image=hello.image, service=hello.service, cursor=hello.cursor)
         if core.membership.standing is MemberState.RESTARTING:
             core.restart.on_linked(domain, hello.cursor, core.output)
@@ -84,6 +86,7 @@ class DomainHandler:
         # may lose answers, so any outstanding request may have been the cause.
         through = feed.executing[-1] if executing and not reason.startswith(WRAPPER_FAILED) else executing
         feed.on_gone()
+        core.read_execution.withdraw(feed, has_crashed=True)
         core.emit("domain_gone", domain=domain, reason=reason, executing=executing)
         is_known = domain in core.cell.domains
         if core.membership.standing is MemberState.RESTARTING:

@@ -58,6 +58,17 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import DONOR_ACTIVATED
 from replica_manager.protocol.roles import Role
 
+_DISTURBANCES = (
+    RoleChanged,
+    MembershipChanged,
+    RoundOpened,
+    RequestHeld,
+    RequestResolved,
+    RestartWanted,
+    CellRestarted,
+)
+"""The effects after which earlier votes on an unordered read may be worthless, or its position may never be stable."""
+
 
 class EntryHandler:
     """The local consequences of the agreed log. `ManagerCore` documents the inputs."""
@@ -86,6 +97,10 @@ class EntryHandler:
                     core.membership.on_ordered(agreed.payload)
                 for effect in effects:
                     self._on_effect(sequence, effect, agreed, now_ms)
+                    if isinstance(effect, _DISTURBANCES):
+                        core.reads.order_all()
+        if core.read_execution.early:
+            core.read_execution.on_delivered()
         core.needs_pump = True
         core.gate.retry(core.output)
         core.voter.on_delivered(sequence)
@@ -214,6 +229,8 @@ class EntryHandler:
             if feed is not None:
                 feed.on_gone()
                 core.output.power.append((effect.domain, PowerAction.DESTROY))
+        if feed is not None and effect.role is not Role.ACTIVE:
+            core.read_execution.withdraw(feed)
         core.repair.on_role_changed(effect.domain, effect.role, core.output)
         core.export.on_role_changed(effect.domain, effect.role, core.output)
         core.values.on_roles_changed()

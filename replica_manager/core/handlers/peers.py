@@ -14,6 +14,8 @@ from replica_manager.protocol.peer_messages import (
     Overloaded,
     Part,
     Position,
+    Reads,
+    ReadVotes,
     Relay,
     Result,
     ResultPart,
@@ -37,6 +39,11 @@ class PeerHandler:
         """Pass a message from `server` to the components that handle its kind."""
         core = self._core
         match message:
+            case ReadVotes():
+                core.reads.on_votes(server, message)
+                return
+            case Reads():
+                core.reads.on_reads(message)
             case Position(stable=stable):
                 if core.membership.follows(server):
                     core.catch_up.on_position(server, stable, now_ms)
@@ -98,6 +105,8 @@ class PeerHandler:
         core = self._core
         core.membership.on_peer_down(server)
         core.transfer.forget(server)
+        if core.cell.is_live(server):
+            core.reads.order_all()
         if not core.membership.follows(server):
             core.catch_up.forget(server)  # the peer will never report its position again
 

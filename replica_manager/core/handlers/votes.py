@@ -26,6 +26,8 @@ class VoteHandler:
         core.needs_look |= record.deadly_at > 0  # the next request may also be waiting for a surviving domain
         if record.stalled_ms is not None:
             core.emit("stall_ended", sequence=record.sequence, ms=core.now_ms - record.stalled_ms)
+        if core.reads.disputes:
+            core.reads.on_stable(record, core.output)
         if record.is_skipped:
             core.admission.on_skipped(core.output, record)
             return

@@ -187,6 +187,8 @@ def _tallies(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _histogram("spare_request_duration_seconds", "Time from arrival to reply, of answered requests.", latency)
     text = "Requests to this server: answered, refused before ordering, or failed."
     yield _counts("spare_client_requests", text, "outcome", status.get("requests", {}))
+    reads = {key: n for key, n in status.get("reads", {}).items() if key != "executing"}
+    yield _counts("spare_reads", "Requests tried as unordered reads: answered so, or ordered.", "outcome", reads)
     ended = {key: n for key, n in status.get("recoveries_ended", {}).items() if key in ("complete", "incomplete")}
     yield _counts("spare_recoveries_ended", "Proactive recoveries, complete or incomplete.", "outcome", ended)
     text = "Causes of each alarm while this server serves, drills excluded."

@@ -57,6 +57,13 @@ def cell_report(core: ManagerCore) -> dict[str, Any]:
         "rolling": _rolling(core),
         "stuck_request": stuck_request(core),
         "open_requests": core.requests.last - core.buffer.prefix,
+        "reads": {
+            "answered": core.reads.answered_count,
+            "ordered": core.reads.ordered_count,
+            "executing": sum(
+                len(feed.reading) + sum(len(one.reads.payloads) for one in feed.reads) for feed in core.feeds.values()
+            ),
+        },
     }
 
 

@@ -16,6 +16,8 @@ from replica_manager.protocol.peer_messages import (
     Part,
     PeerMessage,
     Position,
+    Reads,
+    ReadVotes,
     Relay,
     Result,
     ResultPart,
@@ -34,7 +36,7 @@ from replica_manager.system.clock import monotonic_ms
 
 MANAGER_MESSAGES = (
     Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, StatusMessage, Relay, Returned,
-    ResultPart, ResultReceived, Overloaded,
+    ResultPart, ResultReceived, Overloaded, Reads, ReadVotes,
 )  # fmt: skip
 
 

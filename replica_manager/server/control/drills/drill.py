@@ -71,6 +71,7 @@ class Drill:
         self._repair_timer.restart()
         self._record("drill_began", f"an operator makes {self._domain} {self.order.kind}")
         self._server.events.mark = self._mark
+        self._core.read_execution.holds.add("drill")  # only a vote on an ordered request proves a fault
         if self._fault is not None:
             try:
                 await self._fault.start()
@@ -191,6 +192,7 @@ class Drill:
             return
         self.state.outcome = outcome
         self._server.events.mark = None
+        self._core.read_execution.holds.discard("drill")
         if self.has_begun and self._fault is not None:
             reason = self.state.disturbance
             text = f"{self._domain} is replaced" if outcome == "restored" else f"{outcome.replace('_', ' ')}: {reason}"

@@ -1,0 +1,139 @@
+"""Has a local domain execute unordered reads at their position, and turns its answers into votes."""
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from hashlib import sha256
+
+from exec_wrapper.protocol.wire import ReadDone
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.feed_progress import PlacedReads
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.large_values import LARGE_BYTES
+from replica_manager.protocol.peer_messages import CONFIRMED, CRASHED, DECLINED, REFUSED, Reads, ReadVotes
+from replica_manager.protocol.reasons import UNREQUESTED
+from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import READS_SINCE
+
+WAITING_BATCHES_MAX = 1024
+"""Batches that may wait for their position, and as many for a slow domain. Further ones are refused."""
+
+OnOwnVote = Callable[[Reads, DomainId, int, bytes, bytes], None]
+"""Receives a local vote on this server's own read: the batch, the domain, the index, the vote and the reply."""
+
+
+class ReadExecution:
+    """This server's part in the reads of every origin."""
+
+    def __init__(
+        self, server: int, cell: CellState, feeds: Mapping[DomainId, Feed], is_serving: Callable[[], bool]
+    ) -> None:
+        self._server, self._cell, self._feeds, self._is_serving = server, cell, feeds, is_serving
+        self.on_own_vote: OnOwnVote = lambda _reads, _domain, _index, _vote, _reply: None
+        """`ReadOrigin` sets it."""
+        self.holds: set[str] = set()
+        """Names of the activities that need every request in the log, such as a recording."""
+        self.early: deque[Reads] = deque()
+        """Batches whose position has not been delivered here yet, ascending."""
+        self.votes: dict[tuple[bytes, int], tuple[int, ReadVotes]] = {}
+        """The votes to send and their origin, by the key and the position of the batch."""
+
+    def is_allowed(self) -> bool:
+        """Whether this server may confirm a position: its log is current, and no server has left (R1)."""
+        cell = self._cell
+        is_whole = cell.version >= READS_SINCE and cell.f_prime == cell.f and cell.restarting is None
+        # A new image is proved by its votes on ordered requests.
+        return is_whole and self._is_serving() and not self.holds and cell.roll_outs.current is None
+
+    def reader(self) -> Feed | None:
+        """Return the most advanced active domain that executes reads, if there is one."""
+        best = None
+        for feed in self._feeds.values():
+            is_able = feed.role is Role.ACTIVE and feed.is_linked and feed.read_prefixes and not feed.is_held_up
+            if is_able and (best is None or feed.confirmed > best.confirmed):
+                best = feed
+        return best
+
+    def take(self, reads: Reads) -> None:
+        """Accept a batch that has its position, unless this server may have answered a later request (R1)."""
+        early, delivered = self.early, self._cell.sequence
+        latest = early[-1].position if early else delivered
+        if reads.position < latest or len(early) >= WAITING_BATCHES_MAX or not self.is_allowed():
+            self.refuse(reads)
+        elif reads.position > delivered:
+            early.append(reads)
+        else:
+            self._place(reads)
+
+    def on_delivered(self) -> None:
+        """Hand the batches whose position has been reached to a domain."""
+        while self.early and self.early[0].position <= self._cell.sequence:
+            self._place(self.early.popleft())
+
+    def _place(self, reads: Reads) -> None:
+        cell, feed = self._cell, self.reader()
+        if feed is None or reads.position != cell.sequence or len(feed.reads) >= WAITING_BATCHES_MAX:
+            self.refuse(reads)
+            return
+        timestamp_us = max(reads.now_us + cell.clock_offset_us, cell.last_timestamp_us + 1)
+        feed.reads.append(PlacedReads(reads.position, timestamp_us, reads))
+        if not cell.mode.is_voting and reads.origin != self._server:
+            self._vote_all(reads, feed.domain, CONFIRMED)
+
+    def on_done(self, feed: Feed, done: ReadDone) -> None:
+        """Vote with a domain's answer.
+
+        Raises:
+            FeedMisuse: the domain has no such read.
+        """
+        token, is_answered, reply = done
+        found = feed.reading.pop(token, None)
+        if found is None:
+            raise FeedMisuse(UNREQUESTED.format(kind="ReadDone"))
+        reads, index = found
+        is_voting = self._cell.mode.is_voting
+        if not is_answered or len(reply) > LARGE_BYTES:
+            vote = DECLINED
+        else:
+            vote = sha256(reply).digest() if is_voting else CONFIRMED
+        if reads.origin == self._server:
+            self.on_own_vote(reads, feed.domain, index, vote, reply)
+        elif is_voting:
+            self._vote(reads, feed.domain, index, vote)
+
+    def withdraw(self, feed: Feed, *, has_crashed: bool = False) -> None:
+        """Refuse the reads that wait for a domain that is no longer active, and report those that it lost."""
+        while feed.reads:
+            self.refuse(feed.reads.popleft().reads)
+        if not feed.is_linked:
+            for reads, index in feed.reading.values():
+                self._vote(reads, feed.domain, index, CRASHED if has_crashed else REFUSED)
+            feed.reading.clear()
+
+    def refuse(self, reads: Reads) -> None:
+        """Tell the origin to order these requests."""
+        self._vote_all(reads, DomainId(""), REFUSED)
+
+    def _vote_all(self, reads: Reads, domain: DomainId, vote: bytes) -> None:
+        for index in range(len(reads.payloads)):
+            self._vote(reads, domain, index, vote)
+
+    def _vote(self, reads: Reads, domain: DomainId, index: int, vote: bytes) -> None:
+        if reads.origin == self._server:
+            self.on_own_vote(reads, domain, index, vote, b"")
+            return
+        found = self.votes.get((reads.key, reads.position))
+        if found is None:
+            message = ReadVotes(reads.key, reads.position, domain, [], [])
+            found = self.votes[reads.key, reads.position] = (reads.origin, message)
+        if found[1].domain != domain:
+            vote = REFUSED  # a duplicate of the batch went to another domain
+        found[1].indexes.append(index)
+        found[1].votes.append(vote)
+
+    def flush(self, output: CoreOutput) -> None:
+        """Send the votes since the last call, in one message per batch."""
+        output.sends += self.votes.values()
+        self.votes.clear()

@@ -1,0 +1,327 @@
+"""Follows the unordered reads of this server's clients: replies if all servers agree, and otherwise orders them."""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from replica_manager.core.admission.admission import Admission
+from replica_manager.core.admission.gate import IntakeGate
+from replica_manager.core.cell.entries import Suspected, encode_entry
+from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.faults.stall_clock import StallClock
+from replica_manager.core.output import ClientReply, CoreOutput, NamedEvent
+from replica_manager.core.reads.execution import ReadExecution
+from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.peer_messages import CONFIRMED, CRASHED, DECLINED, REFUSED, Reads, ReadVotes
+from replica_manager.protocol.reasons import READ_DIFFERS
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
+from replica_manager.protocol.roles import Role
+
+PAYLOAD_BYTES_MAX = 8 * 1024
+BATCH_READS_MAX = 64
+OPEN_READS_MAX = 1024
+REPLY_BYTES_MAX = 64 * 1024 * 1024
+"""Total size of the replies that wait for votes. Beyond any of these limits, requests are ordered."""
+PAUSE_MS = 1_000
+"""After a refusal, a timeout or a difference, all requests are ordered for this long, so that fault handling sees them.
+"""
+CREDIT_MAX, DECLINE_COST, WASTE_PAUSE_MS = 64, 4, 10_000
+"""An answered read earns one credit. A service that declines more than a fifth of its reads runs out, and pauses."""
+DISPUTES_MAX = 16
+
+
+@dataclass(slots=True)
+class _Read:
+    sink: ReplySink
+    submission: Submission
+    random: bytes
+    batch: "_Batch"
+    reply: bytes = b""
+    vote: bytes = b""
+    """The first digest that arrived."""
+    voters: int = 0
+    """The servers that have voted, one bit each."""
+    crashes: int = 0
+    """The servers whose domain crashed with this read outstanding."""
+    voted_ms: int = 0
+
+
+@dataclass(slots=True)
+class _Batch:
+    key: bytes
+    now_us: int
+    opened_ms: int
+    reads: dict[int, _Read] = field(default_factory=dict)
+    """The reads that still lack votes, by index."""
+    position: int = 0
+    domains: set[DomainId] = field(default_factory=set)
+    """The domains that have voted."""
+
+
+class ReadOrigin:
+    """The open reads of this server's clients."""
+
+    def __init__(
+        self,
+        server: int,
+        cell: CellState,
+        buffer: UpdateBuffer,
+        admission: Admission,
+        gate: IntakeGate,
+        execution: ReadExecution,
+        clock: StallClock,
+        output: Callable[[], CoreOutput],
+    ) -> None:
+        """`output` returns the output that is being collected."""
+        self._server, self._cell, self._buffer, self._admission, self._gate = server, cell, buffer, admission, gate
+        self._execution, self._clock, self._output = execution, clock, output
+        execution.on_own_vote = self._on_own_vote
+        self.leader: int | None = None
+        """The leader of agreement. Any value is safe. The caller keeps it current."""
+        self.frontier: Callable[[], tuple[int, int]] = lambda: (cell.sequence, 0)
+        """Returns the position of this server's last proposal as the leader, and the wall clock. The caller sets it."""
+        self.prefixes: tuple[bytes, ...] = ()
+        """Requests that start with one of these are tried as reads. Empty while all requests are ordered."""
+        self.now_ms = 0
+        """Monotonic time of the input that is being handled; set by the caller."""
+        self.unsent: list[_Batch] = []
+        self.unplaced: list[Reads] = []
+        """Batches that this server, as the leader, has yet to give a position."""
+        self.agreed: deque[_Read] = deque()
+        """Reads with equal votes from all servers, whose position may not be stable yet."""
+        self.disputes: dict[tuple[bytes, int], set[DomainId]] = {}
+        """The domains that differed on a read, by its client and number, until its ordered repetition is stable."""
+        self._batches: dict[bytes, _Batch] = {}
+        self._answered: dict[ClientId, int] = {}
+        """Per client: the number of the last read that was answered here."""
+        self._everyone = (1 << cell.mode.server_count) - 1
+        self._reply_bytes = self._paused_until_ms = self._looked_ms = 0
+        self._credit = CREDIT_MAX
+        self.answered_count = self.ordered_count = 0
+
+    # -- from clients ------------------------------------------------------------------------------------------
+
+    def maybe_open(self, sink: ReplySink, submission: Submission, now_us: int, random: bytes) -> bool:
+        """Try a request as a read. Return False if it must be ordered."""
+        client, number, payload = submission
+        admission, cell = self._admission, self._cell
+        if len(payload) > PAYLOAD_BYTES_MAX or not payload.startswith(self.prefixes):
+            return False
+        last_number, last_sequence = cell.clients.last_request(client)
+        # Only an ordered request supersedes an unfinished one, or keeps the client's id from being evicted (R2).
+        follows = last_number == number - 1 or (last_number < number and self._answered.get(client) == number - 1)
+        is_ageing = cell.sequence - last_sequence > cell.clients.entries_max // 2
+        if not follows or is_ageing or not last_sequence or admission.is_waiting(client):
+            return False
+        if admission.reading_count >= OPEN_READS_MAX or len(payload) > admission.request_bytes_max:
+            return False
+        if not self.unsent or len(self.unsent[-1].reads) >= BATCH_READS_MAX:
+            self.unsent.append(_Batch(random, now_us, self.now_ms))
+        batch = self.unsent[-1]
+        batch.reads[len(batch.reads)] = _Read(sink, submission, random, batch)
+        admission.reading_count += 1
+        return True
+
+    def send(self, output: CoreOutput) -> None:
+        """Pass new batches to the leader; as the leader, send them to all servers with their position."""
+        for batch in self.unsent:
+            self._batches[batch.key] = batch
+            reads = Reads(self._server, batch.key, 0, 0, [read.submission[2] for read in batch.reads.values()])
+            if self.leader is None or self.leader == self._server:
+                self.unplaced.append(reads)
+            else:
+                output.sends.append((self.leader, reads))
+        self.unsent.clear()
+        for reads in self.unplaced:
+            if self.leader != self._server or not self._execution.is_allowed():
+                self._execution.refuse(reads)
+                continue
+            position, now_us = self.frontier()
+            placed = Reads(reads.origin, reads.key, position, now_us, reads.payloads)
+            output.sends += [(server, placed) for server in self._cell.members if server != self._server]
+            self.on_reads(placed)
+        self.unplaced.clear()
+
+    # -- from servers ------------------------------------------------------------------------------------------
+
+    def on_reads(self, reads: Reads) -> None:
+        """Handle a batch from its origin, without a position, or from the leader."""
+        if not reads.position:
+            self.unplaced.append(reads)
+            return
+        batch = self._batches.get(reads.key)
+        if batch is not None and not batch.position:
+            batch.position = reads.position
+        self._execution.take(reads)
+
+    def on_votes(self, server: int, message: ReadVotes) -> None:
+        """Count another server's votes."""
+        batch = self._batches.get(message.key)
+        if batch is not None:
+            is_valid = self._is_valid(batch, message.position, DomainId(message.domain))
+            for index, vote in zip(message.indexes, message.votes, strict=True):
+                if index in batch.reads:
+                    self._count(batch, index, server, vote if is_valid or vote == CRASHED else REFUSED, message.domain)
+
+    def _on_own_vote(self, reads: Reads, domain: DomainId, index: int, vote: bytes, reply: bytes) -> None:
+        batch = self._batches.get(reads.key)
+        if batch is None or index not in batch.reads:
+            return
+        if not self._is_valid(batch, reads.position, domain) or self._reply_bytes > REPLY_BYTES_MAX:
+            vote = CRASHED if vote == CRASHED else REFUSED
+        elif not batch.reads[index].voters & 1 << self._server:
+            batch.reads[index].reply = reply
+            self._reply_bytes += len(reply)
+        self._count(batch, index, self._server, vote, domain)
+
+    def _is_valid(self, batch: _Batch, position: int, domain: DomainId) -> bool:
+        """Whether a vote comes from an active domain, and is for the same position as the others."""
+        batch.position = batch.position or position
+        if domain not in batch.domains:
+            record = self._cell.domains.get(domain)
+            if record is None or record.role is not Role.ACTIVE:
+                return False
+            batch.domains.add(domain)
+        return position == batch.position
+
+    def _count(self, batch: _Batch, index: int, server: int, vote: bytes, domain: str) -> None:
+        read, bit = batch.reads[index], 1 << server
+        if read.voters & bit:
+            return
+        if not read.voters:
+            read.voted_ms = self.now_ms
+        elif self.now_ms > read.voted_ms and len(vote) > 1 and read.vote:
+            self._clock.note_lag(DomainId(domain), self.now_ms - read.voted_ms, self.now_ms)
+        read.voters |= bit
+        if vote == CRASHED or read.crashes:
+            self._count_crash(batch, index, bit if vote == CRASHED else 0)
+        elif vote in (DECLINED, REFUSED):
+            self._order(self._close(batch, index))
+            self._credit -= DECLINE_COST
+            if vote == REFUSED or self._credit < 0:
+                self._pause(PAUSE_MS if vote == REFUSED else WASTE_PAUSE_MS)
+        elif vote != CONFIRMED and vote != (read.vote or vote):
+            self._dispute(self._close(batch, index))
+        elif read.voters == self._everyone:
+            self.agreed.append(self._close(batch, index))
+        elif vote != CONFIRMED:
+            read.vote = vote
+
+    def _count_crash(self, batch: _Batch, index: int, bit: int) -> None:
+        """Order a read once a domain has survived it. If none does, it must not reach the passive replicas (R3)."""
+        read = batch.reads[index]
+        read.crashes |= bit
+        self._pause(PAUSE_MS)
+        if read.crashes != read.voters:
+            self._order(self._close(batch, index))
+        elif read.crashes == self._everyone:
+            self._finish(self._close(batch, index), Outcome.SKIPPED)
+
+    def _close(self, batch: _Batch, index: int) -> _Read:
+        read = batch.reads.pop(index)
+        if not batch.reads:
+            del self._batches[batch.key]
+        return read
+
+    # -- outcomes ----------------------------------------------------------------------------------------------
+
+    def release(self, output: CoreOutput) -> None:
+        """Reply to the agreed reads whose position is stable, so that no request they reveal can be undone."""
+        agreed, prefix, answered = self.agreed, self._buffer.prefix, self._answered
+        last_request = self._cell.clients.last_request
+        if len(answered) > self._cell.clients.entries_max:
+            answered.clear()
+        while agreed and agreed[0].batch.position <= prefix:
+            read = agreed.popleft()
+            client, number, _ = read.submission
+            if last_request(client)[0] >= number:
+                self._order(read)  # another attempt was ordered meanwhile, and the client must get that one's reply
+                continue
+            answered[client] = number
+            self.answered_count += 1
+            self._admission.answered += 1
+            self._credit += self._credit < CREDIT_MAX
+            self._reply_bytes -= len(read.reply)
+            self._admission.reading_count -= 1
+            output.replies.append(ClientReply(read.sink, client, number, Outcome.ANSWERED, read.reply))
+
+    def _finish(self, read: _Read, outcome: Outcome | None = None) -> None:
+        self._reply_bytes -= len(read.reply)
+        self._admission.reading_count -= 1
+        if outcome is not None:
+            self._admission.refuse(self._output(), read.sink, read.submission, outcome)
+
+    def _order(self, read: _Read) -> None:
+        self._finish(read)
+        self.ordered_count += 1
+        self._gate.submit(read.sink, read.submission, read.batch.now_us, read.random, self._output())
+
+    def _pause(self, pause_ms: int) -> None:
+        self._paused_until_ms = max(self._paused_until_ms, self.now_ms + pause_ms)
+        self.prefixes, self._credit = (), max(self._credit, DECLINE_COST)
+
+    def _dispute(self, read: _Read) -> None:
+        self._pause(PAUSE_MS)
+        if not self._cell.mode.is_best_effort and self._cell.mode.has_passive_replicas:
+            if len(self.disputes) >= DISPUTES_MAX:
+                del self.disputes[next(iter(self.disputes))]
+            self.disputes[read.submission[:2]] = set(read.batch.domains)
+        self._order(read)
+
+    def on_stable(self, record: RequestRecord, output: CoreOutput) -> None:
+        """Replace all domains that voted on a disputed read, unless its repetition shows which one is faulty (R3)."""
+        domains = sorted(self.disputes.pop((record.client, record.number), ()))
+        is_explained = record.is_contested or any(
+            not self._cell.is_counted(domain) or domain not in record.votes for domain in domains
+        )
+        if domains and not is_explained:
+            output.events.append(NamedEvent("read_disputed", {"domains": domains, "sequence": record.sequence}))
+            reason = READ_DIFFERS.format(sequence=record.sequence)
+            output.proposals += [encode_entry(Suspected(domain, reason, self._cell.sequence)) for domain in domains]
+
+    def order_all(self) -> None:
+        """Order every open read, because its votes may no longer count. A read that has crashed a domain waits."""
+        self.prefixes = ()
+        while self.agreed:
+            self._order(self.agreed.popleft())
+        self._batches.update((batch.key, batch) for batch in self.unsent)
+        self.unsent.clear()
+        self._order_where(lambda read: not read.crashes)
+
+    def _order_where(self, is_due: Callable[[_Read], bool]) -> bool:
+        due = [
+            (batch, index) for batch in self._batches.values() for index in batch.reads if is_due(batch.reads[index])
+        ]
+        for batch, index in due:
+            self._order(self._close(batch, index))
+        return bool(due)
+
+    def on_timer(self, now_ms: int, longest_ms: int) -> None:
+        """Order the reads that are late, and decide whether to try new ones. No read waits beyond `longest_ms`."""
+        passed_ms, self._looked_ms, self.now_ms = now_ms - self._looked_ms, now_ms, now_ms
+        if self._batches:
+            self._order_late(passed_ms, longest_ms)
+        cell, reader = self._cell, self._execution.reader()
+        is_possible = (
+            now_ms >= self._paused_until_ms
+            and self.leader is not None
+            and self._execution.is_allowed()
+            and not (cell.clock_start_us and not cell.last_timestamp_us)  # the first ordered request sets the clock
+            and len({record.server for record in cell.domains_in(Role.ACTIVE)}) == cell.mode.server_count
+        )
+        self.prefixes = reader.read_prefixes if reader is not None and is_possible else ()
+
+    def _order_late(self, passed_ms: int, longest_ms: int) -> None:
+        now_ms, limit_ms, delivered = self.now_ms, self._clock.limit_ms, self._cell.sequence
+
+        def is_late(read: _Read) -> bool:
+            if read.vote or not 0 < read.batch.position <= delivered:
+                return now_ms - (read.voted_ms if read.vote else read.batch.opened_ms) >= limit_ms
+            return now_ms - (read.voted_ms if read.crashes else read.batch.opened_ms) >= longest_ms
+
+        if any(read.vote for batch in self._batches.values() for read in batch.reads.values()):
+            self._clock.note_wait(passed_ms)
+        if self._order_where(is_late):
+            self._pause(PAUSE_MS)
