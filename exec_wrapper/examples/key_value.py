@@ -119,11 +119,10 @@ class KeyValueAdapter:
         """Replace all entries. Nothing changes until the last part has arrived."""
         if state_format != STATE_FORMAT:
             raise ValueError("state format %d cannot be read" % state_format)
-        content = b"".join(parts)
-        self._replace(content)
+        self._replace(parts)
         self._cursor = point
         if self._files is not None:
-            self._files.write_snapshot(point, content)
+            self._files.write_snapshot(point, _entries(self._values))
             self._logged_cursor = point
 
     def cursor(self) -> int:
@@ -134,7 +133,7 @@ class KeyValueAdapter:
         """Sync the log to disk, or replace it with a snapshot if it has grown too long."""
         if self._files is not None:
             if self._files.is_log_long:
-                self._files.write_snapshot(self._cursor, b"".join(_entries(self._values)))
+                self._files.write_snapshot(self._cursor, _entries(self._values))
                 self._logged_cursor = self._cursor
             elif self._logged_cursor != self._cursor:
                 self._log([])  # Read-only requests advanced the cursor without writing a record.
@@ -254,11 +253,14 @@ class KeyValueAdapter:
             self._sorted_keys = sorted(self._values)
         return self._sorted_keys
 
-    def _replace(self, content: bytes) -> None:
-        fields = decode_fields(content, 0)
-        if len(fields) % 2:
-            raise ValueError("the snapshot ends with a key that has no value")
-        self._values = {fields[i]: fields[i + 1] for i in range(0, len(fields), 2)}
+    def _replace(self, parts: Iterator[bytes]) -> None:
+        fields, values = commands.read_fields(parts), {}
+        for key in fields:
+            value = next(fields, None)
+            if value is None:
+                raise ValueError("the state ends with a key that has no value")
+            values[key] = value
+        self._values = values
         self._sorted_keys = None
 
     def _log(self, updates: Sequence[bytes]) -> None:
@@ -267,8 +269,8 @@ class KeyValueAdapter:
             self._logged_cursor = self._cursor
 
     def _load(self, files: KeyValueFiles) -> None:
-        self._cursor, content = files.read_snapshot()
-        self._replace(content)
+        self._cursor, parts = files.stream_snapshot()
+        self._replace(parts)
         for cursor, updates in files.replay():
             if cursor > self._cursor:  # Otherwise the snapshot already includes this record.
                 for update in updates:

@@ -8,7 +8,7 @@ them.
 """
 
 import struct
-from typing import List, NamedTuple, Optional
+from typing import Iterable, Iterator, List, NamedTuple, Optional
 
 GET = b"G"
 SET = b"S"
@@ -101,6 +101,24 @@ def decode_reply(data: bytes) -> Reply:
 def encode_field(data: bytes) -> bytes:
     """Return `data` prefixed with its length."""
     return _LENGTH.pack(len(data)) + data
+
+
+def read_fields(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the fields of data that was cut into parts at arbitrary positions, without joining the parts.
+
+    Raises:
+        ValueError: the last field is truncated.
+    """
+    rest = bytearray()
+    for part in parts:
+        rest += part
+        while len(rest) >= _FIELD_LENGTH_BYTES:
+            end = _FIELD_LENGTH_BYTES + _LENGTH.unpack_from(rest)[0]
+            if end > len(rest):
+                break
+            yield bytes(rest[_FIELD_LENGTH_BYTES:end])
+            del rest[:end]
+    yield from decode_fields(bytes(rest), 0)
 
 
 def decode_fields(data: bytes, position: int) -> List[bytes]:

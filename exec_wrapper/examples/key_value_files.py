@@ -7,14 +7,18 @@ A log record is `length: u32 | checksum: u32 | cursor: u64 | field…`, with one
 import os
 import struct
 import zlib
+from itertools import chain
 from pathlib import Path
-from typing import Iterator, List, Sequence, Tuple
+from typing import Iterable, Iterator, List, Sequence, Tuple, Union
 
 from exec_wrapper.examples.key_value_commands import decode_fields, encode_field
 
 LOG_BYTES_MAX = 64 * 1024 * 1024
 """If the log exceeds this size, the next sync replaces it with a snapshot."""
+SNAPSHOT_TO_LOG = 8
+"""The log may also reach this fraction of the snapshot, so that the cost of a write does not grow with the state."""
 
+_PART_BYTES = 256 * 1024
 _RECORD = struct.Struct(">IIQ")
 _CURSOR = struct.Struct(">Q")
 _CHECKSUM = struct.Struct(">I")
@@ -35,7 +39,7 @@ class KeyValueFiles:
         self._snapshot_path = directory / "snapshot"
         self._log = open(directory / "log", "a+b")  # noqa: SIM115 - stays open while the service runs
         _sync_directory(directory)  # Otherwise a crash could lose a newly created log with all its records.
-        self._log_bytes = 0
+        self._log_bytes = self._snapshot_bytes = 0
 
     def read_snapshot(self) -> Tuple[int, bytes]:
         """Return the snapshot's cursor and content, or `(1, b"")` if there is no snapshot.
@@ -43,25 +47,42 @@ class KeyValueFiles:
         Raises:
             DamagedFile: its checksum is wrong.
         """
+        cursor, parts = self.stream_snapshot()
+        return cursor, b"".join(parts)
+
+    def stream_snapshot(self) -> Tuple[int, Iterator[bytes]]:
+        """Like `read_snapshot`, but return the content in parts. The checksum is verified first."""
         if not self._snapshot_path.exists():
-            return 1, b""
-        data = self._snapshot_path.read_bytes()
-        begin = len(_SNAPSHOT_MAGIC)
-        body, checksum = data[begin:-4], data[-4:]
-        if data[:begin] != _SNAPSHOT_MAGIC or _CHECKSUM.pack(zlib.crc32(body)) != checksum:
+            return 1, iter(())
+        self._snapshot_bytes = self._snapshot_path.stat().st_size
+        begin, end = len(_SNAPSHOT_MAGIC), self._snapshot_bytes - _CHECKSUM.size
+        checksum = 0
+        for part in self._snapshot_parts(begin, end):
+            checksum = zlib.crc32(part, checksum)
+        head = b"".join(self._snapshot_parts(0, begin + _CURSOR.size))
+        is_whole = head.startswith(_SNAPSHOT_MAGIC) and end >= begin + _CURSOR.size
+        if not is_whole or _CHECKSUM.pack(checksum) != b"".join(self._snapshot_parts(end, self._snapshot_bytes)):
             raise DamagedFile("the snapshot %s is damaged" % self._snapshot_path)
-        return _CURSOR.unpack_from(body)[0], body[_CURSOR.size :]
+        return _CURSOR.unpack_from(head, begin)[0], self._snapshot_parts(len(head), end)
+
+    def _snapshot_parts(self, begin: int, end: int) -> Iterator[bytes]:
+        with open(self._snapshot_path, "rb") as file:
+            file.seek(begin)
+            for position in range(begin, end, _PART_BYTES):
+                yield file.read(min(_PART_BYTES, end - position))
 
     def replay(self) -> Iterator[Tuple[int, List[bytes]]]:
         """Yield the cursor and the updates of every complete record, then truncate the log after the last one."""
-        self._log.seek(0)
-        data = self._log.read()
-        position = 0
-        while len(data) - position >= _RECORD.size:
-            length, checksum, cursor = _RECORD.unpack_from(data, position)
+        size = self._log.seek(0, os.SEEK_END)
+        position = self._log.seek(0)
+        while size - position >= _RECORD.size:
+            head = self._log.read(_RECORD.size)
+            length, checksum, cursor = _RECORD.unpack(head)
             end = position + 8 + length
-            body = data[position + 8 : end]
-            if length < _CURSOR.size or end > len(data) or zlib.crc32(body) != checksum:
+            if length < _CURSOR.size or end > size:
+                break
+            body = head[8:] + self._log.read(length - _CURSOR.size)
+            if zlib.crc32(body) != checksum:
                 break
             yield cursor, decode_fields(body, _CURSOR.size)
             position = end
@@ -82,17 +103,22 @@ class KeyValueFiles:
     @property
     def is_log_long(self) -> bool:
         """Whether a snapshot is due."""
-        return self._log_bytes > LOG_BYTES_MAX
+        return self._log_bytes > max(LOG_BYTES_MAX, self._snapshot_bytes // SNAPSHOT_TO_LOG)
 
-    def write_snapshot(self, cursor: int, content: bytes) -> None:
-        """Durably replace the snapshot, then empty the log.
+    def write_snapshot(self, cursor: int, content: Union[bytes, Iterable[bytes]]) -> None:
+        """Durably replace the snapshot with `content`, which may come in pieces, then empty the log.
 
         A crash between the two steps is harmless: loading skips the log records that the snapshot includes.
         """
-        body = _CURSOR.pack(cursor) + content
+        checksum = 0
         new_path = self._directory / "snapshot.new"
-        with open(new_path, "wb") as file:
-            file.write(_SNAPSHOT_MAGIC + body + _CHECKSUM.pack(zlib.crc32(body)))
+        with open(new_path, "wb", buffering=_PART_BYTES) as file:
+            file.write(_SNAPSHOT_MAGIC)
+            for piece in chain([_CURSOR.pack(cursor)], [content] if isinstance(content, bytes) else content):
+                file.write(piece)
+                checksum = zlib.crc32(piece, checksum)
+            file.write(_CHECKSUM.pack(checksum))
+            self._snapshot_bytes = file.tell()
             file.flush()
             os.fsync(file.fileno())
         os.replace(new_path, self._snapshot_path)

@@ -5,11 +5,12 @@ starts with a header line and sorts the entries by value length, longest first. 
 `key_value`.
 """
 
-from typing import Dict, Iterator, Sequence
+from itertools import chain
+from typing import Iterator, Sequence
 
 from exec_wrapper.examples import key_value
 from exec_wrapper.examples.key_value import KeyValueAdapter
-from exec_wrapper.examples.key_value_commands import decode_fields, encode_field
+from exec_wrapper.examples.key_value_commands import encode_field
 from exec_wrapper.state_parts import cut_into_parts
 
 HEAD = b"key-value, format 2\n"
@@ -27,31 +28,25 @@ class KeyValueNextAdapter(KeyValueAdapter):
         """Return a snapshot. In format 1 it is identical to the previous version's."""
         if state_format != STATE_FORMAT:
             return super().take_state(point, state_format, part_bytes_max)
-        # Read everything now, because the snapshot must be fixed when this method returns.
-        content = b"".join(super().take_state(point, FORMER_FORMAT, part_bytes_max))
-        entries = sorted(_entries(content).items(), key=lambda entry: (-len(entry[1]), entry[0]))
-        return cut_into_parts(
-            [HEAD, *(encode_field(key) + encode_field(value) for key, value in entries)], part_bytes_max
-        )
+        # Sort now, because the snapshot must be fixed when this method returns. The list shares the values.
+        entries = sorted(self._values.items(), key=lambda entry: (-len(entry[1]), entry[0]))
+        pieces = (encode_field(key) + encode_field(value) for key, value in entries)
+        return cut_into_parts(chain([HEAD], pieces), part_bytes_max)
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
         """Replace all entries with a snapshot in either format."""
         if state_format != STATE_FORMAT:
             super().set_state(point, state_format, parts)
             return
-        content = b"".join(parts)
-        if not content.startswith(HEAD):
-            raise ValueError("a state in format 2 must start with %r, not %r" % (HEAD, content[: len(HEAD)]))
-        entries = sorted(_entries(content[len(HEAD) :]).items())
-        former = b"".join(encode_field(key) + encode_field(value) for key, value in entries)
-        super().set_state(point, FORMER_FORMAT, iter([former]))
-
-
-def _entries(content: bytes) -> Dict[bytes, bytes]:
-    fields = decode_fields(content, 0)
-    if len(fields) % 2:
-        raise ValueError("the state ends with a key that has no value")
-    return {fields[index]: fields[index + 1] for index in range(0, len(fields), 2)}
+        start = b""
+        for part in parts:
+            start += part
+            if len(start) >= len(HEAD):
+                break
+        if not start.startswith(HEAD):
+            raise ValueError("a state in format 2 must start with %r, not %r" % (HEAD, start[: len(HEAD)]))
+        # The rest differs from format 1 only in its order, which does not matter for loading.
+        super().set_state(point, FORMER_FORMAT, chain([start[len(HEAD) :]], parts))
 
 
 def create_adapter(arguments: Sequence[str]) -> KeyValueNextAdapter:
