@@ -88,7 +88,7 @@ def faults_command(
 @click.option(
     "--part",
     "parts",
-    type=click.Choice(["load", "large-state", "data-set"]),
+    type=click.Choice(["load", "large-state", "data-set", "growth"]),
     multiple=True,
     help="Run only this part; repeatable.  [default: load, large-state]",
 )
@@ -126,12 +126,19 @@ def faults_command(
     show_default="as in a cell",
     help="CPU share of domains that boot, or load or send a snapshot.",
 )
+@click.option(
+    "--state-mib",
+    type=click.IntRange(1, 8192),
+    default=256,
+    show_default=True,
+    help="Smaller state of the part growth.",
+)
 @fresh_option
 def recovery_command(
     directory: Path,
     images: Path,
     driver: Literal["libvirt", "lxc", "subprocess"],
-    parts: tuple[Literal["load", "large-state", "data-set"], ...],
+    parts: tuple[Literal["load", "large-state", "data-set", "growth"], ...],
     recoveries: int,
     interval_s: float,
     users: int,
@@ -141,15 +148,18 @@ def recovery_command(
     cpu_weight_background: float | None,
     fresh: bool,
     output: str,
+    state_mib: int = 256,
 ) -> int:
     """Measure the duration of proactive recoveries and their effect on clients.
 
     The part `load` runs lightweight recoveries under the RUBiS bidding mix at half load, and one at saturation.
     `large-state` recovers a large key-value store. `data-set` runs one lightweight and one resilient recovery with a
-    data set of the thesis, always in child processes. Virtual machines and containers need root and take one to two
-    hours. The same command resumes an interrupted run. The exit code is 1 if a target is missed.
+    data set of the thesis, and `growth` recovers a state and one ten times as large under writes, which needs 17 GiB of
+    memory; both always use child processes. Virtual machines and containers need root and take one to two hours. The
+    same command resumes an interrupted run. The exit code is 1 if a target is missed.
     """
     from benchmarks.recovery.data_set import DataSetSettings
+    from benchmarks.recovery.growth import GrowthSettings
     from benchmarks.recovery.large_state import StateSettings
     from benchmarks.recovery.run import PARTS, RecoveryBenchmark, RecoverySettings, summary_lines
     from benchmarks.recovery.session import SessionSettings
@@ -162,7 +172,8 @@ def recovery_command(
         SessionSettings(recoveries, interval_s, users, saturation_s),
         StateSettings(values),
         DataSetSettings(data_set, interval_s=interval_s),
-        cpu_weight_background or RecoverySettings.cpu_weight_background,
+        cpu_weight_background,
+        GrowthSettings(state_mib, min(saturation_s, GrowthSettings.saturation_s)),
     )
     document = RecoveryBenchmark(settings, progress()).run(is_fresh=fresh)
     return _conclude(document, summary_lines(document), directory, output)

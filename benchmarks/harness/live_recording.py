@@ -12,7 +12,7 @@ from benchmarks.harness.cell import HEADER, PassiveMode
 from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis
 from benchmarks.harness.report import Report
 from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
-from replica_manager.config.schema import Config, HypervisorSection
+from replica_manager.config.schema import Config
 from replica_manager.config.tuning import TimeoutsSection
 from replica_manager.lab.cell import LocalCell, config_text, loopback_members, write_config
 from replica_manager.server.storage.recorder import recording_path
@@ -26,7 +26,6 @@ DISAGREEMENTS = ("vote_contradicts", "vote_diverged", "vote_exceeded", "state_vo
 PROGRESS_INTERVAL_S = 10.0
 RECORDINGS = "recordings"
 """The directory of the recordings, next to the cell's configuration file."""
-CPU_WEIGHT_BACKGROUND = HypervisorSection().cpu_weight_background
 
 
 class LiveRecordingFailed(Exception):
@@ -72,7 +71,7 @@ def native_cell(
     record: str = RECORDINGS,
     passive_mode: PassiveMode = "suspended",
     stall_start_ms: int = TimeoutsSection().stall_start_ms,
-    cpu_weight_background: float = CPU_WEIGHT_BACKGROUND,
+    cpu_weight_background: float | None = None,
 ) -> Config:
     """Configure a cell of child processes with its files in `directory`. An empty `record` disables recording."""
     document = _document(name, "loopback", record, passive_mode)
@@ -93,7 +92,7 @@ def machine_cell(
     name: str = "live",
     record: str = RECORDINGS,
     driver: str = "libvirt",
-    cpu_weight_background: float = CPU_WEIGHT_BACKGROUND,
+    cpu_weight_background: float | None = None,
 ) -> Config:
     """Configure a cell of virtual machines or containers, with one network namespace per member.
 
@@ -104,7 +103,7 @@ def machine_cell(
         name: the cell's name. Cells with different names can run at the same time.
         record: the directory of the recordings. Empty disables recording.
         driver: the hypervisor driver.
-        cpu_weight_background: the share of a busy processor for domains that no client is waiting for.
+        cpu_weight_background: the share of a busy processor for background domains; None for the defaults.
     """
     document = _document(name, "namespaces", record, "suspended")
     document["hypervisor"] = {"driver": driver, "image_dir": images, "cpu_weight_background": cpu_weight_background}

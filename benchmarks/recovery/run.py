@@ -1,12 +1,14 @@
 """`spare bench recovery`: measures how long proactive recoveries take, and how they affect clients.
 
 Each part uses its own cell: consecutive recoveries under the bidding mix, one recovery of a large state and,
-optionally, one of each kind with a data set of the thesis. Finished parts are kept in a journal. An interrupted part
-restarts from the beginning, because it must show that one cell survives all of it.
+optionally, one of each kind with a data set of the thesis, or two with states of different sizes under writes. Finished
+parts are kept in a journal. An interrupted part restarts from the beginning, because it must show that one cell
+survives all of it.
 
 Source: SPARE §4.5.
 """
 
+import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
@@ -14,31 +16,35 @@ from pathlib import Path
 from typing import Any, Literal
 
 from benchmarks.harness.cell import (
+    HEADER,
     KEY_VALUE_PROGRAM,
     Driver,
     MeasuredCell,
     MeasuredPlan,
     MeasuredService,
+    cell_text,
     directory_mark,
-    measured_cell,
 )
 from benchmarks.harness.environment import commit, environment, python_command
 from benchmarks.harness.image_building import build_image
 from benchmarks.harness.journal import Journal
-from benchmarks.harness.live_recording import CPU_WEIGHT_BACKGROUND, machine_cell, native_cell
+from benchmarks.harness.live_recording import machine_cell, native_cell
 from benchmarks.harness.native_rubis import native_rubis
 from benchmarks.harness.report import Report, can_plot, write_report
 from benchmarks.harness.run_directory import databases_of, remove_cell
+from benchmarks.recovery import generated_store
 from benchmarks.recovery.data_set import DataSetSettings, measure_data_set
+from benchmarks.recovery.growth import GrowthSettings, measure_growth, require_room
 from benchmarks.recovery.large_state import StateSettings, measure_large_state
 from benchmarks.recovery.plots import plot_report
 from benchmarks.recovery.session import RecoverySession, SessionSettings
 from benchmarks.recovery.targets import MIB, headline, targets
+from replica_manager.lab.cell import config_text, write_config
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
-Part = Literal["load", "large-state", "data-set"]
+Part = Literal["load", "large-state", "data-set", "growth"]
 PARTS: tuple[Part, ...] = ("load", "large-state")
-"""The default parts. `data-set` is optional, because creating a large data set takes minutes."""
+"""The default parts. `data-set` takes minutes to create its data, and `growth` needs much memory."""
 RUBIS_IMAGE = "rubis-mariadb"
 LARGE_IMAGE = "key-value+large"
 LARGE_UPDATES_MAX = 100
@@ -64,8 +70,9 @@ class RecoverySettings:
     session: SessionSettings = field(default_factory=SessionSettings)
     state: StateSettings = field(default_factory=StateSettings)
     data_set: DataSetSettings = field(default_factory=DataSetSettings)
-    cpu_weight_background: float = CPU_WEIGHT_BACKGROUND
-    """For the RUBiS cells. A lower weight makes recoveries longer, and replies during them faster."""
+    cpu_weight_background: float | None = None
+    """None for a cell's defaults. A lower weight makes recoveries longer, and replies during them faster."""
+    growth: GrowthSettings = field(default_factory=GrowthSettings)
 
 
 class RecoveryBenchmark:
@@ -90,6 +97,7 @@ class RecoveryBenchmark:
             ("load", "load", self._measure_load),
             ("large-state", "large_state", self._measure_large_state),
             ("data-set", "data_set", self._measure_data_set),
+            ("growth", "growth", self._measure_growth),
         )
         # The result of a part does not depend on which other parts are selected.
         settings = {name: value for name, value in self.document["settings"].items() if name != "parts"}
@@ -125,6 +133,16 @@ class RecoveryBenchmark:
         # Always use child processes, because the images contain only the tiny data set.
         with self._native_cell(self._settings.data_set.data_set) as cell:
             measure_data_set(cell, self._settings.data_set, self._report, self._save_data_set)
+
+    def _measure_growth(self) -> None:
+        settings = self._settings
+        require_room(settings.growth, settings.directory)
+        command = python_command(*KEY_VALUE_PROGRAM[:-1], generated_store.__name__)
+        service = MeasuredService("framed", tuple(command))
+        with self._cell(
+            MeasuredPlan(settings.directory, service=service, name=NAME, stall_start_ms=TIMEOUT_MS)
+        ) as cell:
+            self.document["growth"] = measure_growth(cell, settings.growth, self._report)
 
     @contextmanager
     def _rubis_cell(self) -> Iterator[MeasuredCell]:
@@ -179,7 +197,15 @@ class RecoveryBenchmark:
             stall_start_ms=SNAPSHOT_MS,
             is_supervised=True,
         )
-        with measured_cell(plan, self._report) as cell:
+        with self._cell(plan) as cell:
+            yield cell
+
+    @contextmanager
+    def _cell(self, plan: MeasuredPlan) -> Iterator[MeasuredCell]:
+        document = tomllib.loads(cell_text(plan))
+        document["hypervisor"]["cpu_weight_background"] = self._settings.cpu_weight_background
+        config = write_config(plan.directory / "cell.toml", HEADER + config_text(document))
+        with MeasuredCell(config).running(self._report) as cell:
             yield cell
 
     def _save_data_set(self, found: dict[str, Any]) -> None:
@@ -225,6 +251,7 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
         spans = (f"{name} {begin_s:.1f} to {end_s:.1f}" for name, (begin_s, end_s) in state["stream_s"].items())
         lines.append(f"  snapshot transfer, in seconds after it was ordered: {', '.join(spans)}")
     lines += _data_set_lines(document.get("data_set"))
+    lines += map(_growth_line, document.get("growth", {}).get("recoveries", ()))
     words = {True: "reached", False: "MISSED"}
     return [*lines, *(f"{words[target['is_met']]}: {target['sentence']}" for target in document["bars"])]
 
@@ -241,6 +268,14 @@ def _data_set_lines(found: Mapping[str, Any] | None) -> Iterator[str]:
             f"{row['latency_before_ms'].get('p50', 0):.0f} ms before, {row['latency_ms'].get('p50', 0):.0f} ms during, "
             f"slowest {row['slowest_reply_ms']:.0f} ms; {_phases_text(row)}"
         )
+
+
+def _growth_line(row: dict[str, Any]) -> str:
+    return (
+        f"{row['state_bytes'] >> 20} MiB at {row['load_rps']:.0f} writes/s: {_phases_text(row)}; "
+        f"{row['throughput_rps']:.0f} writes/s during it, slowest reply {row['slowest_reply_ms']:.0f} ms; "
+        f"{len(row['spooling_servers'])} servers spooled updates; managers up to {_peak_mib(row)} MiB"
+    )
 
 
 def _peak_mib(found: Mapping[str, Any]) -> int:

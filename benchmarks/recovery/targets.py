@@ -1,6 +1,6 @@
 """The targets of `spare bench recovery`, each with a sentence for the summary. Pure.
 
-Times and rates have no targets for child processes, for which they are not meaningful.
+Times and rates have no targets for child processes, for which they are not meaningful. A ratio of two times has one.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,6 +10,8 @@ TARGET_RATIO = 0.85
 TARGET_SLOWEST_MS = 2_000
 TARGET_LARGE_S = 600
 TARGET_MANAGER_MIB = 250
+TARGET_GROWTH = 11
+"""A recovery of ten times the state may take this many times as long."""
 MIB = 1 << 20
 DATA_SET_KINDS = ("lightweight", "resilient")
 """The recoveries of the part `data-set`, in the order in which they run."""
@@ -29,6 +31,8 @@ def targets(document: Mapping[str, Any], driver: str) -> list[dict[str, Any]]:
         found += _of_large_state(state, is_timed=is_timed)
     if "data_set" in document:
         found += _of_data_set(document["data_set"])
+    if "growth" in document:
+        found += _of_growth(document["growth"])
     return found
 
 
@@ -107,13 +111,29 @@ def _of_data_set(state: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     yield _target("data_set_complete_recoveries", len(kinds), len(wanted), kinds == wanted, words)
     yield _of_memory("data_set_manager_peak_mib", state)
     if "checkpoint" in state:
-        digests = state["checkpoint"]["digests"]
-        states, wanted_count = len(set(digests.values())), len(state["served_at_start"])
-        has_all = states == 1 and len(digests) == wanted_count
-        words = (
-            f"{len(digests)} domains had {states} distinct states afterwards (target: {wanted_count} domains, 1 state)"
-        )
-        yield _target("data_set_states", states, 1, has_all, words)
+        yield _of_states("data_set_states", state["checkpoint"]["digests"], len(state["served_at_start"]))
+
+
+def _of_growth(growth: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    small, large = rows = growth["recoveries"]
+    complete = sum(row["is_complete"] for row in rows)
+    words = f"{complete} recoveries under writes renewed every server (target: {len(rows)})"
+    yield _target("growth_complete_recoveries", complete, len(rows), complete == len(rows), words)
+    refused = sum(row["refused_requests"] + row["failed_requests"] + row["unsent_requests"] for row in rows)
+    words = f"{refused} of {sum(row['requests'] for row in rows)} writes were refused, failed or not sent (target: 0)"
+    yield _target("growth_refused_requests", refused, 0, refused == 0, words)
+    ratio = large["duration_s"] / small["duration_s"]
+    sizes = f"{large['state_bytes'] // MIB} MiB took {ratio:.1f} times as long as {small['state_bytes'] // MIB} MiB"
+    words = f"{sizes} (target: at most {TARGET_GROWTH})"
+    yield _target("growth_time_ratio", round(ratio, 2), TARGET_GROWTH, ratio <= TARGET_GROWTH, words)
+    yield _of_memory("growth_manager_peak_mib", growth)
+    yield _of_states("growth_states", growth["checkpoint"]["digests"], growth["domain_count"])
+
+
+def _of_states(name: str, digests: Mapping[str, str], domain_count: int) -> dict[str, Any]:
+    states = len(set(digests.values()))
+    words = f"{len(digests)} domains had {states} distinct states afterwards (target: {domain_count} domains, 1 state)"
+    return _target(name, states, 1, states == 1 and len(digests) == domain_count, words)
 
 
 def _of_memory(name: str, state: Mapping[str, Any]) -> dict[str, Any]:

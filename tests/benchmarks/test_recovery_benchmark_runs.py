@@ -74,6 +74,18 @@ def test_a_recovery_with_many_values_tells_its_phases_and_the_managers_memory(tm
     assert anew["began_us"] > found["ended_us"]
 
 
+@pytest.mark.long
+def test_two_sizes_of_state_are_recovered_under_writes(tmp_path: Path) -> None:
+    """The targets that depend on time are computed, but not required."""
+    words = [*WORDS, "--directory", str(tmp_path), "--part", "growth", "--state-mib", "2", "--saturation-s", "1"]
+    report = json.loads(CliRunner().invoke(spare, [*words, "-o", "json"]).stdout)
+    small, large = report["growth"]["recoveries"]
+    assert large["parts"] > 9 * small["parts"] - 9 > 0
+    assert all(row["refused_requests"] == row["failed_requests"] == 0 < row["requests"] for row in (small, large))
+    met = {target["name"] for target in report["bars"] if target["is_met"]}
+    assert {"growth_complete_recoveries", "growth_manager_peak_mib", "growth_states"} <= met
+
+
 @pytest.mark.db
 def test_a_data_set_is_recovered_both_ways_while_users_go_on(tmp_path: Path) -> None:
     """The tiny one here: how long it takes is not looked at."""
