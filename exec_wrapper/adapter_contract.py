@@ -8,9 +8,10 @@ See docs/write-an-adapter.md for an example.
 
 import hashlib
 import random
-from typing import Callable, List, NamedTuple, Optional, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Callable, List, NamedTuple, Optional, Sequence, cast
 
-from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, ServiceAdapter
+from exec_wrapper.service_adapter import ConcurrentReader, Outcome, RequestContext, SequencedUpdate, ServiceAdapter
 
 MakeAdapter = Callable[[], ServiceAdapter]
 """Returns a new adapter with an empty state and cursor 1. It must share no state with earlier adapters."""
@@ -54,6 +55,7 @@ def check_adapter(make_adapter: MakeAdapter, requests: Sequence[bytes], reopen: 
     check_snapshot(make_adapter, requests)
     check_cursor(make_adapter, requests)
     check_hostile_requests(make_adapter, requests)
+    check_reads(make_adapter, requests)
     if reopen is not None:
         check_durability(make_adapter, requests, reopen)
 
@@ -185,6 +187,45 @@ def check_hostile_requests(make_adapter: MakeAdapter, requests: Sequence[bytes],
         _require(outcomes[0] == outcomes[1], "outcomes of %r differ: %r", request, outcomes)
     _require_equal_states(first, second, "two instances that received the same malformed requests")
     _close(first, second)
+
+
+def check_reads(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
+    """Check a `ConcurrentReader`: `read` replies as `execute` does, declines every write, and changes nothing.
+
+    Each request with a read prefix runs in all lanes at once, each with its own context. Give the adapter several
+    lanes, and include requests that have a read prefix but write. Any other adapter passes.
+    """
+    adapter = make_adapter()
+    prefixes = tuple(getattr(adapter, "read_prefixes", ()))
+    if prefixes:
+        executing = make_adapter()
+        for request in requests:
+            if not request.startswith(prefixes) or not _is_answered_in_lanes(adapter, executing, request):
+                actual, expected = execute_all(adapter, [request]), execute_all(executing, [request])
+                _require(actual == expected, "after reads, %r returned %r instead of %r", request, actual, expected)
+        _require_equal_states(adapter, executing, "an instance that used read, and one that used only execute")
+        _close(executing)
+    _close(adapter)
+
+
+def _is_answered_in_lanes(adapter: ServiceAdapter, executing: ServiceAdapter, request: bytes) -> bool:
+    """Read `request` in every lane and compare with `executing`. Return False if a lane declined it."""
+    reader = cast(ConcurrentReader, adapter)
+    cursor, lanes = adapter.cursor(), range(reader.lanes)
+    reader.begin_reads()
+    with ThreadPoolExecutor(len(lanes)) as pool:
+        replies = list(pool.map(lambda lane: reader.read(lane, request, make_context(cursor + lane)), lanes))
+    up_to = cursor - 1 if None in replies else cursor + lanes[-1]
+    reader.end_reads(up_to)
+    _require_cursor(adapter, up_to + 1, "end_reads")
+    if None in replies:
+        _require_equal_states(adapter, executing, "before and after read declined %r" % request)
+        return False
+    for reply in replies:
+        expected, update = executing.execute(request, make_context(executing.cursor()))
+        _require(not update, "read answered %r, but execute returns an update for it", request)
+        _require(reply == expected, "read replied %r to %r, but execute replies %r", reply, request, expected)
+    return True
 
 
 def check_durability(make_adapter: MakeAdapter, requests: Sequence[bytes], reopen: Reopen) -> None:

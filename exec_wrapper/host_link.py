@@ -1,6 +1,7 @@
 """The wrapper's main loop: read from the channel, run the session, and send the responses.
 
-The loop is single-threaded. Only a concurrent snapshot is streamed by a second thread; a lock serializes the writes.
+The loop is single-threaded, with two exceptions: a second thread streams a concurrent snapshot, and a `LanePool` serves
+the reads of an adapter with several lanes. A lock serializes the writes.
 """
 
 import logging
@@ -9,6 +10,7 @@ import time
 from typing import Callable, Optional
 
 from exec_wrapper.errors import LinkClosed, ProtocolError, StateInterrupted
+from exec_wrapper.lane_pool import LanePool
 from exec_wrapper.links import Channel, Link
 from exec_wrapper.protocol.encoding import bounded_text, encode_frame
 from exec_wrapper.protocol.wire import Failed
@@ -20,10 +22,12 @@ COLLECT_S = 0.0002
 """How long responses are batched before they are sent in one write."""
 SLOW_STEP_S = 0.001
 STEPS_ALONE = 1000
-"""After a step that takes longer than `SLOW_STEP_S`, this many steps send their responses without batching.
+STEPS_ALONE_PER_S = 10_000
+"""After a step that takes longer than `SLOW_STEP_S`, the next steps send their responses without batching.
 
 Otherwise a finished response could wait for a slow request behind it. The wrapper cannot predict which request will be
-slow, but one slow request shows that the workload has them.
+slow, but one slow request shows that the workload has them. The number of such steps grows with the slow step's
+duration, up to `STEPS_ALONE`, because on a busy machine a step also looks slow when the process was merely preempted.
 """
 FAILURE_EXIT_CODE = 1
 
@@ -45,7 +49,8 @@ class HostLink:
         """
         self._on_idle = on_idle
         self._link = link
-        self._session = Session(adapter, image, self._wait_for_input, self._start_stream)
+        self._session = Session(adapter, image, self._wait_for_input, self._start_stream, use_lanes=True)
+        self._pool = LanePool(self._session, self._write) if self._session.has_lanes else None
         self._channel: Optional[Channel] = None
         self._write_lock = threading.Lock()
         self._steps_alone = 0
@@ -71,18 +76,32 @@ class HostLink:
         """Serve one connection. Return when it ends or must be dropped; raise if the wrapper must exit."""
         try:
             while self._stream_failure is None:
-                data = channel.read()
+                data = self._receive(channel)
                 if not data:
                     return
                 self._session.feed(data)
                 self._handle_input()
-                if not self._session.is_reading:
+                if not self._session.reads.is_open:
                     self._on_idle()
+                elif self._pool is not None:
+                    self._serve_lanes(self._pool, channel)
         except ProtocolError as error:
             _logger.warning("closing the connection after a protocol error: %s", error)
             self._send_last()
         except LinkClosed as error:
             _logger.info("%s", error)
+
+    def _receive(self, channel: Channel) -> bytes:
+        return channel.read() if self._pool is None else self._pool.receive(channel)
+
+    def _serve_lanes(self, pool: LanePool, channel: Channel) -> None:
+        """Alternate between the lanes and the frames that need the main thread, until no run of reads is open."""
+        while self._session.reads.is_open:
+            pool.serve(channel)
+            if not self._session.has_input:
+                return  # The connection has ended.
+            self._handle_input()
+        self._on_idle()
 
     def _handle_input(self) -> None:
         session = self._session
@@ -90,7 +109,7 @@ class HostLink:
         while session.step():
             end_s = time.monotonic()
             if end_s - begin_s > SLOW_STEP_S:
-                self._steps_alone = STEPS_ALONE
+                self._steps_alone = min(self._steps_alone + int((end_s - begin_s) * STEPS_ALONE_PER_S), STEPS_ALONE)
             begin_s = end_s
             if self._steps_alone:
                 self._steps_alone -= 1
@@ -107,7 +126,7 @@ class HostLink:
         if self._session.has_output:
             self._write(self._session.take_output())
         channel = self._channel
-        data = channel.read() if channel is not None else b""
+        data = self._receive(channel) if channel is not None else b""
         if not data:
             self._channel = None
             raise StateInterrupted("the connection closed while a snapshot was being loaded")

@@ -1,11 +1,18 @@
 """The session's runs of reads: the calls to a `ConcurrentReader`, and the frames that answer them."""
 
-from typing import Callable, Tuple, cast
+import logging
+from typing import Callable, Dict, List, Optional, Set, Tuple, cast
 
 from exec_wrapper.errors import AdapterError
-from exec_wrapper.protocol.encoding import encode_read_done
-from exec_wrapper.protocol.wire import READ_PREFIXES_MAX, TEXT_BYTES_MAX, Read
-from exec_wrapper.service_adapter import ConcurrentReader, RequestContext, ServiceAdapter
+from exec_wrapper.lanes import Job, Request, Schedule
+from exec_wrapper.protocol.encoding import encode_executed, encode_read_done
+from exec_wrapper.protocol.wire import READ_PREFIXES_MAX, TEXT_BYTES_MAX, Execute, Read, ToWrapper
+from exec_wrapper.service_adapter import LANES_MAX, ConcurrentReader, RequestContext, ServiceAdapter
+
+DECLINED_MAX = 1024
+"""How many declined payloads are remembered until they return as `Execute`."""
+
+_logger = logging.getLogger("exec_wrapper")
 
 
 class Reads:
@@ -15,34 +22,100 @@ class Reads:
         """Take the prefixes and the number of lanes from `adapter`. One that is no `ConcurrentReader` has no prefixes.
 
         Raises:
-            AdapterError: the prefixes do not fit in a `Readable` frame.
+            AdapterError: the prefixes or the number of lanes are out of range.
         """
         self._reader = cast(ConcurrentReader, adapter)
         self._emit = emit
-        self.prefixes: Tuple[bytes, ...] = tuple(adapter.read_prefixes) if isinstance(adapter, ConcurrentReader) else ()
+        # Not `isinstance`, which from Python 3.12 on misses the attributes of an adapter that delegates to another.
+        self.prefixes: Tuple[bytes, ...] = tuple(getattr(adapter, "read_prefixes", ()))
         self.lanes = self._reader.lanes if self.prefixes else 1
+        _check_offer(self.prefixes, self.lanes)
+        self.schedule = Schedule(self.lanes)
         self.is_open = False
         self.reply_bytes_max = 0
         """A longer reply is declined, so that `execute` decides what the client gets instead."""
-        if len(self.prefixes) > READ_PREFIXES_MAX or any(len(prefix) > TEXT_BYTES_MAX for prefix in self.prefixes):
-            raise AdapterError(
-                "read_prefixes may have at most %d entries of at most %d bytes" % (READ_PREFIXES_MAX, TEXT_BYTES_MAX)
-            )
+        self._declined: Dict[int, int] = {}
+        """How often a payload was declined, by its hash. A collision only makes a read run alone."""
+        self._logged_errors: Set[type] = set()
 
-    def answer(self, message: Read) -> None:
-        """Execute a read in the calling thread."""
-        token, sequence, timestamp_us, seed, payload = message
-        if payload.startswith(self.prefixes):
-            if not self.is_open:
-                self._reader.begin_reads()
-                self.is_open = True
-            reply = self._reader.read(0, payload, RequestContext(sequence, timestamp_us, seed, True))
-            if reply is not None and len(reply) <= self.reply_bytes_max:
-                self._emit(encode_read_done(token, True, reply))
-                return
-        self._emit(encode_read_done(token, False, b""))
+    def begin(self) -> None:
+        """Open a run unless one is open."""
+        if not self.is_open:
+            self._reader.begin_reads()
+            self.is_open = True
 
     def end(self, up_to: int) -> None:
         """End the open run."""
         self.is_open = False
         self._reader.end_reads(up_to)
+
+    def run(self, lane: int, request: Request) -> Optional[bytes]:
+        """Return the reply, or None to decline. Several threads may call this at once, each with its own lane.
+
+        An exception declines the request too. It has changed nothing, and if it raises again in `execute`, the cell
+        knows which request to blame.
+        """
+        _, sequence, timestamp_us, seed, payload = request
+        try:
+            reply = self._reader.read(lane, payload, RequestContext(sequence, timestamp_us, seed, True))
+        except Exception as error:  # noqa: BLE001 - an adapter may raise anything
+            if type(error) not in self._logged_errors:
+                self._logged_errors.add(type(error))
+                _logger.exception("a read failed and is declined; further errors of this type are not logged")
+            return None
+        return reply if reply is not None and len(reply) <= self.reply_bytes_max else None
+
+    def answer(self, message: Read) -> None:
+        """Execute and answer a read in the calling thread."""
+        reply = None
+        if message.payload.startswith(self.prefixes):
+            if not self.is_open:
+                self.begin()
+            reply = self.run(0, message)
+        self._emit(encode_read_done(message.token, reply is not None, reply or b""))
+
+    # ── more than one lane ──
+
+    def is_candidate(self, request: Request) -> bool:
+        """Return whether to try a request in a lane. A payload that has just been declined is not tried again."""
+        payload = request.payload
+        return payload.startswith(self.prefixes) and (isinstance(request, Read) or hash(payload) not in self._declined)
+
+    def finish(self, job: Job, reply: Optional[bytes]) -> None:
+        """Record the result of `run`, and emit the answers that may leave now."""
+        for done in self.schedule.finish(job, reply):
+            request = done.request
+            if isinstance(request, Execute):
+                self._emit(encode_executed(request.sequence, done.reply or b"", b""))
+                continue
+            self._emit(encode_read_done(request.token, done.reply is not None, done.reply or b""))
+            if done.reply is None:
+                self._remember(request.payload)
+
+    def take_back(self) -> List[ToWrapper]:
+        """Return the frames that the idle lanes could not answer, in order."""
+        entries = self.schedule.take_back()
+        for entry in entries:
+            if isinstance(entry, Job) and entry.reply is None and isinstance(entry.request, Execute):
+                self._remember(entry.request.payload)
+        return [entry.request if isinstance(entry, Job) else entry for entry in entries]
+
+    def forget(self, payload: bytes) -> None:
+        """Note that `payload` has reached `execute`. It may well be a read the next time."""
+        count = self._declined.pop(hash(payload), 0)
+        if count > 1:
+            self._declined[hash(payload)] = count - 1
+
+    def _remember(self, payload: bytes) -> None:
+        self._declined[hash(payload)] = self._declined.pop(hash(payload), 0) + 1
+        if len(self._declined) > DECLINED_MAX:
+            del self._declined[next(iter(self._declined))]
+
+
+def _check_offer(prefixes: Tuple[bytes, ...], lanes: int) -> None:
+    is_each_valid = all(isinstance(prefix, bytes) and len(prefix) <= TEXT_BYTES_MAX for prefix in prefixes)
+    if len(prefixes) > READ_PREFIXES_MAX or not is_each_valid:
+        limits = (READ_PREFIXES_MAX, TEXT_BYTES_MAX)
+        raise AdapterError("read_prefixes must be a sequence of at most %d byte strings of at most %d bytes" % limits)
+    if not 1 <= lanes <= LANES_MAX:
+        raise AdapterError("the adapter has %d lanes; the allowed range is 1 to %d" % (lanes, LANES_MAX))

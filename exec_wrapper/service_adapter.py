@@ -15,8 +15,11 @@ Source: SPARE Fig. 4.2; docs/write-an-adapter.md.
 import os
 from typing import Iterator, Literal, NamedTuple, Optional, Protocol, Sequence, runtime_checkable
 
+from exec_wrapper.errors import UsageError
+
 Snapshot = Literal["concurrent", "blocking"]
 LANES_VARIABLE = "SPARE_LANES"
+LANES_MAX = 64
 
 
 class RequestContext(NamedTuple):
@@ -55,9 +58,9 @@ class SequencedUpdate(NamedTuple):
 class ServiceAdapter(Protocol):
     """The operations that the wrapper needs from a service.
 
-    The wrapper makes one call at a time; only the iterator of a concurrent `take_state` runs in parallel. An exception
-    from any method is fatal for the domain: the wrapper sends `Failed` and exits. To refuse a request, return an error
-    reply instead of raising.
+    The wrapper makes one call at a time, in its main thread; only the iterator of a concurrent `take_state` runs in
+    parallel. An exception from any method is fatal for the domain: the wrapper sends `Failed` and exits. To refuse a
+    request, return an error reply instead of raising.
     """
 
     @property
@@ -166,6 +169,9 @@ class ConcurrentReader(Protocol):
 
     The wrapper calls `begin_reads`, then `read` any number of times, then `end_reads`, and nothing else in between. The
     state is therefore constant during a run of reads. A cell answers such requests without writing its log.
+
+    A run stays open while the wrapper is idle, and a concurrent snapshot may stream during it. The two properties are
+    read once, when the wrapper starts.
     """
 
     @property
@@ -187,6 +193,7 @@ class ConcurrentReader(Protocol):
 
         Writes must be prevented, not detected afterwards, because other lanes would see them. After None, the wrapper
         passes the request to `execute`. Each `lane`, from 0 to `lanes` − 1, has one call at a time, in any thread.
+        An exception is logged and counts as None.
         """
         ...
 
@@ -196,5 +203,12 @@ class ConcurrentReader(Protocol):
 
 
 def configured_lanes() -> int:
-    """Return the number of lanes that the cell's configuration gives this domain."""
-    return max(1, int(os.environ.get(LANES_VARIABLE) or 1))
+    """Return the number of lanes that the cell's configuration gives this domain.
+
+    Raises:
+        UsageError: the variable `SPARE_LANES` has an invalid value.
+    """
+    text = os.environ.get(LANES_VARIABLE) or "1"
+    if not text.isdecimal() or int(text) > LANES_MAX:
+        raise UsageError("%s is %r; set it to a number from 1 to %d" % (LANES_VARIABLE, text, LANES_MAX))
+    return max(1, int(text))

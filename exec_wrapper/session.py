@@ -12,6 +12,7 @@ from typing import Callable, Deque, Dict, Iterator, List, Optional
 
 from exec_wrapper.errors import AdapterError, ProtocolError, StateInterrupted
 from exec_wrapper.inbox import Inbox
+from exec_wrapper.lanes import Job, Request
 from exec_wrapper.protocol.encoding import encode_executed, encode_frame
 from exec_wrapper.protocol.layout import EXECUTED_OVERHEAD_BYTES
 from exec_wrapper.protocol.wire import (
@@ -70,7 +71,12 @@ class Session:
     """
 
     def __init__(
-        self, adapter: ServiceAdapter, image: str, wait_for_input: WaitForInput, start_stream: Optional[StartStream]
+        self,
+        adapter: ServiceAdapter,
+        image: str,
+        wait_for_input: WaitForInput,
+        start_stream: Optional[StartStream],
+        use_lanes: bool = False,
     ) -> None:
         """Create a session that is not yet connected.
 
@@ -80,6 +86,9 @@ class Session:
             wait_for_input: called when `set_state` needs a part that has not arrived. It must send pending output and
                 return once more bytes have been fed, or raise if the connection has closed.
             start_stream: starts streaming a snapshot in parallel with `execute`; used for concurrent snapshots.
+            use_lanes: whether the caller can run reads in parallel. If so, and the adapter has several lanes, `step`
+                stops at a read and opens a run. The caller serves it with `start_read` and `finish_read`, and calls
+                `step` again only when the lanes are idle.
         """
         self._adapter = adapter
         self._image = image
@@ -90,7 +99,8 @@ class Session:
         self._messages = self._inbox.messages
         self._held: Deque[ToWrapper] = deque()
         self._output: List[bytes] = []
-        self._reads = Reads(adapter, self._output.append)
+        self.reads = Reads(adapter, self._output.append)
+        self.has_lanes = use_lanes and self.reads.lanes > 1
         self._stream: Optional[StateStream] = None
         self._frame_bytes_max = 0
         self._part_bytes_max = 0
@@ -127,9 +137,11 @@ class Session:
         """
         try:
             if self._messages:
+                if self.has_lanes and self._stops_for_lanes(self._messages[0]):
+                    return False
                 message = self._messages.popleft()
                 kind = type(message)
-                if self._reads.is_open and kind not in _DURING_READS:
+                if self.reads.is_open and kind not in _DURING_READS:
                     self._end_reads()
                 self._handlers[kind](message)
                 return True
@@ -154,9 +166,9 @@ class Session:
         return bool(self._output)
 
     @property
-    def is_reading(self) -> bool:
-        """Whether the adapter is in a run of reads, during which nothing else may call it."""
-        return self._reads.is_open
+    def has_input(self) -> bool:
+        """Whether anything that was fed is still to be handled."""
+        return bool(self._messages or self._inbox.error)
 
     def emit(self, frame: bytes) -> None:
         """Append a frame to the output."""
@@ -176,7 +188,7 @@ class Session:
         self._held.clear()
         self._output.clear()
         self._inbox.connected(message)
-        self._reads.reply_bytes_max = message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES
+        self.reads.reply_bytes_max = message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES
         self._frame_bytes_max = message.frame_bytes_max
         self._part_bytes_max = message.state_part_bytes_max
         self._wants_updates = True
@@ -195,17 +207,57 @@ class Session:
             )
 
     def _ping(self, message: Ping) -> None:
-        is_offer = message.token == READS_TOKEN and self._reads.prefixes
-        self.emit(encode_frame(Readable(self._reads.lanes, self._reads.prefixes) if is_offer else Pong(message.token)))
+        is_offer = message.token == READS_TOKEN and self.reads.prefixes
+        self.emit(encode_frame(Readable(self.reads.lanes, self.reads.prefixes) if is_offer else Pong(message.token)))
 
     # ── reads ──
 
     def _read(self, message: Read) -> None:
         if self._stream is None or not self._is_held(message):
-            self._reads.answer(message)
+            self.reads.answer(message)
+
+    def start_read(self) -> Optional[Job]:
+        """Return the next request to pass to `reads.run`, if one can start. Handle frames that need no lane."""
+        schedule = self.reads.schedule
+        while self._messages:
+            message = self._messages[0]
+            if isinstance(message, (Ping, NextPart, CancelState)):
+                self._handlers[type(message)](self._messages.popleft())
+            elif isinstance(message, (Sync, SyncBefore)) and schedule.has_room and not schedule.is_idle:
+                self._messages.popleft()
+                schedule.postpone(message)
+            elif isinstance(message, (Read, Execute)) and schedule.has_room and self._is_for_lane(message):
+                self._messages.popleft()
+                if isinstance(message, Execute):
+                    self._covered = message.sequence
+                return schedule.start(message)
+            else:
+                break
+        return None
+
+    def finish_read(self, job: Job, reply: Optional[bytes]) -> None:
+        """Record what `reads.run` returned. When the last lane finishes, unanswered frames go back to the input."""
+        self.reads.finish(job, reply)
+        if self.reads.schedule.is_idle:
+            for message in reversed(self.reads.take_back()):
+                self._messages.appendleft(message)
+                if isinstance(message, Execute):
+                    self._covered = message.previous
+
+    def _stops_for_lanes(self, message: ToWrapper) -> bool:
+        if isinstance(message, (Read, Execute)) and not self._is_blocked:
+            if self._is_for_lane(message):
+                self.reads.begin()
+                return True
+            self.reads.forget(message.payload)
+        return False
+
+    def _is_for_lane(self, request: Request) -> bool:
+        is_gap = isinstance(request, Execute) and not self._covered == request.previous < request.sequence
+        return not is_gap and self.reads.is_candidate(request)
 
     def _end_reads(self) -> None:
-        self._reads.end(self._covered)
+        self.reads.end(self._covered)
         self._check_cursor("end_reads")
 
     # ── feed frames ──
@@ -321,9 +373,13 @@ class Session:
             self._stream.cancel()
             self._stream = None
 
+    @property
+    def _is_blocked(self) -> bool:
+        return self._start_stream is None and self._stream is not None and self._stream.is_open
+
     def _is_held(self, message: ToWrapper) -> bool:
         """Defer a feed frame if a blocking snapshot is being streamed; return whether it was deferred."""
-        if self._start_stream is not None or self._stream is None or not self._stream.is_open:
+        if not self._is_blocked:
             return False
         if len(self._held) >= HELD_FRAMES_MAX:
             raise ProtocolError("received more than %d feed frames while sending a snapshot" % HELD_FRAMES_MAX)

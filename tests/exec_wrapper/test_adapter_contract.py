@@ -5,10 +5,11 @@ from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
-from exec_wrapper.adapter_contract import ContractViolation, check_adapter
+from exec_wrapper.adapter_contract import ContractViolation, check_adapter, check_reads
 from exec_wrapper.examples import key_value_commands as commands
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
+from tests.exec_wrapper.reading_service import ReadingService
 
 REQUESTS = [commands.encode_set(b"key %d" % number, b"v" * 999) for number in range(9)]
 REQUESTS += [commands.encode_get(b"key 3"), commands.encode_append(b"key 4", b"more"), commands.encode_delete(b"key 5")]
@@ -158,3 +159,63 @@ def test_nothing_to_check_with_is_refused() -> None:
     """A check without requests would pass for every adapter."""
     with pytest.raises(ContractViolation, match="there are no requests"):
         check_adapter(KeyValueAdapter, [])
+
+
+READS = [commands.encode_get(key) for key in (b"key 3", b"lazy", b"lazy", b"hit")] + REQUESTS
+
+
+class ReadsWithOneContext(ReadingService):
+    """Gives every lane the time of the first."""
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
+        return super().read(lane, request, context._replace(timestamp_us=context.timestamp_us - 1000 * lane))
+
+
+class SwallowsAWrite(ReadingService):
+    """Prevents the write, but answers all the same."""
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
+        return super().read(lane, request, context) or b"fine"
+
+
+class DeclinesTooLate(ReadingService):
+    """Detects a write instead of preventing it."""
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
+        reply = super().read(lane, request, context)
+        if reply is None:
+            self._values[request[5:]] = b"half done"
+        return reply
+
+
+class ReadsLeaveTheCursor(ReadingService):
+    """Does not count requests that ran in lanes."""
+
+    def end_reads(self, up_to: int) -> None:
+        super().end_reads(self.cursor() - 1)
+
+
+def test_a_correct_reader_passes_with_reads_that_write() -> None:
+    service = ReadingService(3)
+    check_reads(iter([service, ReadingService(3)]).__next__, READS)
+    assert service.reads.count(READS[1]) == 2 * 3
+
+
+@pytest.mark.parametrize(
+    ("adapter", "complaint"),
+    [
+        (ReadsWithOneContext, "read replied .* but execute replies"),
+        (SwallowsAWrite, "read answered .*lazy.* but execute returns an update"),
+        (DeclinesTooLate, "before and after read declined .*lazy"),
+        (ReadsLeaveTheCursor, "after end_reads the cursor is 1 instead of 4"),
+    ],
+)
+def test_a_planted_mistake_in_reads_is_named(adapter: Callable[[int], KeyValueAdapter], complaint: str) -> None:
+    with pytest.raises(ContractViolation, match=complaint):
+        check_reads(lambda: adapter(3), READS)
+
+
+def test_check_adapter_includes_the_check_of_reads() -> None:
+    lying = type("Lying", (KeyValueAdapter,), {"read": lambda *_: b"wrong"})
+    with pytest.raises(ContractViolation, match="read replied b'wrong'"):
+        check_adapter(lying, REQUESTS)

@@ -11,6 +11,7 @@ from exec_wrapper.examples import key_value_commands as commands
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.protocol.encoding import encode_frame
 from exec_wrapper.protocol.wire import (
+    READS_TOKEN,
     ApplyUpdates,
     CancelState,
     Execute,
@@ -19,6 +20,7 @@ from exec_wrapper.protocol.wire import (
     NextPart,
     OmitUpdates,
     Ping,
+    Read,
     Rewind,
     Rewound,
     SetPart,
@@ -239,6 +241,9 @@ def _conversation() -> list[ToWrapper]:
     return [
         Ping(7),
         *executes,
+        Ping(READS_TOKEN),
+        Read(1, count + 1, 1_700_000_000_000_000, bytes(32), commands.encode_get(b"key")),
+        Read(2, count + 1, 1_700_000_000_000_000, bytes(32), commands.encode_delete(b"key")),
         applied,
         Sync(),
         OmitUpdates(),

@@ -1,0 +1,107 @@
+"""Decides which reads run at the same time and when their answers may leave. Pure: no threads and no adapter.
+
+The result always equals sequential execution. The state is constant while lanes run, so a reply can be wrong in only
+one way: an earlier `Execute` turns out to be a write. Therefore:
+
+1. No answer leaves until every earlier `Execute` has finished as a read.
+2. `Executed` also waits for every earlier answer. `ReadDone` does not.
+3. Once an `Execute` is declined, nothing more starts. When the lanes are idle, that frame and all later ones are taken
+   back, to be handled again in order.
+"""
+
+from typing import List, Optional, Union
+
+from exec_wrapper.protocol.wire import Execute, Read, Sync, SyncBefore
+
+UNANSWERED_MAX = 1024
+UNANSWERED_BYTES_MAX = 64 * 1024 * 1024
+"""Nothing starts while this many requests, or replies of this size, wait behind a slow one."""
+
+Request = Union[Read, Execute]
+AnySync = Union[Sync, SyncBefore]
+
+
+class Job:
+    """A request that was given a lane."""
+
+    __slots__ = ("is_done", "lane", "reply", "request")
+
+    def __init__(self, request: Request, lane: int) -> None:
+        """Describe a request that is about to run."""
+        self.request = request
+        self.lane = lane
+        self.is_done = False
+        self.reply: Optional[bytes] = None
+        """None while the job runs, and if it was declined."""
+
+
+class Schedule:
+    """The lanes of one adapter, and the frames that they have accepted but not answered."""
+
+    def __init__(self, lanes: int) -> None:
+        """Begin with `lanes` idle lanes."""
+        self._lanes = lanes
+        self._free = list(reversed(range(lanes)))
+        """A stack, so that a light load keeps using the same warm lane."""
+        self._unanswered: List[Union[Job, AnySync]] = []
+        self._reply_bytes = 0
+        self._is_draining = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no job is running."""
+        return len(self._free) == self._lanes
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another frame may be accepted."""
+        is_full = len(self._unanswered) >= UNANSWERED_MAX or self._reply_bytes >= UNANSWERED_BYTES_MAX
+        return bool(self._free) and not is_full and not self._is_draining
+
+    def start(self, request: Request) -> Job:
+        """Give a lane to the next frame. Requires `has_room`."""
+        job = Job(request, self._free.pop())
+        self._unanswered.append(job)
+        return job
+
+    def postpone(self, sync: AnySync) -> None:
+        """Let later reads overtake a sync, which needs idle lanes but changes nothing that they see.
+
+        They do so only while the sync has to wait for earlier reads anyway; a steady load would otherwise starve it.
+        """
+        self._unanswered.append(sync)
+
+    def finish(self, job: Job, reply: Optional[bytes]) -> List[Job]:
+        """Record a job's reply, or None if it was declined. Return the jobs to answer now, in order."""
+        job.is_done, job.reply = True, reply
+        self._free.append(job.lane)
+        self._reply_bytes += len(reply or b"")
+        answered = self._release()
+        self._reply_bytes -= sum(len(one.reply or b"") for one in answered)
+        is_write = reply is None and isinstance(job.request, Execute)
+        is_sync_next = bool(self._unanswered) and not isinstance(self._unanswered[0], Job)
+        self._is_draining |= is_write or is_sync_next
+        return answered
+
+    def take_back(self) -> List[Union[Job, AnySync]]:
+        """Remove and return everything that is unanswered, in order. Requires `is_idle`."""
+        taken, self._unanswered = self._unanswered, []
+        self._reply_bytes, self._is_draining = 0, False
+        return taken
+
+    def _release(self) -> List[Job]:
+        answered: List[Job] = []
+        kept: List[Union[Job, AnySync]] = []
+        is_next = True
+        for entry in self._unanswered:
+            if not isinstance(entry, Job):
+                kept.append(entry)
+            elif isinstance(entry.request, Execute) and entry.reply is None:
+                break
+            elif entry.is_done and (is_next or isinstance(entry.request, Read)):
+                answered.append(entry)
+            else:
+                kept.append(entry)
+                is_next = False
+        self._unanswered[: len(kept) + len(answered)] = kept
+        return answered
