@@ -107,9 +107,10 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
 @output_option
 @directory_option("bench/null")
 @click.option(
-    "--session-s", type=click.FloatRange(1, 600), default=8, show_default=True, help="Length of one measurement."
+    "--session-s", type=click.FloatRange(0.1, 600), default=2, show_default=True, help="Length of one measurement."
 )
-@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="Interleaved repetitions.")
+@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="A verdict needs at least 7.")
+@click.option("--release/--no-release", default=True, help="Compare with release 0.1.0, which a checkout contains.")
 @click.option(
     "--memory-requests",
     type=click.IntRange(0, 100_000_000),
@@ -139,6 +140,7 @@ def null_command(
     directory: Path,
     session_s: float,
     rounds: int,
+    release: bool,
     memory_requests: int,
     durabilities: tuple[Literal["sync", "async", "none"], ...],
     modes: tuple[Literal["spare", "crash", "appbft"], ...],
@@ -146,9 +148,10 @@ def null_command(
 ) -> None:
     """Measure the cost of replication with a service that does no work.
 
-    Runs the key-value service in child processes with f = 1 and 128-byte requests. In turn, the same client measures
-    the service without replication.
+    Runs the key-value service in child processes with f = 1 and 128-byte reads and writes. In turn, the same client
+    measures the service without replication.
     """
+    from benchmarks.evaluation.figure import Figure, figure_lines
     from benchmarks.null.run import NullSettings, run_null_benchmark
 
     settings = NullSettings(
@@ -158,23 +161,31 @@ def null_command(
         memory_requests=memory_requests,
         durabilities=tuple(dict.fromkeys(durabilities)),
         modes=tuple(dict.fromkeys(modes)),
+        has_release=release,
     )
     report = run_null_benchmark(settings, progress())
     if output == "json":
         print_json(report)
         return
-    for row in report["runs"]:
+    for title, prefix in (("null request (a read)", ""), ("null write", "write_")):
+        click.echo(title)
+        _print_null_runs(report[f"{prefix}runs"], report[f"{prefix}replication"])
+    click.echo("\n".join(figure_lines([Figure(**one) for one in report["figures"]])))
+    click.echo(f"report: {directory / 'report.json'}")
+
+
+def _print_null_runs(runs: list[dict[str, Any]], replication: dict[str, Any]) -> None:
+    for row in runs:
         latency = row["latency_ms"]
         click.echo(
             f"{row['system']:>13} {row['clients']:>3} clients: {row['throughput_rps']:>9.1f}/s  "
-            f"p50 {latency['p50']:.3f} ms  p99 {latency['p99']:.3f} ms"
+            f"p50 {latency['p50']:.3f} ms  p99 {latency['p99']:.3f} ms  {row['failed_requests']} failed"
         )
         for name, microseconds in row["cpu_us_per_request"].items():
             click.echo(f"{'':>15}{name:<16} {microseconds:>8.1f} µs CPU per request")
-    for system, figures in report["replication"].items():
+    for system, figures in replication.items():
         for name in ("fsyncs_per_request", "votes_per_request", "witness_messages"):
             click.echo(f"{system}, {name}: {figures[name]}")
-    click.echo(f"report: {directory / 'report.json'}")
 
 
 @bench.command("agreement")

@@ -58,6 +58,10 @@ class AloneSystem:
         """See `System`."""
         return []
 
+    def is_done(self) -> bool:
+        """See `System`. The only instance is done when it has replied."""
+        return True
+
     def wait_until_ready(self) -> None:
         """See `System`."""
         if self.process.poll() is not None:

@@ -79,6 +79,10 @@ class CellSystem:
             if last is not None and last["duration_ms"] is not None and last["at_us"] >= since_us
         ]
 
+    def is_done(self) -> bool:
+        """See `System`."""
+        return self._cell.is_done()
+
     def wait_until_ready(self) -> None:
         """See `System`."""
         wait_until(self._cell.is_whole, f"{self.key.key} serves with all its domains", READY_TIMEOUT_S)

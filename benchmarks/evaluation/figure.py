@@ -9,6 +9,7 @@ from benchmarks.harness.statistics import Interval, median_interval, ratio_inter
 ROUNDS_MIN: Final = 7
 """A figure from fewer rounds is reported without a verdict."""
 NO_SAMPLES: Final = "there are no samples"
+VERDICTS: Final = {True: "reached", False: "MISSED"}
 
 
 class Goal(NamedTuple):
@@ -98,6 +99,24 @@ def bursty_figure_of(
         yield _judged(name, ratio_interval(pairs), len(pairs), goal, thesis)
     else:
         yield from _missing(name, goal, thesis, absence)
+
+
+def figure_lines(found: Sequence[Figure]) -> Iterator[str]:
+    """Yield the table of figures, with their targets and verdicts."""
+    width = max((len(one.figure) for one in found), default=0)
+    yield f"{'figure':<{width}} {'value':>9}  {'95 % interval':<21} {'goal':>9} {'thesis':>12} {'n':>4}"
+    for one in found:
+        interval = "" if one.low is None or one.high is None else f"{_short(one.low)} to {_short(one.high)}"
+        verdict = one.note if one.reached is None else VERDICTS[one.reached]
+        yield (
+            f"{one.figure:<{width}} {'-' if one.value is None else _short(one.value):>9}  {interval:<21} "
+            f"{one.goal or '':>9} {one.thesis:>12} "
+            f"{one.rounds:>4} {verdict}"
+        ).rstrip()
+
+
+def _short(value: float) -> str:
+    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
 
 
 def _missing(name: str, goal: Goal | None, thesis: str, absence: str) -> Iterator[Figure]:

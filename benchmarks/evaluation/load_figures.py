@@ -5,11 +5,12 @@ partner is ignored. Costs that come in bursts are summed over all rounds before 
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from math import prod
 from typing import Any, NamedTuple
 
 from benchmarks.evaluation.figure import NO_SAMPLES, Figure, Goal, at_least, at_most, bursty_figure_of, figure_of
-from benchmarks.evaluation.matrix import reference_key
+from benchmarks.evaluation.matrix import data_sets_of, loads_of, reference_key
 from benchmarks.evaluation.profile import Mode, Profile
 from benchmarks.evaluation.samples import LoadSample, load_sample
 
@@ -126,10 +127,10 @@ def compared(
 
 
 class _Systems:
-    """The samples of each mode's reference system, without the timeline session."""
+    """The samples of each mode's reference system with one data set, without the timeline session."""
 
-    def __init__(self, profile: Profile, loads: Sequence[LoadSample]) -> None:
-        self._keys = {mode: reference_key(profile, mode).key for mode in profile.modes}
+    def __init__(self, profile: Profile, data_set: str, loads: Sequence[LoadSample]) -> None:
+        self._keys = {mode: reference_key(profile, mode, data_set).key for mode in profile.modes}
         self._loads = [sample for sample in loads if not sample.is_timeline]
 
     def of(self, mode: Mode, *, saturated: bool | None = None) -> list[LoadSample]:
@@ -153,7 +154,14 @@ class _Systems:
 
 
 def load_figures(profile: Profile, loads: Sequence[LoadSample]) -> Iterator[Figure]:
-    systems = _Systems(profile, loads)
+    """Yield the figures of each data set. Those of any but the first have its name appended to theirs."""
+    for index, data_set in enumerate(data_sets_of(profile)):
+        suffix = f", data set {data_set}" if index else ""
+        for one in _of_data_set(profile, _Systems(profile, data_set, loads)):
+            yield replace(one, figure=one.figure + suffix)
+
+
+def _of_data_set(profile: Profile, systems: _Systems) -> Iterator[Figure]:
     think = ratios(systems.throughput("spare", saturated=False), systems.throughput("crash", saturated=False))
     full = ratios(systems.throughput("spare", saturated=True), systems.throughput("crash", saturated=True))
     yield from figure_of("throughput with think time, SPARE / CRASH", think, at_least(0.99), ">= 0.99")
@@ -161,7 +169,11 @@ def load_figures(profile: Profile, loads: Sequence[LoadSample]) -> Iterator[Figu
     yield from _of_footprint(systems)
     alone = ratios(systems.throughput("spare", saturated=True), systems.throughput("alone", saturated=True))
     yield from figure_of("throughput at saturation, SPARE / service alone", alone)
-    yield from compared("CPU, whole cell, SPARE / service alone", CPU, systems.of("spare"), systems.of("alone"))
+    name = "CPU, whole cell, SPARE / service alone"
+    # The target assumes a service that does real work, unlike the key-value store.
+    goal = at_most(2.4) if profile.service == "rubis" else None
+    yield from compared(name, CPU, systems.of("spare"), systems.of("alone"), goal)
+    yield from _of_written_bytes(profile, systems)
     yield from _of_passive_domains(systems.of("spare"))
 
 
@@ -183,6 +195,20 @@ def _of_footprint(systems: _Systems) -> Iterator[Figure]:
     for resource, other, goal, thesis in rows:
         name = f"{resource.name}, SPARE / {other.upper()}"
         yield from compared(name, resource, systems.of("spare"), systems.of(other), goal, thesis)
+
+
+def _of_written_bytes(profile: Profile, systems: _Systems) -> Iterator[Figure]:
+    """Yield the disk writes per request: the median under each load, and the mean, which misses no burst."""
+    rows: tuple[tuple[Mode, str, Goal | None], ...] = (("spare", "SPARE", at_most(6)), ("alone", "service alone", None))
+    for mode, label, goal in rows:
+        name, samples = f"KiB written per request, {label}", systems.of(mode)
+        written = per_request(samples, lambda sample: sample.write_bytes() / 1024)
+        for load in loads_of(profile):
+            values = [kib for key, kib in written.items() if key[1:] == (load.clients, load.think_time_scale)]
+            yield from figure_of(f"{name}, {load.key}", values, goal)
+        by_round = [[one for one in samples if one.round == number] for number in sorted({s.round for s in samples})]
+        pairs = [(sum(s.write_bytes() for s in group) / 1024, sum(s.requests for s in group)) for group in by_round]
+        yield from bursty_figure_of(f"{name}, mean", pairs, goal)
 
 
 def _of_passive_domains(samples: Sequence[LoadSample]) -> Iterator[Figure]:

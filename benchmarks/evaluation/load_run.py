@@ -9,11 +9,13 @@ from benchmarks.evaluation.meter import INTERVAL_S, TIMELINE_INTERVAL_S, Compone
 from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import LoadSample, Refresh
 from benchmarks.evaluation.system import Bytes, System
+from benchmarks.harness.draining import run_until_done
 from benchmarks.harness.environment import now_us
 from benchmarks.harness.load.process import FRAMED, RUBIS, LoadProcess, load_command
 
 MARGIN_S = 120.0
 """Added to the timeout of the load process, for the last replies and for a busy machine."""
+STORE_WARM_UP_S = 0.5
 
 
 class Clients(NamedTuple):
@@ -29,7 +31,7 @@ class Clients(NamedTuple):
 
 
 def measure(system: System, work: LoadWork, profile: Profile, seed: int) -> LoadSample:
-    """Run the load of `work` against `system`, and return the sample.
+    """Run the load of `work` against `system`, and return the sample. It counts until the slowest replica is done.
 
     Args:
         system: the system to measure. This function first waits until it is ready.
@@ -48,12 +50,12 @@ def measure(system: System, work: LoadWork, profile: Profile, seed: int) -> Load
     addresses = [f"{address.host}:{address.port}" for address in system.addresses]
     is_auction = work.system.service == "rubis"
     command = _command(addresses, work, profile, seed)
-    limit_s = profile.up_ramp_s + work.session_s + MARGIN_S
+    load_s = (profile.up_ramp_s if is_auction else STORE_WARM_UP_S) + work.session_s
     os.sync()  # Otherwise this session would pay for the previous system's unflushed writes.
-    with LoadProcess(command, system.among_clients, tells_ready=is_auction, timeout_s=limit_s) as load:
+    with LoadProcess(command, system.among_clients, tells_ready=True, timeout_s=load_s + MARGIN_S) as load:
         carried = system.carried()
         with Meter(parts, TIMELINE_INTERVAL_S if work.is_timeline else INTERVAL_S) as meter:
-            clients = (_of_emulation if is_auction else _of_store)(load.run())
+            clients = (_of_emulation if is_auction else _of_store)(run_until_done(load, load_s, system.is_done))
             afterwards = system.components()
             # Count replacement domains too: booting is their most expensive phase.
             meter.include(afterwards)
@@ -102,7 +104,9 @@ def _sample(
 def _command(addresses: list[str], work: LoadWork, profile: Profile, seed: int) -> list[str]:
     options = {"clients": work.load.clients, "session_s": work.session_s}
     if work.system.service != "rubis":
-        return load_command(FRAMED, addresses, **options, warm_up_s=0.5, update_bytes=work.update_bytes)
+        return load_command(
+            FRAMED, addresses, **options, warm_up_s=STORE_WARM_UP_S, update_bytes=work.update_bytes, wait=True
+        )
     options |= {"think_time_scale": work.load.think_time_scale, "up_ramp_s": profile.up_ramp_s}
     return load_command(RUBIS, addresses, **options, data_set=work.system.data_set, seed=seed)
 

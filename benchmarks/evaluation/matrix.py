@@ -162,14 +162,14 @@ def plan(profile: Profile) -> Sequence[Stage]:
     """Return the stages of a profile, in order."""
     stages: list[Stage] = []
     if "load" in profile.parts:
-        stages += [_main_stage(profile, data_set, f) for data_set in _data_sets(profile) for f in profile.faults]
+        stages += [_main_stage(profile, data_set, f) for data_set in data_sets_of(profile) for f in profile.faults]
     if "scaling" in profile.parts:
         stages.append(_scaling_stage(profile))
     if "growth" in profile.parts and "spare" in profile.modes:
         stages += [_growth_stage(profile), _state_stage(profile)]
     # Only the auction site has a database to apply updates to.
     if "updates" in profile.parts and profile.service == "rubis":
-        stages += [Stage(f"updates-{name}", (), tuple(_update_points(profile, name))) for name in _data_sets(profile)]
+        stages += [Stage(f"updates-{name}", (), tuple(_update_points(profile, name))) for name in data_sets_of(profile)]
     if "faults" in profile.parts:
         stages.append(Stage("faults", (), tuple(_fault_points(profile))))
     if "recovery" in profile.parts and profile.service == "rubis":
@@ -182,9 +182,10 @@ def modes_of(profile: Profile) -> tuple[Mode, ...]:
     return tuple(mode for mode in profile.modes if mode != "alone" or profile.driver != "libvirt")
 
 
-def reference_key(profile: Profile, mode: Mode) -> SystemKey:
-    """Return the system from which a mode's figures are computed: the first data set, `f` and batch size."""
-    return _system(profile, mode, profile.service, _data_sets(profile)[0], profile.faults[0], profile.batches[0])
+def reference_key(profile: Profile, mode: Mode, data_set: str = "") -> SystemKey:
+    """Return the system that a mode's figures describe: the first `f`, batch size and (by default) data set."""
+    data_set = data_set or data_sets_of(profile)[0]
+    return _system(profile, mode, profile.service, data_set, profile.faults[0], profile.batches[0])
 
 
 def interleaved(
@@ -198,11 +199,12 @@ def interleaved(
                 yield number, load, systems[place]
 
 
-def _data_sets(profile: Profile) -> tuple[str, ...]:
+def data_sets_of(profile: Profile) -> tuple[str, ...]:
+    """Return the data sets to measure. A service without any has one with an empty name."""
     return profile.data_sets if profile.service == "rubis" else ("",)
 
 
-def _loads(profile: Profile) -> Sequence[Load]:
+def loads_of(profile: Profile) -> Sequence[Load]:
     """Return the loads that apply to the service. Only the auction site's clients support think time."""
     return [load for load in profile.loads if load.is_saturating or profile.service == "rubis"]
 
@@ -223,11 +225,11 @@ def _main_stage(profile: Profile, data_set: str, f: int) -> Stage:
     update_bytes = STORE_UPDATE_BYTES if profile.service == "key-value" else 0
     works = [
         LoadWork(system, load, profile.session_s, number, update_bytes=update_bytes)
-        for number, load, system in interleaved(systems, _loads(profile), profile.rounds)
+        for number, load, system in interleaved(systems, loads_of(profile), profile.rounds)
     ]
     spare = next((system for system in systems if system.mode == "spare"), None)
     if profile.timeline_s and spare is not None:
-        load = _loads(profile)[-1]
+        load = loads_of(profile)[-1]
         works.append(LoadWork(spare, load, profile.timeline_s, 0, is_timeline=True, update_bytes=update_bytes))
     return Stage(name, systems, tuple(_load_point(work, profile.up_ramp_s, name) for work in works))
 

@@ -59,7 +59,7 @@ class LoadSample(msgspec.Struct, frozen=True, kw_only=True):
     round: int
     is_timeline: bool
     throughput_rps: float
-    """Replies per second during the session, excluding the ramps."""
+    """Replies per second during the session, excluding the ramps, at the pace of the slowest replica."""
     p50_ms: float
     p99_ms: float
     session_s: float

@@ -59,6 +59,10 @@ class System(Protocol):
         """Return each server's latest refresh, if it finished at or after `since_us`."""
         ...
 
+    def is_done(self) -> bool:
+        """Return whether no replica has requests left to execute."""
+        ...
+
     def wait_until_ready(self) -> None:
         """Wait until every server is serving with all its domains.
 

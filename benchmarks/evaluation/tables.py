@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 from typing import Any
 
-from benchmarks.evaluation.figure import Figure
+from benchmarks.evaluation.figure import Figure, figure_lines
 from benchmarks.evaluation.figures import load_samples
 from benchmarks.evaluation.growth_figures import growth_lines
 from benchmarks.evaluation.load_figures import scaling_samples
@@ -12,25 +12,6 @@ from benchmarks.evaluation.samples import LoadSample
 
 MIB = 1 << 20
 KIB = 1 << 10
-VERDICTS = {True: "reached", False: "MISSED"}
-
-
-def figure_lines(found: Sequence[Figure]) -> Iterator[str]:
-    """Yield the table of figures, with their targets and verdicts."""
-    width = max((len(one.figure) for one in found), default=0)
-    yield f"{'figure':<{width}} {'value':>9}  {'95 % interval':<21} {'goal':>9} {'thesis':>12} {'n':>4}"
-    for one in found:
-        interval = "" if one.low is None or one.high is None else f"{_short(one.low)} to {_short(one.high)}"
-        verdict = one.note if one.reached is None else VERDICTS[one.reached]
-        yield (
-            f"{one.figure:<{width}} {'-' if one.value is None else _short(one.value):>9}  {interval:<21} "
-            f"{one.goal or '':>9} {one.thesis:>12} "
-            f"{one.rounds:>4} {verdict}"
-        ).rstrip()
-
-
-def _short(value: float) -> str:
-    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
 
 
 def load_lines(samples: Mapping[str, Any]) -> Iterator[str]:

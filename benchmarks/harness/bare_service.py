@@ -16,7 +16,7 @@ from pathlib import Path
 
 from benchmarks.harness.environment import now_us
 from exec_wrapper.examples.key_value import KeyValueAdapter
-from exec_wrapper.service_adapter import RequestContext, ServiceAdapter
+from exec_wrapper.service_adapter import ConcurrentReader, RequestContext, ServiceAdapter
 from replica_manager.client.failover_client import monotonic_ms
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
@@ -48,7 +48,9 @@ class BareService:
     def execute(self, payload: bytes) -> bytes:
         """Execute the next request."""
         self._sequence += 1
-        context = RequestContext(self._sequence, now_us() + self._clock_offset_us, bytes(32))
+        return self._reply(payload, RequestContext(self._sequence, now_us() + self._clock_offset_us, bytes(32)))
+
+    def _reply(self, payload: bytes, context: RequestContext) -> bytes:
         return self._adapter.execute(payload, context).reply
 
     def answer(self, sink: ReplySink, submission: Submission, reply: bytes) -> None:
@@ -60,12 +62,30 @@ class BareService:
 
 
 class BareSite(BareService):
-    """Executes requests in order in one thread, so that network I/O continues meanwhile, as in any web server."""
+    """Executes requests in order in one thread, so that network I/O continues meanwhile, as in any web server.
+
+    Like a replica with one lane, it uses the adapter's path for reads, so a gain there is not credited to the cell.
+    """
 
     def __init__(self, adapter: ServiceAdapter, clock_start_us: int) -> None:
         """See `BareService`."""
         super().__init__(adapter, clock_start_us)
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="execution")
+        self._reader = adapter if isinstance(adapter, ConcurrentReader) else None
+        self._prefixes = tuple(self._reader.read_prefixes) if self._reader else ()
+        self._is_reading = False
+
+    def _reply(self, payload: bytes, context: RequestContext) -> bytes:
+        if self._reader is not None and payload.startswith(self._prefixes):
+            if not self._is_reading:
+                self._reader.begin_reads()
+                self._is_reading = True
+            if (reply := self._reader.read(0, payload, context)) is not None:
+                return reply
+        if self._reader is not None and self._is_reading:
+            self._reader.end_reads(context.sequence - 1)
+            self._is_reading = False
+        return super()._reply(payload, context)
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
         """Queue a request, and send its reply when it has been executed."""

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
+from benchmarks.harness.draining import are_replicas_done
 from benchmarks.harness.environment import python_command
 from benchmarks.harness.usage import peak_memory_bytes, process_cpu_seconds
 from replica_manager.config.tuning import TimeoutsSection
@@ -88,6 +89,10 @@ class MeasuredCell(LocalCell):
     def checkpoint(self) -> dict[str, Any]:
         """Compare the states of all domains; return `{"point", "digests"}`."""
         return dict(self.call(0, "checkpoint"))
+
+    def is_done(self) -> bool:
+        """Return whether even the slowest active replica has executed every request so far."""
+        return are_replicas_done(self.statuses())
 
     def cpu_seconds(self) -> dict[str, float]:
         """Return the CPU time so far of each replica manager, witness and domain."""

@@ -4,26 +4,41 @@ The cell runs on one machine with f = 1 and one witness; its domains are child p
 Requests and replies have 128 bytes, members use mutual TLS, and the agreed log is synced before anything is
 acknowledged.
 
-The same client also measures the unreplicated service, in interleaved rounds. Optionally, it measures cells with weaker
-durability or in a baseline mode.
+The null request is an echo, which a cell answers as an unordered read. The null write changes one value of one byte,
+and is ordered, synced and voted on.
+
+In interleaved rounds, the same client also measures the unreplicated service and, in a checkout, a cell of release
+0.1.0. Optionally, it measures cells with weaker durability or in a baseline mode.
 """
 
+import os
 import statistics
 import subprocess
-import time
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass
+from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
+from benchmarks.evaluation.figure import Figure, at_least, at_most, figure_of
 from benchmarks.harness.cell import Durability, MeasuredCell, null_cell
+from benchmarks.harness.draining import run_until_done
 from benchmarks.harness.environment import environment, python_command, require_real_disk
-from benchmarks.harness.load.process import FRAMED, load_command, run_load
+from benchmarks.harness.load.process import FRAMED, LoadProcess, load_command, run_load
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.harness.process_kinds import Sums, difference
 from benchmarks.harness.report import Report, write_report
+from benchmarks.harness.run_directory import alone_in
+from benchmarks.harness.statistics import balanced_orders, paired_ratios
 from benchmarks.harness.usage import process_cpu_seconds
+from benchmarks.null.release import RECORDED, RELEASE, release_cell
 from replica_manager.protocol.modes import ModeName
 
 CLIENT_COUNTS = (1, 64)
+UPDATE_BYTES = {"request": 0, "write": 1}
+"""The kinds of null request, with the size of the value that each one writes."""
+UNREPLICATED = "unreplicated"
 SYNC: Durability = "sync"
 MEMORY_CLIENT_IDS = 20_000
 MEMORY_SAMPLES = 10
@@ -34,24 +49,49 @@ class NullSettings:
     """The settings of one run."""
 
     directory: Path
-    session_s: float = 8.0
-    warm_up_s: float = 2.0
-    rounds: int = 3
+    session_s: float = 2.0
+    warm_up_s: float = 0.5
+    rounds: int = 7
     memory_requests: int = 1_000_000
     """Requests for the memory measurement; 0 skips it."""
     durabilities: tuple[Durability, ...] = (SYNC,)
     """Any of `sync`, `async` and `none`."""
     modes: tuple[ModeName, ...] = ("spare",)
     """One cell is measured for each combination of mode and durability."""
+    has_release: bool = True
+    """Whether to measure release 0.1.0 too, if this is a checkout."""
 
 
-@dataclass
-class Sample:
-    """One session of one system with one number of clients."""
+class Series(NamedTuple):
+    """Identifies the sessions that differ only in their round."""
+
+    kind: str
+    system: str
+    clients: int
+
+
+class Sample(NamedTuple):
+    """The results of one session."""
 
     load: dict[str, Any]
-    cpu_us_per_request: dict[str, float] = field(default_factory=dict)
-    counters: dict[str, float] = field(default_factory=dict)
+    cpu_us_per_request: Sums
+    counters: Sums
+
+
+Samples = Mapping[Series, list[Sample]]
+
+
+class _Target(Protocol):
+    """A cell, or the unreplicated service."""
+
+    @property
+    def address(self) -> str: ...
+
+    def cpu_seconds(self) -> Sums: ...
+
+    def counters(self) -> Sums: ...
+
+    def is_done(self) -> bool: ...
 
 
 def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]:
@@ -59,13 +99,14 @@ def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]
 
     Raises:
         ControlError: a cell cannot be started.
+        DirectoryInUse: another run uses the directory.
+        LoadFailed: a session had no replies.
         NotOnDisk: the directory is in memory, where syncs cost nothing.
     """
     settings.directory.mkdir(parents=True, exist_ok=True)
     require_real_disk(settings.directory)
     before = environment()
-    with ExitStack() as stack:
-        bare = stack.enter_context(_BareService())
+    with alone_in(settings.directory), ExitStack() as stack:
         cells = {
             _system(mode, durability): stack.enter_context(
                 null_cell(settings.directory / _system(mode, durability), report, durability=durability, mode=mode)
@@ -73,14 +114,44 @@ def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]
             for mode in settings.modes
             for durability in settings.durabilities
         }
-        samples = _interleaved_rounds(settings, cells, bare, report)
+        targets: dict[str, _Target] = {system: _Cell(cell) for system, cell in cells.items()}
+        targets[UNREPLICATED] = stack.enter_context(_BareService())
+        if settings.has_release and RECORDED.exists():
+            targets[RELEASE] = _Cell(stack.enter_context(release_cell(settings.directory / RELEASE, report)))
+        samples = _interleaved_rounds(settings, targets, report)
         memory = _memory_run(settings, next(iter(cells.values())), report) if settings.memory_requests else None
-    document = {**before, "settings": _plain(settings), "runs": _rows(samples), "memory": memory}
-    figures = {system: _replication_figures(samples[system, CLIENT_COUNTS[-1]]) for system in cells}
-    document |= next(iter(figures.values())) | {"replication": figures}
+    document = {**before, "settings": _plain(settings), "memory": memory}
+    for kind, prefix in (("request", ""), ("write", "write_")):
+        document[f"{prefix}runs"] = _rows(samples, kind)
+        document[f"{prefix}replication"] = {
+            system: _replication_figures(samples[Series(kind, system, CLIENT_COUNTS[-1])]) for system in cells
+        }
+    document |= next(iter(document["replication"].values()))
+    document["figures"] = [asdict(one) for system in cells for one in null_figures(samples, system)]
     document["load_average_after"] = environment()["load_average"]
     write_report(settings.directory, document)
     return document
+
+
+def null_figures(samples: Samples, system: str) -> Iterator[Figure]:
+    """Yield the ratios of one cell to the unreplicated service and to release 0.1.0, taken within each round."""
+
+    def ratios(kind: str, clients: int, other: str) -> list[float]:
+        mine, others = (
+            [one.load["latency_ms"]["p50"] if clients == 1 else one.load["throughput_rps"] for one in group]
+            for group in (samples[Series(kind, system, clients)], samples.get(Series(kind, other, clients), []))
+        )
+        return paired_ratios(mine, others) if others else []
+
+    goals = {("request", "spare", 64, UNREPLICATED): at_least(0.2), ("request", "spare", 1, RELEASE): at_most(0.6)}
+    for kind, clients, other in product(UPDATE_BYTES, CLIENT_COUNTS, (UNREPLICATED, RELEASE)):
+        what = "1 client, median latency" if clients == 1 else f"{clients} clients, throughput"
+        yield from figure_of(
+            f"null {kind}, {what}, {system} / {other}",
+            ratios(kind, clients, other),
+            goals.get((kind, system, clients, other)),
+            absence="it needs a checkout, and --release",
+        )
 
 
 def _system(mode: ModeName, durability: Durability) -> str:
@@ -100,74 +171,81 @@ class _BareService:
 
     def __exit__(self, *_: object) -> None:
         self._process.terminate()
-        self._process.wait()
+        self._process.communicate()
 
-    def cpu_seconds(self) -> dict[str, float]:
-        """Return its CPU time so far."""
+    def cpu_seconds(self) -> Sums:
         return {"service": process_cpu_seconds(self._process.pid)}
 
+    def counters(self) -> Sums:
+        return {}
 
-def _interleaved_rounds(
-    settings: NullSettings, cells: dict[str, MeasuredCell], bare: _BareService, report: Report
-) -> dict[tuple[str, int], list[Sample]]:
-    samples: dict[tuple[str, int], list[Sample]] = {}
-    leaders = {system: cell.addresses[cell.leader()] for system, cell in cells.items()}
-    total = settings.rounds * len(CLIENT_COUNTS) * (1 + len(cells))
-    for number in range(settings.rounds):
-        for clients in CLIENT_COUNTS:
-            for system, cell in cells.items():
-                sample = _spare_sample(settings, cell, leaders[system], clients)
-                samples.setdefault((system, clients), []).append(sample)
-                _report_sample(report, samples, total, f"round {number + 1}: {system}, {clients} clients", sample)
-            sample = _bare_sample(settings, bare, clients)
-            samples.setdefault(("unreplicated", clients), []).append(sample)
-            _report_sample(report, samples, total, f"round {number + 1}: unreplicated, {clients} clients", sample)
+    def is_done(self) -> bool:
+        return True
+
+
+class _Cell:
+    """A cell whose clients connect to the leader."""
+
+    def __init__(self, cell: MeasuredCell) -> None:
+        self._cell = cell
+        self.counters, self.is_done = cell.counters, cell.is_done
+
+    @property
+    def address(self) -> str:
+        return self._cell.addresses[self._cell.leader()]
+
+    def cpu_seconds(self) -> Sums:
+        """Ask the kernel for the domains' times too, because those in a server's status may be a second old."""
+        rows = self._cell.rows().items()
+        pids = {f"{row['role']} {name}": self._cell.domain_pid(name) for name, row in rows if row["role"] != "retired"}
+        return self._cell.cpu_seconds() | {name: process_cpu_seconds(pid) for name, pid in pids.items()}
+
+
+def _interleaved_rounds(settings: NullSettings, targets: Mapping[str, _Target], report: Report) -> Samples:
+    samples: dict[Series, list[Sample]] = {}
+    systems, orders = list(targets), balanced_orders(len(targets))
+    loads = list(product(UPDATE_BYTES, CLIENT_COUNTS))
+    turns = [
+        (number, Series(kind, systems[place], clients))
+        for number in range(settings.rounds)
+        for index, (kind, clients) in enumerate(loads)
+        for place in orders[(number + index) % len(orders)]
+    ]
+    for done, (number, series) in enumerate(turns, 1):
+        sample = _session(settings, targets[series.system], series)
+        samples.setdefault(series, []).append(sample)
+        report(
+            f"{done}/{len(turns)} round {number + 1}: null {series.kind}, {series.system}, {series.clients} clients: "
+            f"{sample.load['throughput_rps']:.0f}/s, p50 {sample.load['latency_ms']['p50']} ms"
+        )
     return samples
 
 
-def _report_sample(
-    report: Report, samples: dict[tuple[str, int], list[Sample]], total: int, name: str, sample: Sample
-) -> None:
-    done = sum(map(len, samples.values()))
-    latency = sample.load["latency_ms"]
-    report(f"{done}/{total} {name}: {sample.load['throughput_rps']:.0f}/s, p50 {latency['p50']} ms")
-
-
-def _spare_sample(settings: NullSettings, cell: MeasuredCell, address: str, clients: int) -> Sample:
-    cpu, counters = cell.cpu_seconds(), cell.counters()
-    load = _load(address, clients, settings.warm_up_s, settings.session_s)
-    time.sleep(1.1)  # managers query the hypervisor for CPU times once a second
-    after_cpu, after = cell.cpu_seconds(), cell.counters()
-    requests = load["requests_sent"]
-    per_request = {name: _us(after_cpu[name] - cpu.get(name, 0.0), requests) for name in after_cpu}
-    per_request["client"] = load["client_cpu_us_per_request"]
-    return Sample(load, per_request, {name: after[name] - counters[name] for name in after})
-
-
-def _bare_sample(settings: NullSettings, bare: _BareService, clients: int) -> Sample:
-    before = bare.cpu_seconds()
-    load = _load(bare.address, clients, settings.warm_up_s, settings.session_s)
-    cpu = {name: _us(after - before[name], load["requests_sent"]) for name, after in bare.cpu_seconds().items()}
-    return Sample(load, {**cpu, "client": load["client_cpu_us_per_request"]})
-
-
-def _us(seconds: float, requests: int) -> float:
-    return round(1e6 * seconds / max(1, requests), 2)
-
-
-def _load(address: str, clients: int, warm_up_s: float, session_s: float, **options: int) -> dict[str, Any]:
-    return run_load(
-        load_command(FRAMED, [address], clients=clients, warm_up_s=warm_up_s, session_s=session_s, **options)
+def _session(settings: NullSettings, target: _Target, series: Series) -> Sample:
+    times = {"warm_up_s": settings.warm_up_s, "session_s": settings.session_s}
+    command = load_command(
+        FRAMED, [target.address], clients=series.clients, **times, update_bytes=UPDATE_BYTES[series.kind], wait=True
     )
+    os.sync()  # Otherwise this session would pay for the previous system's unflushed writes.
+    with LoadProcess(command, tells_ready=True) as process:
+        cpu_s, counters = target.cpu_seconds(), target.counters()
+        load = run_until_done(process, sum(times.values()), target.is_done)
+    if not load["requests"]:
+        raise LoadFailed(f"{series.system} answered no request in {settings.session_s:g} s; raise --session-s")
+    used = difference(target.cpu_seconds(), cpu_s)
+    cpu_us = {name: round(1e6 * seconds / load["requests_sent"], 2) for name, seconds in used.items()}
+    return Sample(load, cpu_us | {"client": load["client_cpu_us_per_request"]}, difference(target.counters(), counters))
 
 
 def _memory_run(settings: NullSettings, cell: MeasuredCell, report: Report) -> dict[str, Any]:
-    """Send many requests from many client ids, and sample the managers' memory."""
+    """Send many null writes from many client ids, and sample the managers' memory."""
     samples: list[dict[str, Any]] = [{"requests": 0, "manager_mib": _mib(cell)}]
     share = settings.memory_requests // MEMORY_SAMPLES
+    options = {"clients": 64, "warm_up_s": 0, "session_s": 600, "requests_max": share, "client_ids": MEMORY_CLIENT_IDS}
+    options["update_bytes"] = UPDATE_BYTES["write"]
     sent = 0
     for _ in range(MEMORY_SAMPLES):
-        load = _load(cell.addresses[cell.leader()], 64, 0, 600, requests_max=share, client_ids=MEMORY_CLIENT_IDS)
+        load = run_load(load_command(FRAMED, [cell.addresses[cell.leader()]], **options))
         sent += load["requests_sent"]
         samples.append({"requests": sent, "manager_mib": _mib(cell)})
         report(f"memory after {sent} requests: {samples[-1]['manager_mib']} MiB")
@@ -178,10 +256,11 @@ def _mib(cell: MeasuredCell) -> list[float]:
     return [round(value / 2**20, 1) for value in cell.manager_memory_bytes()]
 
 
-def _rows(samples: dict[tuple[str, int], list[Sample]]) -> list[dict[str, Any]]:
+def _rows(samples: Samples, kind: str) -> list[dict[str, Any]]:
     """Return one row per system and number of clients, with the medians over the rounds."""
     rows = []
-    for (system, clients), group in sorted(samples.items()):
+    for series in sorted(series for series in samples if series.kind == kind):
+        (_, system, clients), group = series, samples[series]
         components = sorted({name for sample in group for name in sample.cpu_us_per_request})
         rows.append(
             {

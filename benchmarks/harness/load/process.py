@@ -4,10 +4,12 @@ A generator prints one JSON document when it ends. Before it begins, it may prin
 """
 
 import json
+import os
 import select
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Self
 
 from benchmarks.harness.environment import python_command
@@ -75,6 +77,13 @@ class LoadProcess:
         if self._process.poll() is None:
             self._process.kill()
         self._process.__exit__(None, None, None)  # closes the pipes and waits
+
+    def begin(self, wait_s: float) -> None:
+        """Let a waiting generator begin. Return after `wait_s`, or earlier if it has ended."""
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):  # `run` reports the cause
+            os.write(self._process.stdin.fileno(), b"go\n")
+        select.select([self._process.stdout], [], [], wait_s)
 
     def run(self) -> dict[str, Any]:
         """Let the generator begin if it waits, and return its document when it ends.

@@ -48,6 +48,27 @@ def test_ratios_are_those_of_rounds_so_that_drift_cancels_out() -> None:
     assert not any("energy" in name for name in found), "this machine does not report it"
 
 
+def test_the_cell_is_judged_against_the_service_alone_and_by_its_disk_writes_under_each_load() -> None:
+    samples = samples_of(PROFILE)
+    samples["spare-rubis-tiny-f1-u100/16-saturated/round-3"]["components"][0]["write_bytes"] = 20 << 20
+    found = by_name(figures(PROFILE, samples))
+    cpu = found["CPU, whole cell, SPARE / service alone"]
+    assert (cpu.value, cpu.goal, cpu.reached) == (2.02, "<= 2.4", True)
+    for load in PROFILE.loads:
+        written = found[f"KiB written per request, SPARE, {load.key}"]
+        assert (written.value, written.goal, written.reached, written.rounds) == (0.0125, "<= 6", True, 7)
+    assert found["KiB written per request, SPARE, mean"].reached is False, "the median misses the one burst"
+
+
+def test_each_data_set_has_its_own_figures() -> None:
+    profile = replace(PROFILE, parts=("load",), data_sets=("tiny", "small"))
+    samples = samples_of(profile)
+    for key, sample in samples.items():
+        sample["throughput_rps"] /= 2 if key.startswith("spare-rubis-small") else 1
+    found, name = by_name(figures(profile, samples)), "throughput at saturation, SPARE / CRASH"
+    assert (found[name].value, found[f"{name}, data set small"].value) == (0.98, 0.49)
+
+
 def test_a_refresh_counts_without_the_databases_own_time_and_small_ones_do_not_count() -> None:
     (one,) = [one for one in figures(PROFILE, samples_of(PROFILE)) if one.figure.startswith("refresh")]
     assert one.value == 50.0 - 100 * 0.2
@@ -68,7 +89,7 @@ def test_what_was_to_be_reached_is_told_whatever_was_measured() -> None:
     """A goal that nobody could look at must not vanish: without root there are no public networks, for instance."""
     every = samples_of(PROFILE)
     wanted = goals(figures(PROFILE, every))
-    assert len(wanted) == 12
+    assert len(wanted) == 17
     first_round = {key: sample for key, sample in every.items() if "round-0" in key and "appbft" not in key}
     for sample in every.values():
         if "public_bytes" in sample:
@@ -87,7 +108,7 @@ def test_what_was_to_be_reached_is_told_whatever_was_measured() -> None:
 
 def test_goals_of_parts_that_nobody_asked_for_are_not_told() -> None:
     assert set(goals(figures(replace(PROFILE, parts=("growth",)), {}))) == {"failed or lost requests in any of this"}
-    assert len(goals(figures(QUICK, {}))) == 16
+    assert len(goals(figures(QUICK, {}))) == 21
 
 
 def test_goals_for_batches_of_a_hundred_do_not_judge_others() -> None:
