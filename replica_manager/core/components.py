@@ -206,6 +206,8 @@ class Components:
         """Recent contradictions and undecided votes, by domain (or kind of verdict) and sequence number."""
         self.needs_pump = False
         """Whether the next `take_output` must check the feeds for frames to send."""
+        self.has_new_reads = False
+        """Whether it must check at least the feeds that have reads to send."""
         self.needs_look = False
         """Whether the next `take_output` must check for a stalled vote instead of waiting for the timer."""
         self.now_ms = self.voter.now_ms

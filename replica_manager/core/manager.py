@@ -283,7 +283,7 @@ class ManagerCore(Components):
         reads = self.reads
         if reads.unsent or reads.unplaced:
             reads.send(self.output)
-            self.needs_pump |= reads.leader == self.settings.server
+            self.has_new_reads = True
         if self.settling is not None and self.needs_pump:
             self.settling.advance(self.feeds, self.output, is_serving=self.membership.standing is MemberState.SERVING)
         if self.needs_look:
@@ -293,6 +293,11 @@ class ManagerCore(Components):
             self.needs_pump = False
             self._pump()
             self.answers.flush_votes(self.output)  # votes come from domain frames, which always set `needs_pump`
+        elif self.has_new_reads:
+            for feed in self.feeds.values():
+                if feed.reads:
+                    self.answers.pump(feed, self.buffer, self.output)
+        self.has_new_reads = False
         output = self.output
         if reads.agreed:
             reads.release(output)
@@ -308,7 +313,8 @@ class ManagerCore(Components):
             assert payload[TAG_BYTE] <= newest_tag, f"an entry is too new for version {version}"
         if self.raising.common > version and self.membership.standing is MemberState.SERVING:
             self.raising.maybe_raise(self.now_ms, output)
-        self.membership.relay(output)
+        if output.proposals:
+            self.membership.relay(output)
         if output.proposals or output.large_proposals or self.fragmenting.queue:
             output.proposals = self.fragmenting.route(output.proposals, output.large_proposals)
         if output.sends and version >= FRAGMENTS_SINCE:

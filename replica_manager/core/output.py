@@ -109,3 +109,11 @@ class CoreOutput:
     """Whether this server must restart from its log, together with all others, because too few domains are left."""
     large_proposals: list[CellEntry] = field(default_factory=list)
     """Entries with a large value, not yet encoded. `take_output` turns them into `proposals`."""
+
+    @property
+    def has_more(self) -> bool:
+        """Whether there is any work besides proposals, messages, frames and answers. For most requests there is none."""
+        is_moving = self.has_new_standing or self.must_rejoin or self.is_leaving or self.must_restart or self.departures
+        transfers = self.points or self.parts or self.parts_wanted or self.export or self.points_ended
+        domains = self.power or self.boots or self.boots_from_disk or self.joins_with is not None
+        return bool(self.events or self.resolved or is_moving or transfers or domains)

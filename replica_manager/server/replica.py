@@ -1,7 +1,7 @@
 """Runs the core of one replica manager in asyncio: passes every input to it and carries out its output.
 
-Output is carried out in a fixed order: propose entries, send to peers, send to domains, call the hypervisor, reply to
-clients, log events.
+Output is carried out in a fixed order: propose entries, send to peers, send to domains, reply to clients, call the
+hypervisor, log events.
 """
 
 import asyncio
@@ -287,21 +287,32 @@ class ReplicaServer:
         output = self.core.take_output()
         for payload in output.proposals:
             self._propose(payload)
-        self.peers.send(output)
+        if output.broadcasts or output.sends:
+            self.peers.send(output)
+            if not output.proposals:  # else they leave in one frame with the messages of agreement
+                self.channel.flush()
         for domain, frame in output.frames:
             self.domains.send(domain, frame)
-        for domain, action in output.power:
-            self._ask_power(domain, action)
-        if self._before_first_answer is not None and (output.openings or output.replies):
+        if output.replies or output.openings:
+            self._answer(output)
+        if output.has_more:
+            self._carry_out_rest(output)
+        self._arm()
+
+    def _answer(self, output: CoreOutput) -> None:
+        if self._before_first_answer is not None:
             self._before_first_answer()
             self._before_first_answer = None
         for opening in output.openings:
             self.tally.outcomes[Outcome.UNAVAILABLE] += opening.client is None
             opening.sink.client_opened(opening.token, opening.client)
-        if output.replies:
-            self.tally.on_replies(output.replies)
-        for reply in output.replies:
-            reply.sink.replied(reply.client, reply.number, reply.outcome, reply.reply)
+        self.tally.on_replies(output.replies)
+        for sink, client, number, outcome, reply in output.replies:
+            sink.replied(client, number, outcome, reply)
+
+    def _carry_out_rest(self, output: CoreOutput) -> None:
+        for domain, action in output.power:
+            self._ask_power(domain, action)
         for event in output.events:
             self.audit(event.kind, event.data)
             self._record(event.kind, event.data)
@@ -312,7 +323,6 @@ class ReplicaServer:
         self._move(output)
         for resolved in output.resolved:
             self._finish_resolution(resolved)
-        self._arm()
 
     def audit(self, kind: str, data: Mapping[str, Any]) -> None:
         """Record an event in the audit log, if it is of a kind that the log keeps."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from exec_wrapper.protocol.wire import READS_TOKEN, FromWrapper, Ping, WrapperHello
+from exec_wrapper.protocol.wire import READS_TOKEN, FromWrapper, Ping, ReadDone, WrapperHello
 from replica_manager.core.cell.entries import (
     PointClosed,
     Stopped,
@@ -21,6 +21,8 @@ from replica_manager.protocol.reasons import (
     WRAPPER_FAILED,
 )
 from replica_manager.protocol.roles import Role
+
+_ONLY_READS = {ReadDone}
 
 
 class DomainHandler:
@@ -64,6 +66,9 @@ class DomainHandler:
         if core.feeds[domain].power is Power.GONE:
             return  # the frames were in flight when the domain's exit was noticed
         misuse = core.answers.take(domain, frames, core.output)
+        if misuse is None and {*map(type, frames)} == _ONLY_READS:
+            core.has_new_reads = True  # the domain has room for more, and nothing else has changed
+            return
         if points := core.answers.take_completed_points():
             self.close_points(points)
         if misuse is not None:

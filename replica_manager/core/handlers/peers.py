@@ -44,6 +44,8 @@ class PeerHandler:
                 return
             case Reads():
                 core.reads.on_reads(message)
+                core.has_new_reads = True
+                return
             case Position(stable=stable):
                 if core.membership.follows(server):
                     core.catch_up.on_position(server, stable, now_ms)

@@ -56,8 +56,8 @@ class ResultTransfer:
         """Replace each large result in `output.sends` by its first parts, and queue the rest."""
         sends, output.sends = output.sends, []
         for server, message in sends:
-            size = len(message.reply) + len(message.update) if isinstance(message, Result) else 0
-            if not isinstance(message, Result) or size <= self._settings.entry_bytes_max:
+            size = len(message.reply) + len(message.update) if type(message) is Result else 0
+            if size <= self._settings.entry_bytes_max or not isinstance(message, Result):
                 output.sends.append((server, message))
                 continue
             queue = self._outgoing.setdefault(server, deque())
