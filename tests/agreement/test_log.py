@@ -3,6 +3,7 @@
 import itertools
 import tracemalloc
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -222,3 +223,17 @@ def test_records_of_a_state_give_the_state_back() -> None:
     state, _ = fold(START, Batch(batch(1, 2).entries, ServerLeft(1, fenced=False)))
     assert LogState.of_record(state.record()) == state
     assert list(itertools.chain(state.record().origins)) == [(0, 2)]
+
+
+def test_a_log_that_cannot_be_compacted_keeps_few_boundaries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compaction then stops at an earlier boundary, and never at a later one."""
+    monkeypatch.setattr("agreement.paxos.log._ABOVE_BASE_MAX", 32)
+    log = Log(START, 10_000)
+    for number in range(1, 1001):
+        append(log, batch(number))
+        assert len(log._above_base) <= 3 * 32
+    for sequence in (1, 500, 900, 990):
+        log.compact(sequence)
+        assert 0 < log.base.sequence <= sequence
+    assert log.compact(1000)
+    assert log.base == log.state

@@ -7,7 +7,8 @@ deadline, further parts no longer count as progress; only another complete snaps
 1. Once a donor has finished and no other has sent more parts, the others get the same time again (`TIMEOUT_FACTOR`).
 2. A donor that has sent more parts may be correct, with the finished one truncated, or it may never finish. It gets the
    longer deadline of `SLOWEST_FACTOR`, which is at least several minutes with the default timeout.
-3. The fresh domain is only as trustworthy as its image, so loading has a deadline too (`FILL_FACTOR`).
+3. The fresh domain is only as trustworthy as its image, so loading has a deadline too (`FILL_FACTOR`). Until then it
+   may be silent after the last part: a wrapped service stores all parts first, and only then fills its database.
 """
 
 from replica_manager.core.transfer.filling import Filling
@@ -60,6 +61,8 @@ class TransferDeadline:
         # Until the vote is complete, loading is as slow as the slowest donor needed, so the donors' deadline applies.
         is_moving = is_filled_in_time if vote.is_whole else is_in_time
         filled = filling.moved if filling is not None and is_moving else 0
+        if filled and filling is not None and filling.is_finishing:
+            filled = -now_ms  # changes on every call
         return vote.missing, vote.part_count if is_in_time else 0, filled
 
     # Alias for release 0.1.0.

@@ -95,6 +95,11 @@ class Filling:
         """Whether all agreed parts have been consumed, and the end of the snapshot is not agreed yet."""
         return not self.is_whole and self._consumed == len(self._digests)
 
+    @property
+    def is_finishing(self) -> bool:
+        """Whether the domain has received the whole snapshot, and has not yet reported that it is loaded."""
+        return self.is_whole and self._handed == len(self._digests) == self._consumed + 1 and not self.is_set
+
     def _missing(self) -> list[int]:
         return [index for index in range(self._handed, self._asked) if index not in self._arrived]
 

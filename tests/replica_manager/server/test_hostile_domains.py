@@ -412,6 +412,30 @@ def test_a_boot_that_has_used_half_its_time_gets_a_full_share(
     assert asyncio.run(scenario()) == (1.0 if is_filled else 0.1, afterwards)
 
 
+def test_a_background_domain_follows_a_change_of_the_background_weight(tmp_path: Path) -> None:
+    """A fault during a planned recovery makes the fresh domain more urgent."""
+
+    async def scenario() -> None:
+        loop = asyncio.get_running_loop()
+        hypervisor = FakeHypervisor(time.monotonic, lambda _, action: loop.call_soon(action))
+
+        async def connect(*_: object) -> tuple[DomainLink, WrapperHello]:
+            return SilentLink(), WrapperHello(b"e" * 16, 1, 1, True, "s", "1", "i")
+
+        domains = LocalDomains(hypervisor, connect, Heard(), 0.02)
+        await domains.open(keep_disks=False)
+        await domains.start(DomainSpec(BAD, "i", tmp_path / "a", tmp_path / "b", tmp_path / "c"), is_filled=False)
+        assert hypervisor.simulated.domains[BAD].weight == 0.02
+        domains.background_weight = lambda: 0.1
+        async with asyncio.timeout(10):
+            while hypervisor.simulated.domains[BAD].weight != 0.1:
+                await domains.observe()
+                await asyncio.sleep(0)
+        await domains.close()
+
+    asyncio.run(scenario())
+
+
 def test_a_background_domain_that_starves_gets_a_full_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replica_manager.server.domains.local_domains.slowdown", lambda: 5.0)
     monkeypatch.setattr("replica_manager.core.faults.starvation.WINDOW_S", 0.01)
