@@ -6,6 +6,7 @@ from typing import Any, Literal
 import click
 
 from benchmarks.commands.bench_faults import faults_command, recovery_command
+from benchmarks.commands.bench_lanes import lanes_command
 from benchmarks.commands.bench_services import services_command
 from benchmarks.commands.options import directory_option, fresh_option, images_option
 from replica_manager.cli.exit_codes import ExitCode
@@ -20,6 +21,7 @@ def bench() -> None:
 
 
 bench.add_command(faults_command)
+bench.add_command(lanes_command)
 bench.add_command(recovery_command)
 bench.add_command(services_command)
 

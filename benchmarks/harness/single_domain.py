@@ -44,7 +44,7 @@ class MachineSource:
     image: str
     images: Path
     driver: str = "libvirt"
-    """`libvirt` for a virtual machine, `lxc` for a container."""
+    """`libvirt` for a virtual machine, `lxc` for a container, `subprocess` for private namespaces."""
 
     def sections(self) -> dict[str, Any]:
         """Return the configuration sections for this kind of domain."""
@@ -151,15 +151,17 @@ class FreshDomain:
 
 @asynccontextmanager
 async def fresh_domain(
-    directory: Path, source: DomainSource, head: RecordingHead | None = None
+    directory: Path, source: DomainSource, head: RecordingHead | None = None, *, name: str = "", lanes: int = 0
 ) -> AsyncIterator[FreshDomain]:
     """Boot a domain of `source`, with the limits in `head` if given; remove it and its files afterwards.
+
+    Domains that run at the same time need different directories and names. `lanes` is `[service] lanes`.
 
     Raises:
         ConfigError, ImageError: the image does not exist.
         DomainFailed, HypervisorError: the domain does not boot.
     """
-    config = _configuration(directory, source, head)
+    config = _configuration(directory, source, head, name or f"replay-{os.getpid()}", lanes)
     paths = CellPaths.of(config)
     domain = FreshDomain()
     domains = LocalDomains(open_hypervisor(config, SERVER), _connector(config), domain, 1.0)
@@ -177,9 +179,11 @@ async def fresh_domain(
         shutil.rmtree(paths.state_dir, ignore_errors=True)
 
 
-def _configuration(directory: Path, source: DomainSource, head: RecordingHead | None) -> Config:
-    cell = {"name": f"replay-{os.getpid()}", "network": "loopback", "state_dir": directory.resolve() / "state"}
-    config = write_config(directory / "replay.toml", config_text({"cell": cell, **source.sections()}))
+def _configuration(directory: Path, source: DomainSource, head: RecordingHead | None, name: str, lanes: int) -> Config:
+    cell = {"name": name, "network": "loopback", "state_dir": directory.resolve() / "state"}
+    sections = source.sections()
+    sections["service"]["lanes"] = lanes or None
+    config = write_config(directory / "replay.toml", config_text({"cell": cell, **sections}))
     if head is None:
         return config
     # A recording contains only these two limits, and no others affect a single domain.

@@ -1,6 +1,8 @@
 """A key-value store whose reads may write, block or fail, and which checks how the wrapper calls it."""
 
+import os
 import threading
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -9,7 +11,8 @@ from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.service_adapter import Outcome, RequestContext
 
 BLOCKED = commands.encode_get(b"blocked")
-"""Announces itself on the FIFO `entered`, and finishes when a test opens the FIFO `gate`."""
+WATCHED = commands.encode_get(b"watched")
+"""Both create the file `KEY.PID` in the directory of gates. `BLOCKED` then waits until the file `gate` exists."""
 BROKEN = commands.encode_get(b"broken")
 
 
@@ -35,9 +38,10 @@ class ReadingService(KeyValueAdapter):
             raise Misuse("execute was called during a run of reads")
         if request == BROKEN:
             raise RuntimeError("a bug in the service")
-        if request == BLOCKED and self._gates is not None:
-            (self._gates / "entered").write_bytes(b"")
-            (self._gates / "gate").read_bytes()
+        if request in (BLOCKED, WATCHED) and self._gates is not None:
+            (self._gates / f"{request[5:].decode()}.{os.getpid()}").touch()
+            while request == BLOCKED and not (self._gates / "gate").exists():
+                time.sleep(0.01)
         update, key = b"", request[5:]
         is_due = key.startswith(b"hit") or (key.startswith(b"lazy") and key not in self._values)
         if request[:1] == commands.GET and is_due:

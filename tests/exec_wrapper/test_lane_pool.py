@@ -32,6 +32,7 @@ from exec_wrapper.protocol.wire import (
 )
 from exec_wrapper.service_adapter import RequestContext
 from replica_manager.admin.services.wrapper_client import WrapperClient
+from replica_manager.lab.cell import wait_for
 from tests.exec_wrapper.reading_service import BLOCKED, BROKEN, ReadingService
 from tests.exec_wrapper.test_host_link import HELLO, TIMEOUT_S, MemoryChannel, execute, serving
 from tests.exec_wrapper.test_reads import GET, HIT, SET, Rewinding, names, read
@@ -139,8 +140,6 @@ def test_an_error_in_a_thread_of_the_pool_ends_the_wrapper() -> None:
 
 @pytest.mark.slow
 def test_a_blocked_read_in_a_wrapper_process_delays_no_other_read(tmp_path: Path) -> None:
-    for name in ("entered", "gate"):
-        os.mkfifo(tmp_path / name)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         arguments = ["--link", f"fd:{listener.fileno()}", "tests.exec_wrapper.reading_service", str(tmp_path)]
         process = subprocess.Popen(
@@ -156,13 +155,13 @@ def test_a_blocked_read_in_a_wrapper_process_delays_no_other_read(tmp_path: Path
         assert client.receive(Readable).lanes == 2
         client.execute(encode_set(b"k", b"old"))
         client.send(read(0, BLOCKED))
-        (tmp_path / "entered").read_bytes()
+        assert wait_for((tmp_path / f"blocked.{process.pid}").exists, TIMEOUT_S)
         client.send(Sync())
         for token in range(1, 50):
             client.send(read(token, encode_get(b"k")))
             assert client.receive(ReadDone)[:2] == (token, True)
         client.send(execute(2, SET))
-        (tmp_path / "gate").write_bytes(b"")
+        (tmp_path / "gate").touch()
         assert client.receive(ReadDone).token == 0
         assert client.receive(Synced).cursor == client.receive(Executed).sequence == 2
     finally:
