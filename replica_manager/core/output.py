@@ -112,7 +112,7 @@ class CoreOutput:
 
     @property
     def has_more(self) -> bool:
-        """Whether there is any work besides proposals, messages, frames and answers. For most requests there is none."""
+        """Whether there is any work besides proposals, messages, frames and answers. Usually there is none."""
         is_moving = self.has_new_standing or self.must_rejoin or self.is_leaving or self.must_restart or self.departures
         transfers = self.points or self.parts or self.parts_wanted or self.export or self.points_ended
         domains = self.power or self.boots or self.boots_from_disk or self.joins_with is not None
