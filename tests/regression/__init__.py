@@ -6,4 +6,6 @@ Owns:   `recorded.json`, made by `python -m tests.regression --record`.
 Never:  measures time: on shared machines that hides what grew, and cries wolf where nothing did.
 
 A figure that fell is a difference too: the record would otherwise leave room for it to grow back unseen.
+
+The tolerance is 3%, or 10% for memory and for a real cell's syncs and log bytes.
 """

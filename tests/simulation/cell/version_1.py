@@ -1,7 +1,12 @@
 """The known defects of protocol version 1, which the simulator lets pass in exactly these situations.
 
 They cannot be fixed: servers of different releases must come to the same cell state.
-`docs/contributing.md` names each.
+
+- A restart trusts any reported cursor, so one faulty domain can disrupt it. The simulator corrects impossible cursors.
+- When a server leaves, a domain on an unproven image is retired even if the cell then stops. Only safety is checked
+  meanwhile.
+- A domain under repair when a roll-out ends keeps the old image, which the simulator accepts. That domain cannot read a
+  newer state format, and may crash.
 """
 
 from typing import TYPE_CHECKING
