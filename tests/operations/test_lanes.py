@@ -1,0 +1,63 @@
+"""Lanes in a real cell. Gates, not clocks, decide when a read finishes."""
+
+import asyncio
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from exec_wrapper.examples.key_value_commands import encode_get, encode_set
+from tests.exec_wrapper.reading_service import BLOCKED
+from tests.operations.live_cell import REPOSITORY, TIMEOUT_S, LiveCell, SteadyClient
+
+pytestmark = pytest.mark.slow
+SERVICE = """\
+command = ["env", "PYTHONPATH={root}", "{python}", "-m", "exec_wrapper",
+           "--link", "unix:{{channel}}", "{module}", "{gates}"]
+lanes = 4
+unordered_reads = {unordered}
+"""
+ACTIVE_DOMAINS = 2
+
+
+@pytest.mark.parametrize("is_unordered", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_a_blocked_read_does_not_delay_the_execution_of_other_reads(
+    make_cell: Callable[..., LiveCell], tmp_path: Path, is_unordered: bool
+) -> None:
+    """Unordered reads are also answered meanwhile. Ordered ones are answered in the order of the log."""
+    lines = SERVICE.format(
+        root=REPOSITORY,
+        python=sys.executable,
+        module="tests.exec_wrapper.reading_service",
+        gates=tmp_path,
+        unordered=str(is_unordered).lower(),
+    )
+    cell = make_cell(service_lines=lines, rest="stall_start_ms = 30000", crash_ms=60_000)
+    cell.ok("cell", "up")
+    cell.wait_whole()
+
+    async def executed_everywhere(key: str) -> None:
+        await asyncio.to_thread(cell.wait, key, lambda: len(list(tmp_path.glob(f"{key}.*"))) == ACTIVE_DOMAINS)
+
+    async def run() -> None:
+        slow, quick = SteadyClient(cell), SteadyClient(cell)
+        await quick.request(encode_set(b"watched", b"value"))
+        await slow.request(encode_get(b"other"))
+        blocked = asyncio.create_task(slow.request(BLOCKED))
+        await executed_everywhere("blocked")
+        other = asyncio.create_task(quick.request(encode_get(b"watched")))
+        await executed_everywhere("watched")
+        if is_unordered:
+            await other
+        assert not blocked.done()
+        (tmp_path / "gate").touch()
+        assert b"value" in await other
+        await blocked
+        slow.close()
+        quick.close()
+        await asyncio.sleep(0)  # Lets the loop close the connections.
+
+    asyncio.run(asyncio.wait_for(run(), TIMEOUT_S))
+    assert any(cell.ask(server)["reads"]["answered"] for server in cell.servers) == is_unordered
+    assert cell.serves()
