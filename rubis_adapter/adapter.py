@@ -22,6 +22,7 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
+from rubis_adapter.auction.addresses import SERVLETS
 from rubis_adapter.auction.agreed_context import (
     OUTCOME_DECLINED,
     OUTCOME_UNCHANGED,
@@ -52,6 +53,7 @@ REQUEST_TIMEOUT_SECONDS: Final = 120.0
 """A tier that takes longer is considered hung. The replica manager's own timeout is shorter."""
 NO_STATE: Final = 0
 """The cursor value of a database that holds no complete state."""
+_PROBE: Final = f"GET {SERVLETS}BrowseRegions HTTP/1.1\r\n\r\n".encode("ascii")
 
 
 class RubisAdapter:
@@ -85,6 +87,7 @@ class RubisAdapter:
         self._engine = engine
         self._is_closed = False
         self.lanes = lanes
+        self._failed_lanes: set[int] = set()
         self._selectors = first, *others = [selectors.DefaultSelector() for _ in range(lanes)]
         self._receiver = UpdateReceiver(update_socket, first, web_account.user_id, web_account.group_id)
         self._web = WebClient(web_socket, first, self._receiver, request_timeout_seconds)
@@ -155,14 +158,26 @@ class RubisAdapter:
         if isinstance(examined, Rejection):
             reply = plain_reply(examined.status)
         else:
-            reply = self._lane_clients[lane].exchange(service_request_bytes(examined, context, lane))
-            if reply.headers.get(UPDATE_HEADER.lower()) == OUTCOME_DECLINED:
-                return None
-            reply = _reply_without_update(reply, context.sequence)
+            try:
+                reply = self._lane_clients[lane].exchange(service_request_bytes(examined, context, lane))
+                if reply.headers.get(UPDATE_HEADER.lower()) == OUTCOME_DECLINED:
+                    return None
+                reply = _reply_without_update(reply, context.sequence)
+            except ServiceFailed:
+                self._failed_lanes.add(lane)
+                raise
         return canonical_reply(reply, context.timestamp_us, examined.is_head)
 
     def end_reads(self, up_to: int) -> None:
-        """Advance the cursor past the reads; see `ConcurrentReader`. Raises `FeedMisuse` if it would move back."""
+        """Advance the cursor past the reads; see `ConcurrentReader`.
+
+        Raises:
+          FeedMisuse: the cursor would move back.
+          ServiceFailed: a lane that failed during the run also fails a harmless request. The wrapper only declines a
+              failed read, and `execute` uses no other worker than that of lane 0, so nothing else would notice.
+        """
+        while self._failed_lanes:
+            self.read(self._failed_lanes.pop(), _PROBE, RequestContext(self._cursor, 0, bytes(32)))
         if up_to + 1 < self._cursor:
             raise FeedMisuse(f"the reads up to {up_to} end below the cursor {self._cursor}")
         self._cursor = up_to + 1

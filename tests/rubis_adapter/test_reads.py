@@ -213,7 +213,7 @@ def test_a_stopped_worker_delays_only_its_own_lane(with_lanes: RunningReplica) -
 
 
 @pytest.mark.db
-def test_all_workers_end_with_the_application_server(with_lanes: RunningReplica) -> None:
+def test_all_workers_end_with_their_server_and_a_dead_lane_fails_the_run(with_lanes: RunningReplica) -> None:
     assert all(read(with_lanes, VIEW, lane) for lane in range(LANES))
     workers = workers_of(with_lanes)
     application = with_lanes.replica.processes.application
@@ -221,8 +221,11 @@ def test_all_workers_end_with_the_application_server(with_lanes: RunningReplica)
     try:
         assert not any(Path(f"/proc/{pid}").exists() for pid in workers)
         with pytest.raises(ServiceFailed):
-            read(with_lanes, VIEW, LANES - 1)
+            with_lanes.adapter.read(LANES - 1, VIEW, with_lanes.context())
+        with pytest.raises(ServiceFailed):
+            with_lanes.adapter.end_reads(with_lanes.adapter.cursor() - 1)
     finally:
         with_lanes.replica.processes.web.stop()
         application.start()
         with_lanes.replica.processes.web.start()
+    with_lanes.adapter.end_reads(with_lanes.adapter.cursor() - 1)
