@@ -8,9 +8,11 @@ Never:  is imported by the replica manager or by agreement; uses the wall clock 
 Source: SPARE §4.10.
 
 The schema leaves no choice to the database: it has no defaults, triggers, foreign keys or `NULL`. A cascade, for
-example, would change rows unseen. An update consists of the changed rows, read back before the commit. This about
-doubles a write's statements, so a service that writes thousands of rows per request should use the database's log
-instead. What cannot be read back is refused: raw SQL, upserts, changed keys, savepoints and a second writing
-transaction. The adapter answers everything on which web servers differ. A replica warms up before it reports ready,
-so that a slow first request does not get it suspected.
+example, would change rows unseen. An update consists of the changed rows, read back before the commit. This adds one
+query to a write, and one for each changing statement whose row the page has not locked, so a service that writes
+thousands of rows per request should use the database's log instead. What cannot be read back is refused: raw SQL,
+upserts, changed keys, savepoints and a second writing transaction.
+
+The adapter answers everything on which web servers differ. A replica warms up before it reports ready, so that a
+slow first request does not get it suspected.
 """

@@ -14,11 +14,23 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
-from sqlalchemy import Connection, Delete, Engine, ExceptionContext, Insert, Update, event
+from sqlalchemy import (
+    Connection,
+    CursorResult,
+    Delete,
+    Engine,
+    ExceptionContext,
+    Insert,
+    Select,
+    Update,
+    bindparam,
+    event,
+)
 
 from rubis_adapter.databases import set_read_only
 from rubis_adapter.errors import UnsupportedStatement
 from rubis_adapter.schema import SPARE_STATE_ROW, spare_state
+from rubis_adapter.update_manager.locked_rows import LockedRows
 from rubis_adapter.update_manager.reading_back import Key, Values, read_back
 from rubis_adapter.update_manager.row_images import FORMAT_BYTE, encode_image
 from rubis_adapter.update_manager.statement_capture import Former, StatementCapture, begin_capture
@@ -29,6 +41,9 @@ STATEMENTS_REMEMBERED_MAX: Final = 1000
 
 _READS: Final = re.compile(r"\s*\(?\s*select\b", re.IGNORECASE)
 _MAY_WRITE: Final = re.compile(r";|\binto\b", re.IGNORECASE)
+_PASS_CURSOR: Final = spare_state.update().where(
+    spare_state.c.id == SPARE_STATE_ROW, spare_state.c.cursor <= bindparam("sequence")
+)
 
 Result = TypeVar("Result")
 
@@ -42,6 +57,7 @@ class UpdateManager:
         self._update = b""
         self._pending: _Pending | None = None
         self._open: StatementCapture | None = None
+        self._locked = LockedRows()
         self._is_reading = False
         self._wants_update = True
         self._is_changing = False
@@ -116,7 +132,8 @@ class UpdateManager:
             return
         self._is_reading = True
         try:
-            self._open = begin_capture(connection, statement, many or [single])
+            self._open = begin_capture(connection, statement, many or [single], self._locked)
+            self._locked.forget(self._open.table)
             self._is_changing = True
         finally:
             self._is_reading = False
@@ -133,9 +150,19 @@ class UpdateManager:
             raise UnsupportedStatement("a change in autocommit mode cannot be captured")
         self._pending = pending or _Pending(connection)
 
-    def _after_execute(self, _connection: Connection, *_rest: object) -> None:
+    def _after_execute(
+        self,
+        _connection: Connection,
+        statement: object,
+        _many: object,
+        single: Mapping[str, Any],
+        _options: object,
+        result: CursorResult[Any],
+    ) -> None:
         if self._is_reading:
             return
+        if self._wants_update and isinstance(statement, Select) and statement._for_update_arg is not None:
+            self._locked.note(statement, single, result)
         capture, self._open, self._is_changing = self._open, None, False
         if capture is None:
             return
@@ -160,6 +187,7 @@ class UpdateManager:
 
     def _on_commit(self, connection: Connection) -> None:
         """Read back the changes and advance the cursor, just before the database commits."""
+        self._locked.clear()
         pending = self._pending
         if pending is None or pending.connection is not connection or pending.is_committed:
             return
@@ -183,13 +211,9 @@ class UpdateManager:
 
     def _pass_cursor(self, connection: Connection) -> None:
         assert self._sequence is not None
-        cursor_row = spare_state.c.id == SPARE_STATE_ROW
-        is_new = spare_state.c.cursor <= self._sequence
         self._is_reading = True
         try:
-            passed = connection.execute(
-                spare_state.update().where(cursor_row, is_new).values(cursor=self._sequence + 1)
-            )
+            passed = connection.execute(_PASS_CURSOR, {"sequence": self._sequence, "cursor": self._sequence + 1})
         finally:
             self._is_reading = False
         if passed.rowcount != 1:
@@ -212,6 +236,7 @@ class UpdateManager:
             self._on_rollback(context.connection)
 
     def _on_rollback(self, connection: Connection) -> None:
+        self._locked.clear()
         pending = self._pending
         if pending is not None and pending.connection is connection and not pending.is_sealed:
             self._pending = None

@@ -1,18 +1,23 @@
 """Reads back the rows that a transaction has changed, just before it commits.
 
 Rows are read once per transaction rather than once per statement, to save round trips. A typical request changes one
-row in each of two or three tables, and a single SELECT reads them all.
+row in each of two or three tables, and a single SELECT reads them all. That SELECT returns all numbers and times
+in one column, because PyMySQL's work per result column dominates the cost. If they do not have exactly the expected
+form, as in a column with a wrong type, the rows are read again column by column.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import datetime
+from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Select, Table, bindparam, select
+from sqlalchemy import Connection, Select, Table, bindparam, func, literal_column, select
 
 from rubis_adapter.errors import UnsupportedStatement
 from rubis_adapter.schema import SERVICE_TABLES
-from rubis_adapter.update_manager.row_images import COLUMN_COUNTS, encode_values
+from rubis_adapter.update_manager.row_images import encode_values
 
 KEYS_PER_READ: Final = 500
 STATEMENTS_REMEMBERED_MAX: Final = 256
@@ -22,6 +27,12 @@ Key = tuple[int, int]
 Values = list[bytes] | None
 """The encoded values of all columns except `id`, in table order; None if the row does not exist."""
 
+_FORMS: Final[Mapping[type, str]] = {
+    int: r"-?\d+",
+    Decimal: r"-?\d+\.\d\d",
+    datetime: r"(?!0000)\d{4}-(?!00)\d\d-(?!00)\d\d \d\d:\d\d:\d\d",
+}
+_PARSERS: Final[Mapping[type, Callable[[str], Any]]] = {int: int, Decimal: Decimal, datetime: datetime.fromisoformat}
 _BY_IDS: Final = [select(table).where(table.c.id.in_(bindparam("keys", expanding=True))) for table in SERVICE_TABLES]
 
 
@@ -40,7 +51,7 @@ def read_back(connection: Connection, touched: Mapping[Key, bool]) -> dict[Key, 
         by_table.setdefault(table, []).append(row_id)
     alone = [(table, ids[0]) for table, ids in by_table.items() if len(ids) == 1 and touched[table, ids[0]]]
     found: dict[Key, Values] = dict(_read_together(connection, alone)) if alone else {}
-    for table in by_table.keys() - {table for table, _ in alone}:
+    for table in by_table.keys() - {table for table, _ in found}:
         for row in _rows(connection, table, by_table[table]):
             found[table, row[0]] = encode_values(table, row)
     for (table, row_id), must_exist in touched.items():
@@ -53,27 +64,46 @@ def read_back(connection: Connection, touched: Mapping[Key, bool]) -> dict[Key, 
 
 
 def _read_together(connection: Connection, keys: Sequence[Key]) -> dict[Key, list[bytes]]:
-    """Read one row from each of several tables in one query. The result is empty if any row is missing."""
-    statement = _joined(tuple(table for table, _ in keys))
-    values = connection.execute(statement, {f"id_{number}": row_id for number, (_, row_id) in enumerate(keys)}).first()
-    if values is None:
+    """Read one row from each of several tables in one query.
+
+    The result is empty if a row is missing, or if a value does not have the form that the schema prescribes.
+    """
+    query = _packed_query(tuple(table for table, _ in keys))
+    row = connection.execute(query.statement, {f"id_{n}": row_id for n, (_, row_id) in enumerate(keys)}).first()
+    if row is None or not query.form.fullmatch(row[0]):
         return {}
-    found, start = {}, 0
-    for table, _ in keys:
-        row = values[start : start + COLUMN_COUNTS[table]]
-        found[table, row[0]] = encode_values(table, row)
-        start += len(row)
+    packed, texts = iter(row[0].split(",")), iter(row[1:])
+    found = {}
+    for (table, _), parsers in zip(keys, query.parsers, strict=True):
+        values = [next(texts) if parse is None else parse(next(packed)) for parse in parsers]
+        found[table, values[0]] = encode_values(table, values)
     return found
 
 
+class _PackedQuery(NamedTuple):
+    """A query whose first column holds all numbers and times, separated by commas. The texts follow."""
+
+    statement: Select[Any]
+    form: re.Pattern[str]
+    parsers: Sequence[Sequence[Callable[[str], Any] | None]]
+    """By table and column; None for a text."""
+
+
 @lru_cache(maxsize=STATEMENTS_REMEMBERED_MAX)
-def _joined(tables: tuple[int, ...]) -> Select[Any]:
+def _packed_query(tables: tuple[int, ...]) -> _PackedQuery:
     """Build a query that joins one row from each table, each selected by its own key."""
-    first, *others = (SERVICE_TABLES[table] for table in tables)
+    first, *others = definitions = [SERVICE_TABLES[table] for table in tables]
     rows: Any = first
     for number, table in enumerate(others, 1):
         rows = rows.join(table, _has_id(table, number))
-    return select(*(SERVICE_TABLES[table] for table in tables)).select_from(rows).where(_has_id(first, 0))
+    columns = [column for table in definitions for column in table.columns]
+    packed = [column for column in columns if column.type.python_type in _FORMS]
+    texts = [column for column in columns if column.type.python_type not in _FORMS]
+    return _PackedQuery(
+        select(func.concat_ws(literal_column("','"), *packed), *texts).select_from(rows).where(_has_id(first, 0)),
+        re.compile(",".join(_FORMS[column.type.python_type] for column in packed)),
+        [[_PARSERS.get(column.type.python_type) for column in table.columns] for table in definitions],
+    )
 
 
 def _has_id(table: Table, number: int) -> Any:

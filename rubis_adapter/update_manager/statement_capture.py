@@ -1,8 +1,8 @@
 """Determines, before a modifying statement runs, which rows it will touch and what they currently contain.
 
 The database executes the statement, and only its effect is captured: the rows are read beforehand, and read back before
-the commit (`reading_back`). `RETURNING` is not used, because MariaDB does not support it for UPDATE. This is the only
-module that reads private attributes of SQLAlchemy statements, such as `_where_criteria` and `_values`.
+the commit (`reading_back`). `RETURNING` is not used, because MariaDB does not support it for UPDATE. Only this module
+and `locked_rows` read private attributes of SQLAlchemy statements, such as `_where_criteria` and `_values`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,6 +14,7 @@ from sqlalchemy.sql.elements import BindParameter
 
 from rubis_adapter.errors import UnsupportedStatement
 from rubis_adapter.schema import SERVICE_TABLES
+from rubis_adapter.update_manager.locked_rows import LockedRows, selected_id
 from rubis_adapter.update_manager.row_images import COLUMN_COUNTS, encode_values
 
 ROWS_MAX: Final = 10_000
@@ -22,6 +23,9 @@ ROWS_MAX: Final = 10_000
 assert not any(column.onupdate or column.server_onupdate for table in SERVICE_TABLES for column in table.columns), (
     "a column that changes without being named in a statement would not be captured"
 )
+
+_EXPRESSION_ATTRIBUTES: Final = ("_independent_ctes", "_multi_values", "_ordered_values", "_returning")
+"""Where a statement can have expressions, besides its values and its condition. `INSERT … SELECT` is always refused."""
 
 Parameters = Mapping[str, Any]
 Former = Mapping[int, bytes] | None
@@ -43,9 +47,12 @@ class StatementCapture(NamedTuple):
 
 
 def begin_capture(
-    connection: Connection, statement: Insert | Update | Delete, parameter_sets: Sequence[Parameters]
+    connection: Connection,
+    statement: Insert | Update | Delete,
+    parameter_sets: Sequence[Parameters],
+    locked: LockedRows | None = None,
 ) -> StatementCapture:
-    """Find, lock and read the rows that `statement` is about to change.
+    """Find, lock and read the rows that `statement` is about to change, unless it updates one of the `locked` rows.
 
     Raises:
       UnsupportedStatement: the statement's effect cannot be captured, so it must not be executed.
@@ -53,10 +60,17 @@ def begin_capture(
     table = _service_table(statement)
     _refuse_extras(statement)
     if isinstance(statement, Insert):
+        _refuse_nested_changes(statement)
         keys = sorted(_inserted_keys(statement, parameter_sets))
         _limit(len(keys))
         return StatementCapture(table, dict.fromkeys(keys), must_exist=True)
     places = _changed_places(statement, parameter_sets) if isinstance(statement, Update) else _all_places(table)
+    if locked is not None and isinstance(statement, Update) and len(parameter_sets) == 1:
+        row_id = selected_id(statement, SERVICE_TABLES[table], parameter_sets[0])
+        if row_id is not None and (former := locked.former(connection, table, row_id, places)) is not None:
+            _refuse_nested_changes(statement, is_condition_plain=True)
+            return StatementCapture(table, {row_id: former}, must_exist=True)
+    _refuse_nested_changes(statement)
     columns = SERVICE_TABLES[table].columns.values()
     wanted = [columns[0], *(columns[1 + place] for place in places)]
     before: dict[int, Former] = {}
@@ -84,9 +98,21 @@ def _limit(rows: int) -> None:
 
 
 def _refuse_extras(statement: Insert | Update | Delete) -> None:
-    """Refuse upserts, prefixes such as IGNORE, LIMIT, and changes inside common table expressions."""
+    """Refuse upserts, prefixes such as IGNORE, and LIMIT."""
     if statement._prefixes or getattr(statement, "_post_values_clause", None) is not None or statement.dialect_kwargs:
         raise UnsupportedStatement(f"{statement.table}: prefixes, upserts and dialect options cannot be captured")
+
+
+def _refuse_nested_changes(statement: Insert | Update | Delete, *, is_condition_plain: bool = False) -> None:
+    """Refuse changes inside common table expressions. The search is slow, and is skipped if there is no expression."""
+    values = getattr(statement, "_values", None) or {}
+    has_expressions = (
+        any(getattr(statement, name, None) for name in _EXPRESSION_ATTRIBUTES)
+        or not all(isinstance(value, BindParameter) for value in values.values())
+        or not (is_condition_plain or isinstance(statement, Insert))
+    )
+    if not has_expressions:
+        return
     parts = (part for part in visitors.iterate(statement) if part is not statement)
     if statement._independent_ctes or any(isinstance(part, Insert | Update | Delete) for part in parts):
         raise UnsupportedStatement(f"{statement.table}: a change nested in another statement cannot be captured")

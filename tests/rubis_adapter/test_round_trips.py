@@ -61,10 +61,8 @@ def test_a_page_that_is_refused_is_rolled_back_once(mariadb: RunningReplica) -> 
 
 
 def test_rows_of_different_tables_are_read_back_together(mariadb: RunningReplica) -> None:
-    """A bid reads the bidder, the item and the last id, and the latter two once more before they are changed; one
-    statement reads back the bid, the item and the last id.
-    """
+    """A bid reads the bidder, the item and the last id. One statement reads back the bid, the item and the last id."""
     with counted(mariadb) as statements:
         _, update = mariadb.changing_page("StoreBid", **BID)
     assert update
-    assert statements == {"select": 6, "insert": 1, "update": 3, "commit": 1, "rollback": 0}
+    assert statements == {"select": 4, "insert": 1, "update": 3, "commit": 1, "rollback": 0}
