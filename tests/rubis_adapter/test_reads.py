@@ -130,7 +130,9 @@ def test_the_database_refuses_a_write_without_the_update_manager(site: RunningRe
     engine.dispose()
 
 
-@pytest.fixture(scope="module", params=list(DatabaseKind))
+@pytest.fixture(
+    scope="module", params=[DatabaseKind.MARIADB, pytest.param(DatabaseKind.POSTGRESQL, marks=pytest.mark.long)]
+)
 def started_with_lanes(request: pytest.FixtureRequest) -> Iterator[RunningReplica]:
     yield from running(request.param, LANES)
 
@@ -213,6 +215,7 @@ def test_a_stopped_worker_delays_only_its_own_lane(with_lanes: RunningReplica) -
 
 
 @pytest.mark.db
+@pytest.mark.long
 def test_all_workers_end_with_their_server_and_a_dead_lane_fails_the_run(with_lanes: RunningReplica) -> None:
     assert all(read(with_lanes, VIEW, lane) for lane in range(LANES))
     workers = workers_of(with_lanes)
