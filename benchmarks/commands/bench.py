@@ -1,5 +1,6 @@
 """`spare bench`: the benchmarks. Each one writes a report to a directory of its own."""
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal
 
@@ -238,11 +239,10 @@ def agreement_command(
     """Compare the agreement stage alone with etcd and PySyncObj.
 
     Each system runs three members on loopback. Figures have 95 % confidence intervals, and ratios are taken within each
-    round. A system that is not installed is omitted: etcd is the Debian package etcd-server, and the rest is in the
+    round. A system that is not installed is omitted: etcd is the Debian package etcd-server, and PySyncObj is in the
     extra `agreement-bench`. The defaults take half an hour. The same command resumes an interrupted run.
     """
     from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
-    from benchmarks.replicated_logs.rows import NUMBER_COLUMNS, TABLE_COLUMNS, table_rows
 
     settings = LogSettings(
         directory.absolute(),
@@ -258,13 +258,72 @@ def agreement_command(
     if output == "json":
         print_json(document)
         return
-    title = f"medians, rounds: {rounds}; ratios with their 95 % interval"
+    _print_logs(document)
+    click.echo(f"report: {directory / 'report.json'}")
+
+
+@bench.command("etcd")
+@output_option
+@directory_option("bench/etcd")
+@click.option("--clients", type=click.IntRange(1, 512), multiple=True, default=(1, 64), show_default=True)
+@click.option("--payload-bytes", type=click.IntRange(1, 512 * 1024), default=128, show_default=True, help="Value size.")
+@click.option("--shared-connection", is_flag=True, help="Use one connection for all clients, instead of one each.")
+@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="A verdict needs at least 7.")
+@click.option(
+    "--session-s", type=click.FloatRange(0.5, 600), default=2, show_default=True, help="Length of one measurement."
+)
+def etcd_command(
+    directory: Path,
+    clients: tuple[int, ...],
+    payload_bytes: int,
+    shared_connection: bool,
+    rounds: int,
+    session_s: float,
+    output: str,
+) -> None:
+    """Compare a whole cell of the key-value service with etcd.
+
+    Both run on loopback, tolerate one fault, and sync their logs before they acknowledge a write. Each client writes
+    its own key. Needs the Debian package etcd-server. The same command resumes an interrupted run.
+    """
+    from benchmarks.evaluation.figure import figure_lines
+    from benchmarks.harness.report import write_report
+    from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
+    from benchmarks.replicated_logs.plan import Sample
+    from benchmarks.replicated_logs.rows import etcd_figures
+
+    settings = LogSettings(
+        directory.absolute(),
+        systems=("cell", "etcd"),
+        durabilities=("sync",),
+        outstanding=tuple(dict.fromkeys(clients)),
+        payload_bytes=(payload_bytes,),
+        rounds=rounds,
+        warm_up_s=0.5,
+        session_s=session_s,
+        shares_connection=shared_connection,
+    )
+    document = run_log_benchmark(settings, progress())
+    figures = list(etcd_figures(Sample(**sample) for sample in document["samples"]))
+    document["figures"] = [asdict(one) for one in figures]
+    write_report(directory, document)
+    if output == "json":
+        print_json(document)
+        return
+    _print_logs(document)
+    click.echo("\n".join(figure_lines(figures)))
+    click.echo(f"report: {directory / 'report.json'}")
+
+
+def _print_logs(document: dict[str, Any]) -> None:
+    from benchmarks.replicated_logs.rows import NUMBER_COLUMNS, TABLE_COLUMNS, table_rows
+
+    title = f"medians, rounds: {document['settings']['rounds']}; ratios with their 95 % interval"
     console().print(table(TABLE_COLUMNS, table_rows(document), title=title, right=NUMBER_COLUMNS))
     for system, note in document["notes"].items():
         click.echo(f"{system} {document['settings']['versions'][system]}: {note}")
     for row in document["left_out"]:
         click.echo(f"left out with durability {row['durability']}: {row['system']}: {row['reason']}")
-    click.echo(f"report: {directory / 'report.json'}")
 
 
 @bench.command("profile")

@@ -22,12 +22,13 @@ from benchmarks.harness.journal import Journal
 from benchmarks.harness.load.process import load_command, run_load
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report, can_plot, write_report
+from benchmarks.harness.run_directory import remove_cell
 from benchmarks.harness.usage import stolen_share, stolen_ticks
 from benchmarks.replicated_logs.errors import SystemMissing
 from benchmarks.replicated_logs.plan import Comparison, Plan, Sample, complete_samples, left_to_do, seconds_left
 from benchmarks.replicated_logs.plots import plot_report
 from benchmarks.replicated_logs.rows import REFERENCE, ratio_rows, system_rows
-from benchmarks.replicated_logs.systems import SYSTEMS, Durability, RunningLog, SystemName
+from benchmarks.replicated_logs.systems import LOGS, SYSTEMS, Durability, RunningLog, SystemName
 
 ROUNDS_WANTED = 7
 """With fewer rounds, the confidence interval of a median is little more than the range of the values."""
@@ -41,7 +42,7 @@ SESSION_ATTEMPTS = 3
 
 @dataclass(frozen=True)
 class LogSettings:
-    """The options of `spare bench agreement`. A run with the same settings resumes an interrupted one."""
+    """The options of `spare bench agreement` and `spare bench etcd`. The same settings resume an interrupted run."""
 
     directory: Path
     systems: tuple[SystemName, ...] = ()
@@ -52,6 +53,8 @@ class LogSettings:
     rounds: int = 7
     warm_up_s: float = 1.0
     session_s: float = 4.0
+    shares_connection: bool = True
+    """Whether all requests in flight use one connection. Otherwise each has its own, like a separate client."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +76,7 @@ def select(settings: LogSettings) -> Selection:
     left_out: list[dict[str, str]] = []
     for durability in settings.durabilities:
         found: list[SystemName] = []
-        for name in settings.systems or tuple(SYSTEMS):
+        for name in settings.systems or LOGS:
             absence = SYSTEMS[name].absence(durability)
             if absence is None:
                 found.append(name)
@@ -121,7 +124,7 @@ def run_log_benchmark(settings: LogSettings, report: Report) -> dict[str, Any]:
         "notes": {name: SYSTEMS[name].notes for names in selection.systems.values() for name in names},
         "left_out": list(selection.left_out),
         "systems": system_rows(plan, samples),
-        "ratios": ratio_rows(plan, samples),
+        "ratios": ratio_rows(plan, samples, "cell" if "cell" in settings.systems else REFERENCE),
         "samples": [sample._asdict() for sample in samples],
         "load_average_after": environment()["load_average"],
     }
@@ -168,6 +171,7 @@ class _Measurement:
     ) -> Iterator[Mapping[SystemName, RunningLog]]:
         root = self._settings.directory / "clusters"
         with ExitStack() as stack:
+            remove_cell(root / "cell", self._report)  # Unlike the other systems, a cell survives a killed run.
             shutil.rmtree(root, ignore_errors=True)
             stack.callback(shutil.rmtree, root, ignore_errors=True)
             running = {}
@@ -232,6 +236,7 @@ def _load(settings: LogSettings, comparison: Comparison, running: RunningLog) ->
         "benchmarks.replicated_logs.load",
         [running.protocol, running.find_leader()],
         outstanding=comparison.point.outstanding,
+        connections=1 if settings.shares_connection else comparison.point.outstanding,
         payload_bytes=comparison.point.payload_bytes,
         warm_up_s=settings.warm_up_s,
         session_s=settings.session_s,

@@ -8,6 +8,7 @@ from benchmarks.harness.report import PRINT_DOTS_PER_INCH, pyplot, save_figure
 
 STYLES: Mapping[str, Mapping[str, Any]] = {
     "spare": {"label": "SPARE", "color": "#1f4e9c", "marker": "o", "linestyle": "-"},
+    "cell": {"label": "SPARE, whole cell", "color": "#1f4e9c", "marker": "D", "linestyle": "-"},
     "etcd": {"label": "etcd", "color": "#c0392b", "marker": "s", "linestyle": "--"},
     "pysyncobj": {"label": "PySyncObj", "color": "#555555", "marker": "^", "linestyle": ":"},
 }

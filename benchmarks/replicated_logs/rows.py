@@ -1,8 +1,9 @@
 """Turns samples into report rows: each system's results per load, and SPARE's ratios to the others. Does no I/O."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from benchmarks.evaluation.figure import Figure, at_least, figure_of
 from benchmarks.harness.statistics import Interval, median_interval, paired_ratios
 from benchmarks.replicated_logs.plan import Plan, Point, Sample
 from benchmarks.replicated_logs.systems import Durability, SystemName
@@ -35,18 +36,34 @@ def system_rows(plan: Plan, samples: Iterable[Sample]) -> list[dict[str, Any]]:
     return rows
 
 
-def ratio_rows(plan: Plan, samples: Iterable[Sample]) -> list[dict[str, Any]]:
+def ratio_rows(plan: Plan, samples: Iterable[Sample], reference: SystemName = REFERENCE) -> list[dict[str, Any]]:
     """Return the ratios of SPARE to each other system: per round, and as a median with its confidence interval."""
     groups = group(samples)
     rows = []
     for durability, systems in plan.systems.items():
         for point in plan.points:
-            ours = groups.get((durability, REFERENCE, point))
+            ours = groups.get((durability, reference, point))
             for system in systems:
                 theirs = groups.get((durability, system, point))
-                if system != REFERENCE and ours and theirs:
+                if system != reference and ours and theirs:
                     rows.append({**_where(durability, point), "versus": system, **_ratios(ours, theirs)})
     return rows
+
+
+def etcd_figures(samples: Iterable[Sample]) -> Iterator[Figure]:
+    """Yield the ratios of a whole cell to etcd, and how much of the CPU time went to each system's clients."""
+    groups = group(samples)
+    for (durability, system, point), ours in sorted(groups.items()):
+        if system != "cell":
+            continue
+        theirs, load = groups[durability, "etcd", point], f"{point.outstanding} clients, {point.payload_bytes} bytes"
+        for name, words in zip(COMPARED, ("throughput", "median latency", "CPU without clients"), strict=True):
+            ratios = paired_ratios([getattr(s, name) for s in ours], [getattr(s, name) for s in theirs])
+            goal = at_least(1) if (name, point.outstanding) == ("throughput_rps", 64) else None
+            yield from figure_of(f"{load}: {words}, cell / etcd", ratios, goal)
+        for taken in (ours, theirs):
+            shares = [s.client_cpu_us / (s.client_cpu_us + s.members_cpu_us) for s in taken]
+            yield from figure_of(f"{load}: clients' share of CPU time, {taken[0].system}", shares)
 
 
 def _where(durability: Durability, point: Point) -> dict[str, Any]:

@@ -8,6 +8,8 @@ in more than their agreement protocol, and every report lists the differences un
 - etcd needs a majority and uses TLS between members. A put also goes into its key-value store, which is synced ten
   times per second.
 - PySyncObj needs a majority, sends pickles without TLS, and never syncs its journal.
+
+`cell` is not only a log: it is a whole SPARE cell with the key-value service, which does the same job as etcd.
 """
 
 import json
@@ -19,23 +21,28 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from agreement.identifiers import MemberId
+from benchmarks.harness.cell import KEY_VALUE, MeasuredCell, MeasuredPlan, measured_cell
 from benchmarks.harness.environment import commit, python_command
+from benchmarks.harness.ledger import family_of
+from benchmarks.harness.usage import look_at_processes
+from benchmarks.replicated_logs.errors import MemberFailed
 from benchmarks.replicated_logs.member_processes import MemberProcesses
 from benchmarks.replicated_logs.member_protocol import STATUS, MessageReader, encode
 from benchmarks.replicated_logs.spare_member import CELL
 from replica_manager.admin.pki import keys
+from replica_manager.lab.cell import ignore
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.system.release import install_command
 
 Durability = Literal["sync", "none"]
-SystemName = Literal["spare", "etcd", "pysyncobj"]
+SystemName = Literal["spare", "etcd", "pysyncobj", "cell"]
 ASK_TIMEOUT_S = 5.0
 EXTRA_HINT = install_command("agreement-bench")
 
@@ -49,12 +56,24 @@ class Absence:
     """The command that installs the missing software. Empty if installing something would not help."""
 
 
+class Processes(Protocol):
+    """All processes of a cluster."""
+
+    def check(self) -> None:
+        """Raise `MemberFailed` if one has exited."""
+        ...
+
+    def cpu_seconds(self) -> float:
+        """Return their total CPU time so far."""
+        ...
+
+
 @dataclass
 class RunningLog:
     """A running cluster of three members."""
 
-    processes: MemberProcesses
-    protocol: Literal["member", "etcd"]
+    processes: Processes
+    protocol: Literal["member", "etcd", "cell"]
     """The client protocol; see `load`."""
     find_leader: Callable[[], str] = field(repr=False)
     """Returns the `host:port` of the current leader, and waits for an election if necessary."""
@@ -116,6 +135,43 @@ class Spare:
             yield _running(processes, ports[:2])
 
 
+class Cell(Spare):
+    """A whole cell of child processes with f = 1. Like etcd's members, its replicas keep their stores on disk."""
+
+    name: SystemName = "cell"
+    notes = "two servers, an idle witness and four domains with stores on disk; mutual TLS 1.3; replies are voted on"
+
+    @contextmanager
+    def run(self, directory: Path, durability: Durability) -> Iterator[RunningLog]:
+        """See `LogSystem`."""
+        service = replace(KEY_VALUE, command=(*KEY_VALUE.command, "--directory", "{disk}"))
+        with measured_cell(MeasuredPlan(directory, service=service, durability=durability), ignore) as cell:
+            cell.wait_until_whole()
+            processes = _CellProcesses(cell)
+            yield RunningLog(processes, "cell", lambda: cell.addresses[cell.leader()], processes.counters)
+
+
+class _CellProcesses:
+    """The members of a cell, and their descendants, which are the domains."""
+
+    def __init__(self, cell: MeasuredCell) -> None:
+        self._cell = cell
+
+    def check(self) -> None:
+        for record in self._cell.records():
+            if not record.is_alive:
+                raise MemberFailed(f"{record.name} of the cell exited")
+
+    def cpu_seconds(self) -> float:
+        found = look_at_processes()
+        pids = {pid for record in self._cell.records() for pid in family_of(record.identity.pid, found)}
+        return sum(found[pid].total.cpu_s for pid in pids)
+
+    def counters(self) -> dict[str, float]:
+        found = self._cell.counters()
+        return {"syncs": found["syncs"], "peer_bytes": found["peer_bytes_sent"]}
+
+
 class PySyncObj:
     """The Raft library PySyncObj from PyPI."""
 
@@ -160,8 +216,6 @@ class Etcd:
         """See `LogSystem`."""
         if shutil.which("etcd") is None:
             return Absence("etcd is not installed", "apt-get install etcd-server")
-        if find_spec("grpc") is None:
-            return Absence("the package grpcio, which the etcd client needs, is not installed", EXTRA_HINT)
         if durability == "none" and self._FLAG_NO_SYNC not in _output("etcd", "--help"):
             return Absence(f"etcd {self.version()} always syncs: {self._FLAG_NO_SYNC} requires etcd 3.5")
         return None
@@ -208,7 +262,9 @@ class Etcd:
         return ["etcd", *flags, *([self._FLAG_NO_SYNC] if durability == "none" else [])]
 
 
-SYSTEMS: dict[SystemName, LogSystem] = {system.name: system for system in (Spare(), Etcd(), PySyncObj())}
+SYSTEMS: dict[SystemName, LogSystem] = {system.name: system for system in (Spare(), Etcd(), PySyncObj(), Cell())}
+LOGS: tuple[SystemName, ...] = ("spare", "etcd", "pysyncobj")
+"""The systems that `spare bench agreement` compares."""
 
 
 # -- members that speak `member_protocol` -----------------------------------------------------------------------

@@ -8,7 +8,7 @@ __version__ = "0.2.0.dev0"
 EXTRAS: Mapping[str, tuple[str, ...]] = {
     "bench": ("matplotlib",),
     "rubis": ("flask", "gunicorn", "waitress", "pymysql", "psycopg"),
-    "agreement-bench": ("pysyncobj", "grpc"),
+    "agreement-bench": ("pysyncobj",),
     "fast": ("uvloop",),
 }
 """The top-level modules that each extra of the distribution installs."""

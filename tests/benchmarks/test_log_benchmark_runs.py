@@ -1,5 +1,6 @@
 """`spare bench agreement` with real members of all three systems: short, so the figures mean nothing."""
 
+import asyncio
 import base64
 import contextlib
 import inspect
@@ -8,15 +9,14 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 from click.testing import CliRunner, Result
 from pysyncobj import SyncObjConf, syncobj
 
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.replicated_logs import benchmark
-from benchmarks.replicated_logs.etcd_messages import PUT, put_request
-from benchmarks.replicated_logs.systems import SYSTEMS, Durability
+from benchmarks.replicated_logs.load import EtcdClient
+from benchmarks.replicated_logs.systems import LOGS, SYSTEMS, Durability
 from replica_manager.cli.root import spare
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -44,7 +44,7 @@ def test_all_three_systems_are_measured_and_an_interrupted_run_goes_on(tmp_path:
     assert {"commit", "command", "load_average", "load_average_after", "steal_percent"} <= report.keys()
     measured = {(row["durability"], row["system"]) for row in report["systems"]}
     left_out = {(row["durability"], row["system"]) for row in report["left_out"]}
-    everything = {(durability, name) for durability in ("sync", "none") for name in SYSTEMS}
+    everything = {(durability, name) for durability in ("sync", "none") for name in LOGS}
     assert measured | left_out == everything
     assert not measured & left_out
     assert {("sync", "spare"), ("none", "spare"), ("sync", "etcd"), ("none", "pysyncobj")} <= measured
@@ -103,13 +103,34 @@ def test_no_setting_of_pysyncobj_syncs_its_journal(durability: Durability) -> No
     assert ".flush(" not in inspect.getsource(syncobj)
 
 
-def test_etcd_reads_the_put_that_is_written_by_hand(tmp_path: Path) -> None:
-    """A key and a value of every length of varint that the benchmark can ask for come back from etcd as they were."""
-    with SYSTEMS["etcd"].run(tmp_path, "sync") as log, grpc.insecure_channel(log.find_leader()) as channel:
-        for size in (0, 127, 128, 16_384):
-            value = bytes(index % 251 for index in range(size))
-            channel.unary_unary(PUT)(put_request(b"key", value))
-            question = json.dumps({"key": base64.b64encode(b"key").decode()}).encode()
+def test_etcd_stores_what_the_client_puts_and_a_refusal_is_an_error(tmp_path: Path) -> None:
+    """The sizes cover each length of varint, several frames, and several flow control windows."""
+    values = [bytes(index % 251 for index in range(size)) for size in (0, 127, 128, 16_384, 512 * 1024)]
+
+    async def put_all(address: str) -> None:
+        client = await EtcdClient.connect("127.0.0.1", int(address.rpartition(":")[2]))
+        await asyncio.gather(*(client.append(slot, value) for slot, value in enumerate(values)))
+        with pytest.raises(LoadFailed, match="etcd refused a request"):
+            await client.append(0, bytes(1800 * 1024))  # above etcd's limit of 1.5 MiB
+        await client.close()
+
+    with SYSTEMS["etcd"].run(tmp_path, "sync") as log:
+        asyncio.run(put_all(log.find_leader()))
+        for slot, value in enumerate(values):
+            question = json.dumps({"key": base64.b64encode(b"bench/%d" % slot).decode()}).encode()
             with urllib.request.urlopen(f"http://{log.find_leader()}/v3/kv/range", question) as answer:
                 (found,) = json.load(answer)["kvs"]
             assert base64.b64decode(found.get("value", "")) == value
+
+
+def test_a_whole_cell_is_compared_with_etcd(tmp_path: Path) -> None:
+    words = ["--directory", str(tmp_path), "--rounds", "1", "--clients", "64", "--session-s", "1"]
+    done = CliRunner().invoke(spare, ["bench", "etcd", *words])
+    assert done.exit_code == 0, done.output
+    report = json.loads((tmp_path / "report.json").read_text())
+    assert {sample["system"] for sample in report["samples"]} == {"cell", "etcd"}
+    assert all(sample["syncs"] > 0 < sample["members_cpu_us"] for sample in report["samples"])
+    assert [one["figure"] for one in report["figures"] if one["goal"]] == [
+        "64 clients, 128 bytes: throughput, cell / etcd"
+    ]
+    assert processes_with(str(tmp_path)) == []

@@ -8,11 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.statistics import median_interval, paired_ratios
+from benchmarks.replicated_logs import etcd_messages as wire
 from benchmarks.replicated_logs.etcd_messages import put_request, varint
 from benchmarks.replicated_logs.member_protocol import MESSAGE_BYTES_MAX, MessageReader, encode
 from benchmarks.replicated_logs.plan import Plan, Sample, complete_samples, left_to_do, seconds_left
-from benchmarks.replicated_logs.rows import TABLE_COLUMNS, ratio_rows, system_rows, table_rows
+from benchmarks.replicated_logs.rows import TABLE_COLUMNS, etcd_figures, ratio_rows, system_rows, table_rows
 from benchmarks.replicated_logs.systems import Durability, SystemName
 
 SYSTEMS: dict[Durability, tuple[SystemName, ...]] = {"sync": ("spare", "etcd"), "none": ("spare", "pysyncobj")}
@@ -141,3 +143,34 @@ def test_a_put_is_what_protobuf_says() -> None:
     """Source: protobuf, "Encoding": field 1 and 2 of wire type 2; 300 is the manual's own example of a varint."""
     assert varint(300) == b"\xac\x02"
     assert put_request(b"k", b"v" * 300) == b"\x0a\x01k\x12\xac\x02" + b"v" * 300
+
+
+def test_a_cell_must_be_ahead_of_etcd_with_64_clients_and_the_clients_share_is_reported() -> None:
+    rounds = [{"round": number, "outstanding": clients} for number in range(7) for clients in (1, 64)]
+    samples = [sample("sync", "cell", **where, throughput_rps=40.0) for where in rounds]
+    samples += [sample("sync", "etcd", **where, client_cpu_us=30.0) for where in rounds]
+    found = {one.figure: (one.value, one.reached) for one in etcd_figures(samples)}
+    assert found["1 clients, 64 bytes: throughput, cell / etcd"] == (0.8, None)
+    assert found["64 clients, 64 bytes: throughput, cell / etcd"] == (0.8, False)
+    assert found["64 clients, 64 bytes: clients' share of CPU time, etcd"] == (0.25, None)
+
+
+def test_a_put_counts_only_with_a_response_message_however_the_bytes_arrive() -> None:
+    connection = wire.PutConnection()
+    first, second = connection.put(b"a", b"1"), connection.put(b"b", b"2")
+    answer = wire.frame(wire.HEADERS, wire.END_HEADERS, first) + wire.frame(wire.DATA, 0, first, bytes(5))
+    answer += wire.frame(wire.HEADERS, wire.END_HEADERS | wire.END_STREAM, first, b"status")
+    assert [stream for byte in answer for stream in connection.feed(bytes([byte]))] == [first]
+    with pytest.raises(LoadFailed, match="refused"):
+        connection.feed(wire.frame(wire.HEADERS, wire.END_HEADERS | wire.END_STREAM, second, b"status"))
+
+
+def test_a_large_put_waits_for_the_windows_of_the_connection_and_of_its_stream() -> None:
+    connection, more = wire.PutConnection(), (50_000).to_bytes(4)
+    stream = connection.put(b"a", b"\xee" * 100_000)
+    sent = connection.take_output().count(0xEE)
+    assert wire.WINDOW_BYTES - 20 < sent < wire.WINDOW_BYTES
+    connection.feed(wire.frame(wire.WINDOW_UPDATE, 0, 0, more))
+    assert connection.take_output() == b""
+    connection.feed(wire.frame(wire.WINDOW_UPDATE, 0, stream, more))
+    assert sent + connection.take_output().count(0xEE) == 100_000
