@@ -70,6 +70,9 @@ class CellUnderTest(LocalCell):
         self._known: dict[int, ProcessIdentity] = {}
         """The process of each server at the last check."""
         self._seen_dead: set[int] = set()
+        self._reads_seen: dict[int, int] = {}
+        self.unordered_reads = 0
+        """The reads that were answered without being ordered, as far as `look` has seen them."""
 
     # -- lifecycle ---------------------------------------------------------------------------------------------
 
@@ -110,7 +113,12 @@ class CellUnderTest(LocalCell):
 
     def look(self) -> CellView:
         """Return the status of all servers."""
-        return look(self.config)
+        view = look(self.config)
+        for server, status in view.answers.items():
+            now, before = status.get("reads", {}).get("answered", 0), self._reads_seen.get(server, 0)
+            self.unordered_reads += now - before if now >= before else now  # a restart resets the counter
+            self._reads_seen[server] = now
+        return view
 
     def resolve(self, target: str, view: CellView) -> Target:
         """Return the server or domain that `target` currently refers to.

@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple, get_args
 
 FaultName = Literal[
     "wrong-reply",
+    "wrong-read",
     "wrong-update",
     "hidden-update",
     "hang",
@@ -97,6 +98,8 @@ def _lie(*signs: Sign) -> FaultKind:
 
 KINDS: Mapping[FaultName, FaultKind] = {
     "wrong-reply": _lie(_CONTRADICTS),
+    # The ordered repetition is answered correctly, so nothing is proven: every domain that voted is replaced.
+    "wrong-read": FaultKind(Place.DOMAIN, Mechanism.REQUEST, (Sign("read_disputed", "domains"),)),
     "wrong-update": _lie(_CONTRADICTS),
     "hidden-update": _lie(_CONTRADICTS),
     "hang": FaultKind(Place.DOMAIN, Mechanism.REQUEST, (_SUSPECTED, _MISSED, _GONE)),

@@ -349,6 +349,7 @@ class _Run:
             linearizable=is_linearizable,
             linearizability=words,
             run_errors=[*self._abort_reasons, *self._ended],
+            unordered_reads=self._cell.unordered_reads,
         )
         return report_of([self._row(number, one) for number, one in self._injected], outcome)
 

@@ -27,6 +27,8 @@ class Outcome:
     linearizability: str
     run_errors: Sequence[str]
     """Errors of the run itself: why it was aborted, and servers that exited unexpectedly."""
+    unordered_reads: int = 0
+    """At least this many of the requests were answered without being ordered."""
 
 
 def report_of(faults: Sequence[Mapping[str, Any]], outcome: Outcome) -> dict[str, Any]:
@@ -35,6 +37,7 @@ def report_of(faults: Sequence[Mapping[str, Any]], outcome: Outcome) -> dict[str
     document = {
         "requests": outcome.requests,
         "failed_requests": sum(outcome.failures.values()),
+        "unordered_reads": outcome.unordered_reads,
         "failures": dict(outcome.failures),
         "acknowledged_writes": None if accounts is None else accounts.acknowledged,
         "undecided_writes": None if accounts is None else accounts.undecided,
@@ -107,6 +110,7 @@ def summary_lines(document: Mapping[str, Any]) -> list[str]:
         *map(_fault_line, document["faults"]),
         "Results",
         f"  requests   {document['requests']} sent, {document['failed_requests']} failed",
+        f"  reads      {document.get('unordered_reads', 0)} answered without ordering",
         f"  writes     {'NOT CHECKED' if document['acknowledged_writes'] is None else writes}",
         f"  domains    {document['wrong_convictions']} wrongly declared faulty",
         f"  states     {'identical' if document['state_digests_equal'] else 'NOT IDENTICAL'}",

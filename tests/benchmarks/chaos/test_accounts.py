@@ -66,7 +66,7 @@ def test_a_run_without_problems_has_none() -> None:
     assert document["problems"] == []
     assert (document["lost_writes"], document["doubled_writes"], document["state_digests_equal"]) == (0, 0, True)
     lines = summary_lines(document)
-    assert (len(lines), lines[-1]) == (9, "All checks passed.")
+    assert (len(lines), lines[-1]) == (10, "All checks passed.")
     assert "  writes     1 acknowledged, 0 lost, 0 executed twice" in lines
 
 

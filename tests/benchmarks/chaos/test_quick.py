@@ -18,7 +18,7 @@ from replica_manager.system.processes import find_processes
 
 pytestmark = [pytest.mark.netns, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(900)]
 
-KINDS = 17
+KINDS = 18
 TIMEOUT_S = 120.0
 
 
@@ -42,6 +42,7 @@ def test_every_kind_of_fault_is_borne_and_proven_by_events(tmp_path: Path) -> No
     assert json.loads(done.stdout)["problems"] == document["problems"] == []
     assert len({fault["kind"] for fault in document["faults"]}) == KINDS
     assert document["linearizable"] is True
+    assert document["unordered_reads"] > 0
     assert sum(document["throughput_rps"]) == document["requests"] - document["failed_requests"]
     lines = (tmp_path / "events.jsonl").read_text().splitlines()
     events = {json.loads(line)["name"] for line in lines}

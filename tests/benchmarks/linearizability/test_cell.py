@@ -31,5 +31,7 @@ def test_a_process_is_killed_under_load_and_the_history_is_linearizable(
     with null_cell(tmp_path / "cell", lambda _: None) as cell:
         victim = victim_of(cell)
         counts = load_and_hurt(cell, path, lambda _: os.kill(victim, signal.SIGKILL), CLIENTS)
+        reads = sum(cell.ask(server).get("reads", {}).get("answered", 0) for server in cell.servers)
+    assert reads > 0, "the history must include unordered reads"
     assert (counts["moved"] > 0) == has_lost_connections, counts
     assert_answered_and_linearizable(counts, path)

@@ -9,7 +9,7 @@ from typing import Iterator, List, Optional
 from exec_wrapper.links import Channel, Link
 from exec_wrapper.protocol.encoding import encode_frame
 from exec_wrapper.protocol.framing import decode_from_wrapper
-from exec_wrapper.protocol.wire import Applied, Executed, FromWrapper, Pong, StatePart, WrapperHello
+from exec_wrapper.protocol.wire import Applied, Executed, FromWrapper, Pong, ReadDone, StatePart, WrapperHello
 
 from .orders import FaultKind, FaultOrder
 from .service_faults import with_flipped_bit
@@ -18,7 +18,7 @@ from .treachery import FaultInjector
 ANY_FRAME_BYTES = (1 << 32) - 1
 """No size limit is needed: the frames come from our own wrapper, which respects the manager's limit."""
 FLOOD_WRITE_BYTES = 64 * 1024
-_KINDS = (FaultKind.STALLED_STATE, FaultKind.LATE_EQUIVOCATION, FaultKind.WRONG_CURSOR)
+_KINDS = (FaultKind.STALLED_STATE, FaultKind.LATE_EQUIVOCATION, FaultKind.WRONG_CURSOR, FaultKind.WRONG_READ)
 """The kinds whose occasions this layer counts. `FaultyAdapter` counts the others and stages them for a response."""
 
 
@@ -97,6 +97,8 @@ class FrameFaults:
             yield encode_frame(message)
             for order in self._injector.take_staged(message.up_to):
                 yield from _after_response(message, order)
+        elif isinstance(message, ReadDone) and self._injector.due(FaultKind.WRONG_READ) is not None:
+            yield encode_frame(ReadDone(message.token, True, with_flipped_bit(message.reply)))
         else:
             yield encode_frame(message)
         if late is not None:

@@ -53,6 +53,8 @@ class FaultKind(enum.Enum):
     """Report a cursor that is `amount` too high (too low if negative). Occasion: a connection."""
     FALSE_APPLIED = "false-applied"
     """Acknowledge a batch without applying it. Occasion: a batch that contains updates."""
+    WRONG_READ = "wrong-read"
+    """Flip one bit of the reply to an unordered read, but not to its ordered repetition. Occasion: such a read."""
 
 
 class FaultOrder(NamedTuple):

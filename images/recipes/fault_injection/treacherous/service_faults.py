@@ -14,6 +14,11 @@ from .treachery import FaultInjector
 
 CRASH_EXIT_CODE = 86
 _STATE_KINDS = (FaultKind.WRONG_PART, FaultKind.SHORT_STATE, FaultKind.ENDLESS_STATE)
+_REQUEST_KINDS = (
+    *(FaultKind.WRONG_REPLY, FaultKind.HANG, FaultKind.SLOW, FaultKind.SLOWER, FaultKind.CRASH),
+    *(FaultKind.FLOOD, FaultKind.GARBAGE, FaultKind.EQUIVOCATION),
+)
+"""The kinds for which a request that changes nothing is an occasion."""
 
 _logger = logging.getLogger("treacherous")
 
@@ -46,8 +51,8 @@ class FaultyAdapter:
         return outcome
 
     def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
-        """Decline a read if it carries a fault command or one is armed, so that `execute` injects the faults."""
-        if self._injector.is_armed(*FaultKind) or find_orders(request):
+        """Decline a read if it carries a fault command or one could act on it, so that `execute` injects the faults."""
+        if self._injector.will_act(*_REQUEST_KINDS) or find_orders(request):
             return None
         return cast(ConcurrentReader, self._honest).read(lane, request, context)
 

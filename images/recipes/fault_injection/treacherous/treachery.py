@@ -13,12 +13,17 @@ class _Armed:
         self._occasions = 0
         self._actions = 0
 
+    @property
+    def is_spent(self) -> bool:
+        """Whether the command has acted as often as it may."""
+        return 0 < self.order.times <= self._actions
+
     def is_due(self) -> bool:
         """Count an occasion, and return whether to act on it."""
         self._occasions += 1
         since_first = self._occasions - self.order.first
         is_due = since_first >= 0 and since_first % self.order.every == 0
-        if not is_due or 0 < self.order.times <= self._actions:
+        if not is_due or self.is_spent:
             return False
         self._actions += 1
         return True
@@ -51,6 +56,10 @@ class FaultInjector:
     def is_armed(self, *kinds: FaultKind) -> bool:
         """Return whether a command of one of `kinds` is armed."""
         return any(armed.order.kind in kinds for armed in self._armed)
+
+    def will_act(self, *kinds: FaultKind) -> bool:
+        """Return whether a command of one of `kinds` is armed and has not acted for the last time."""
+        return any(armed.order.kind in kinds and not armed.is_spent for armed in self._armed)
 
     def due(self, kind: FaultKind) -> Optional[FaultOrder]:
         """Count an occasion for `kind`. Return the command that is due now, if any."""
