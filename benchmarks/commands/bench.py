@@ -336,6 +336,7 @@ def _print_logs(document: dict[str, Any]) -> None:
     "--session-s", type=click.FloatRange(1, 600), default=10, show_default=True, help="Length of one measurement."
 )
 @click.option("--rate-hz", type=click.IntRange(5, 500), default=50, show_default=True, help="Samples per second.")
+@click.option("--ordered", is_flag=True, help="Order reads too, to profile the path that writes take.")
 def profile_command(
     directory: Path,
     service: Literal["key-value", "rubis"],
@@ -343,6 +344,7 @@ def profile_command(
     rounds: int,
     session_s: float,
     rate_hz: int,
+    ordered: bool,
     output: str,
 ) -> None:
     """Profile the CPU time of a request, with flame graphs.
@@ -354,7 +356,9 @@ def profile_command(
     from benchmarks.request_profile.benchmark import ProfileSettings, run_profile
     from benchmarks.request_profile.rows import summary_lines
 
-    settings = ProfileSettings(directory.absolute(), service, clients, rounds, session_s, rate_hz=rate_hz)
+    settings = ProfileSettings(
+        directory.absolute(), service, clients, rounds, session_s, rate_hz=rate_hz, orders_reads=ordered
+    )
     document = run_profile(settings, progress())
     if output == "json":
         print_json(document)

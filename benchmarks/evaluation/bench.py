@@ -3,6 +3,7 @@
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -122,7 +123,9 @@ def open_bench(stage: Stage, profile: Profile, place: Place, report: Report) -> 
             kind = (key.service, key.data_set)
             if kind not in services:
                 services[kind] = stack.enter_context(prepared(*kind, place.driver, place.images, report, databases))
-            bench.systems[key] = stack.enter_context(running(key, services[kind], place, report))
+            # The key-value service is here to isolate agreement and voting, which its echoes would otherwise bypass.
+            own_place = replace(place, orders_reads=key.service == "key-value")
+            bench.systems[key] = stack.enter_context(running(key, services[kind], own_place, report))
             if key.service == "rubis":
                 bench.warm_up(key)
         yield bench

@@ -1,4 +1,4 @@
-"""Formulas for the network bytes, log bytes and syncs that a request costs. Does no I/O.
+"""Formulas for the network bytes, log bytes and syncs that an ordered request costs. Does no I/O.
 
 The constants are message lengths, obtained from SPARE's own encoders. There are `n = f + 1` servers, and a request has
 `r` bytes. Three values per request depend on timing and are therefore measured: `s` log slots, `w` frames (writes to

@@ -34,6 +34,8 @@ class Place:
     """Whether to use network namespaces, which separate the traffic and need root. Otherwise loopback, and no VMs."""
     stall_start_ms: int = 0
     """The initial stall timeout of the cells; 0 selects the configuration's default."""
+    orders_reads: bool = False
+    """See `MeasuredPlan`."""
 
 
 @contextmanager
@@ -88,6 +90,7 @@ def _started(key: SystemKey, service: Service, place: Place, directory: Path) ->
         network="namespaces" if place.has_networks else "loopback",
         refresh_updates_max=key.batch,
         stall_start_ms=place.stall_start_ms,
+        orders_reads=place.orders_reads,
     )
     with measured_cell(measured, lambda _: None) as cell:
         system = CellSystem(key, cell)

@@ -41,7 +41,7 @@ class MeasuredService:
     command: tuple[str, ...] = ()
     """The wrapper command for child processes; empty if the service runs only from an image."""
     image: str = ""
-    """The image for virtual machines and containers."""
+    """The image for virtual machines and containers, and for child processes if there is no `command`."""
     settings: str = ""
     """Additional lines for `[service]`."""
     injects_faults: bool = False
@@ -64,7 +64,7 @@ class MeasuredPlan:
     service: MeasuredService = KEY_VALUE
     durability: Durability = "sync"
     images: Path = field(default_factory=lambda: data_directory() / "images")
-    """The image directory, for virtual machines and containers."""
+    """The image directory, for services that run from an image."""
     name: str = "bench"
     """The prefix of the cell's name."""
     network: Literal["loopback", "namespaces"] = "loopback"
@@ -76,6 +76,8 @@ class MeasuredPlan:
     passive_mode: PassiveMode = "suspended"
     is_supervised: bool = False
     """Whether a supervisor restarts members that exit."""
+    orders_reads: bool = False
+    """Whether every request gets a log entry and a sequence number, even if it changes nothing."""
 
     @property
     def is_on_loopback(self) -> bool:
@@ -141,8 +143,9 @@ def measured_cell(plan: MeasuredPlan, report: Callable[[str], None]) -> Iterator
 
 def cell_text(plan: MeasuredPlan) -> str:
     """Return the configuration file of the cell."""
-    service = plan.service
-    program = {"command": service.command} if plan.driver == "subprocess" else {"image": service.image}
+    service, images = plan.service, plan.images.absolute()
+    has_image = plan.driver != "subprocess" or not service.command
+    program = {"image": service.image} if has_image else {"command": service.command}
     document = {
         "fault_injection": service.injects_faults,
         "cell": {
@@ -161,8 +164,13 @@ def cell_text(plan: MeasuredPlan) -> str:
             "stall_max_ms": max(TimeoutsSection().stall_max_ms, plan.stall_start_ms),
         },
         "updates": {"refresh_updates_max": plan.refresh_updates_max or None},
-        "hypervisor": hypervisor_section(plan.driver, plan.images.absolute()),
-        "service": {"listen": service.listen, **program, **tomllib.loads(service.settings)},
+        "hypervisor": hypervisor_section(plan.driver, images) | ({"image_dir": images} if has_image else {}),
+        "service": {
+            "listen": service.listen,
+            **program,
+            "unordered_reads": False if plan.orders_reads else None,
+            **tomllib.loads(service.settings),
+        },
     }
     servers = mode_of(plan.mode, plan.f).server_count
     members = loopback_members(servers, servers - 1, is_http=service.listen == "http") if plan.is_on_loopback else ""

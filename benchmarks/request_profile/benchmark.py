@@ -61,6 +61,7 @@ class ProfileSettings:
     session_s: float = 10.0
     warm_up_s: float = 2.0
     rate_hz: int = 50
+    orders_reads: bool = False
 
 
 @dataclass
@@ -100,7 +101,9 @@ def run_profile(settings: ProfileSettings, report: Report) -> dict[str, Any]:
     total = 2 * settings.rounds + 1
     with (
         alone_in(settings.directory),
-        profiled_cell(settings.service, settings.clients, settings.directory, report) as cell,
+        profiled_cell(
+            settings.service, settings.clients, settings.directory, report, orders_reads=settings.orders_reads
+        ) as cell,
     ):
         cell.session(settings.warm_up_s)
         targets = cell.targets()

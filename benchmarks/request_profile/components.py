@@ -35,6 +35,7 @@ PLACES: Sequence[tuple[str, str]] = (
     ("replica_manager/server/ordering/", "agreement's shell"),
     ("replica_manager/intake/", "intake"),
     ("replica_manager/core/admission/", "intake"),
+    ("replica_manager/core/reads/", "unordered reads"),
     ("replica_manager/core/voting/", "voting"),
     ("replica_manager/core/cell/", "cell state"),
     ("replica_manager/server/domains/", "wrapper link"),

@@ -86,14 +86,16 @@ class ProfiledCell:
 
 
 @contextmanager
-def profiled_cell(service: ServiceName, clients: int, directory: Path, report: Report) -> Iterator[ProfiledCell]:
+def profiled_cell(
+    service: ServiceName, clients: int, directory: Path, report: Report, *, orders_reads: bool = False
+) -> Iterator[ProfiledCell]:
     """Run a cell under `directory`, and remove it when the block ends.
 
     Raises:
         ControlError, NotInTime, MissingProgram: the cell does not start.
     """
     key = reference_key(adjusted(QUICK, service=service), "spare")
-    place = Place(directory, directory, has_networks=False, stall_start_ms=STALL_START_MS)
+    place = Place(directory, directory, has_networks=False, stall_start_ms=STALL_START_MS, orders_reads=orders_reads)
     with (
         prepared(service, key.data_set, place.driver, place.images, report, databases_of(directory)) as ready,
         running(key, ready, place, report) as system,

@@ -1,9 +1,10 @@
-"""Starts a service without the shim and without change capture, as the baseline for `overhead`.
+"""Starts a service without the shim and without change capture, as the baseline for `overhead` and `in_cell`.
 
 This script runs inside an instance of the service's image. Each database is loaded from an ordinary dump, so it has no
-capture triggers, and MariaDB writes no binary log.
+capture triggers, and MariaDB writes no binary log. The argument is the number of workers.
 """
 
+import re
 import signal
 import subprocess
 import sys
@@ -16,13 +17,19 @@ from exec_wrapper.adapters.description import Description, Process, StoreSpec, r
 from exec_wrapper.adapters.service import Service
 
 READY = "the service runs alone"
+PHP_FPM_FILE = Path("/etc/spare/php-fpm.conf")
 
 
 def main() -> None:
     description = read_description()
     databases = [spec for spec in description.stores if spec.kind != "files"]
     _dump(description, databases)
-    service = Service(replace(description, processes=[_plain(process) for process in description.processes]))
+    workers = sys.argv[1]
+    if PHP_FPM_FILE.exists():
+        text, count = re.subn(r"(?m)^pm\.max_children = .*$", f"pm.max_children = {workers}", PHP_FPM_FILE.read_text())
+        assert count == 1, "the preset has one pool of workers"
+        PHP_FPM_FILE.write_text(text)
+    service = Service(replace(description, processes=[_plain(process, workers) for process in description.processes]))
     service.start_databases()
     for spec in databases:
         with _dump_path(spec).open("rb") as dump:
@@ -44,8 +51,8 @@ def _dump_path(spec: StoreSpec) -> Path:
     return Path("/root", spec.name + ".sql")
 
 
-def _plain(process: Process) -> Process:
-    more = ["--skip-log-bin", "--init-connect="] if process.name == "mariadb" else []
+def _plain(process: Process, workers: str) -> Process:
+    more = {"mariadb": ["--skip-log-bin", "--init-connect="], "gunicorn": ["--workers", workers]}.get(process.name, [])
     return replace(process, preload=False, command=[*process.command, *more])
 
 

@@ -12,8 +12,9 @@ request.
 import queue
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -87,11 +88,8 @@ def measure(site: Site, catalog: Catalog, image: Image, rounds: int, upload_byte
     Raises:
         InstanceFailed, FlowFailed: an instance does not work.
     """
-    binds = {Path(alone.__file__): _ALONE_SCRIPT}
-    with Instance(catalog, image, binds=binds) as plain, Instance(catalog, image) as wrapped:
-        plain.start(["python3", _ALONE_SCRIPT])
+    with running_alone(catalog, image, workers=1) as plain, Instance(catalog, image) as wrapped:
         wrapper = wrapped.start().connect()
-        _await_ready(plain)
         sends = (_sending_alone(plain, compile_description(site.description)), _sending_wrapped(wrapper))
         pairs: list[Pair] = []
         for number in range(-WARM_UP_ROUNDS, rounds):
@@ -205,9 +203,18 @@ def _sending_alone(instance: Instance, description: Description) -> TimedSend:
     return send
 
 
-def _await_ready(instance: Instance) -> None:
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while alone.READY not in instance.console():
-        if not instance.is_running or time.monotonic() > deadline_s:
-            raise InstanceFailed("The service did not start without the adapter.", instance.console()[-2000:])
-        time.sleep(0.1)
+@contextmanager
+def running_alone(catalog: Catalog, image: Image, workers: int) -> Iterator[Instance]:
+    """Run an image's service without the adapter. It is ready when the block is entered.
+
+    Raises:
+        InstanceFailed: the service does not start.
+    """
+    with Instance(catalog, image, binds={Path(alone.__file__): _ALONE_SCRIPT}) as instance:
+        instance.start(["python3", _ALONE_SCRIPT, str(workers)])
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while alone.READY not in instance.console():
+            if not instance.is_running or time.monotonic() > deadline_s:
+                raise InstanceFailed("The service did not start without the adapter.", instance.console()[-2000:])
+            time.sleep(0.1)
+        yield instance

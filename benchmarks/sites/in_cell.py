@@ -1,0 +1,203 @@
+"""Throughput, latency and CPU time of an example service in a cell, beside the same service alone.
+
+Both run the same image in child processes. The service alone has no shim and no change capture, and as many workers as
+the machine has processors or a replica has lanes, whichever is more. The systems take turns under the same closed-loop
+load, which repeats requests that a logged-in user has sent in the service's flow.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from itertools import cycle, product
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from benchmarks.evaluation.figure import Figure, figure_of
+from benchmarks.evaluation.meter import Component, Meter
+from benchmarks.harness.cell import MeasuredPlan, MeasuredService, measured_cell
+from benchmarks.harness.environment import environment, require_real_disk
+from benchmarks.harness.load.pacing import ClosedLoop
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.harness.report import Report, write_report
+from benchmarks.harness.run_directory import alone_in
+from benchmarks.harness.statistics import paired_ratios
+from benchmarks.sites.article import Article
+from benchmarks.sites.client import Client, Send, send_to
+from benchmarks.sites.demo_site import PASSWORD_SECRET
+from benchmarks.sites.flows import visit
+from benchmarks.sites.overhead import running_alone
+from images.catalog import Catalog, Image
+from images.services.compiler import compile_description
+from replica_manager.admin.services.site import Site, open_site
+from replica_manager.lab.cell import wait_until
+
+READS_PER_WRITE: Final = 9
+STALL_START_MS: Final = 10_000
+"""A saturated machine delays replicas unequally. Replacing one for that would not be part of normal operation."""
+WARM_UP_S: Final = 0.5
+MEASURES: Final = {"throughput_rps": "requests/s", "p50_ms": "median latency, ms", "cpu_ms": "CPU per request, ms"}
+
+
+@dataclass(frozen=True)
+class CellSettings:
+    """The options of `spare bench services --cell`."""
+
+    directory: Path
+    images: Path
+    rounds: int = 10
+    session_s: float = 3.0
+    clients: int = 8
+    lanes: int = 1
+
+
+class Exchange(NamedTuple):
+    """A request to repeat, and the status code that its reply must have."""
+
+    request: bytes
+    status: bytes
+
+
+class _Side(NamedTuple):
+    """The cell, or the service alone."""
+
+    send: Send
+    processes: Sequence[Component]
+    is_done: Callable[[], bool]
+
+
+def run_in_cell(names: Sequence[str], settings: CellSettings, report: Report) -> dict[str, Any]:
+    """Measure the example services `names`; write and return the report.
+
+    Raises:
+        ControlError, ImageError, InstanceFailed: a system cannot be started.
+        FlowFailed, LoadFailed: a reply is missing or wrong.
+    """
+    settings.directory.mkdir(parents=True, exist_ok=True)
+    require_real_disk(settings.directory)
+    catalog = Catalog(settings.images)
+    document: dict[str, Any] = {**environment(), "settings": asdict(settings), "samples": {}, "figures": []}
+    with alone_in(settings.directory):
+        for name in names:
+            site = open_site(name, catalog)
+            report(f"{name}: building its image, unless the catalog has it")
+            samples = document["samples"][name] = measure(site, site.build(catalog), settings, report)
+            document["figures"] += [asdict(one) for one in site_figures(name, samples)]
+            write_report(settings.directory, document)
+    return document
+
+
+def measure(site: Site, image: Image, settings: CellSettings, report: Report) -> list[dict[str, Any]]:
+    """Start both systems, and return one sample per round, load and system."""
+    with ExitStack() as stack:
+        report(f"{site.description.name}: starting the service alone and a cell")
+        sides = {"alone": _alone(stack, site, image, settings), "cell": _cell(stack, image, settings)}
+        loads = {system: record_loads(site, side.send) for system, side in sides.items()}
+        samples = []
+        # Round -1 warms up every worker and lane.
+        for number, load in product(range(-1, settings.rounds), loads["cell"]):
+            for system in sorted(sides, reverse=bool(number % 2)):
+                sample = _session(sides[system], loads[system][load], settings)
+                report(f"round {number + 1}: {load}, {system}: {sample['throughput_rps']}/s, p50 {sample['p50_ms']} ms")
+                samples += [{"round": number, "load": load, "system": system, **sample}] if number >= 0 else []
+        return samples
+
+
+def _alone(stack: ExitStack, site: Site, image: Image, settings: CellSettings) -> _Side:
+    workers = max(settings.lanes, len(os.sched_getaffinity(0)))
+    instance = stack.enter_context(running_alone(Catalog(settings.images), image, workers))
+    socket = instance.path(compile_description(site.description).http_address.removeprefix("unix:"))
+    process = Component("service", "active", 0, instance.init_pid(), is_family=True)
+    return _Side(send_to(str(socket)), [process], lambda: True)
+
+
+def _cell(stack: ExitStack, image: Image, settings: CellSettings) -> _Side:
+    service = MeasuredService("http", image=image.image_id, settings=f"lanes = {settings.lanes}\n")
+    plan = MeasuredPlan(settings.directory, service=service, images=settings.images, stall_start_ms=STALL_START_MS)
+    cell = stack.enter_context(measured_cell(plan, lambda _: None))
+    cell.wait_until_whole()
+    # The descendants of a manager are its domains.
+    members = [Component(one.name, one.kind, one.member, one.identity.pid, is_family=True) for one in cell.records()]
+    return _Side(send_to(cell.client_addresses[cell.leader()]), members, cell.is_done)
+
+
+def record_loads(site: Site, send: Send) -> Mapping[str, Sequence[Exchange]]:
+    """Run the flow twice, and return the requests of each load.
+
+    The reads show the first article and the write saves the second, so that pages do not grow with the writes.
+    """
+    first, second = (_record_visit(site, send, seed) for seed in ("read", "write"))
+    reads = [exchange for step, exchange in first if step in ("search", "read")]
+    write = next(exchange for step, exchange in second if step == "edit" and exchange.request.startswith(b"POST "))
+    pages = cycle(reads)
+    mixed = [exchange for _ in reads for exchange in (*(next(pages) for _ in range(READS_PER_WRITE)), write)]
+    return {"reads": reads, "10% writes": mixed}
+
+
+def _record_visit(site: Site, send: Send, seed: str) -> list[tuple[str, Exchange]]:
+    recorded = []
+
+    def send_and_record(request: bytes) -> bytes:
+        reply = send(request)
+        recorded.append((client.step, Exchange(request, _status(reply))))
+        return reply
+
+    client = Client(send_and_record, site.description.url)
+    visit(site.description.name, client, site.secret(PASSWORD_SECRET), Article.of(seed, upload_bytes=0))
+    return recorded
+
+
+def _status(reply: bytes) -> bytes:
+    return reply[len(b"HTTP/1.1 ") :][:3]
+
+
+def _session(side: _Side, exchanges: Sequence[Exchange], settings: CellSettings) -> dict[str, Any]:
+    os.sync()  # Otherwise this session would pay for the other system's unflushed writes.
+    with Meter(side.processes) as meter:
+        load = asyncio.run(repeat(side.send, exchanges, settings.clients, settings.session_s))
+        wait_until(side.is_done, "every replica has executed the requests")
+    return {
+        "throughput_rps": load["throughput_rps"],
+        "p50_ms": load["latency_ms"]["p50"],
+        "p99_ms": load["latency_ms"]["p99"],
+        "cpu_ms": round(1000 * sum(use.cpu_s for use in meter.uses()) / load["requests_sent"], 3),
+        "requests": load["requests_sent"],
+    }
+
+
+async def repeat(send: Send, exchanges: Sequence[Exchange], clients: int, session_s: float) -> dict[str, Any]:
+    """Send the requests in turn, with `clients` of them in flight, and return the figures of `ClosedLoop`.
+
+    Raises:
+        LoadFailed: a reply has another status than when it was recorded, or none arrived in the session.
+    """
+    turns, loop = cycle(exchanges), ClosedLoop()
+
+    async def ask() -> None:
+        request, expected = next(turns)
+        line = request.partition(b" HTTP/")[0].decode()
+        try:
+            status = _status(await asyncio.get_running_loop().run_in_executor(threads, send, request))
+        except OSError as error:
+            raise LoadFailed(f"{line}: no reply: {error}") from error
+        if status != expected:
+            raise LoadFailed(f"{line}: status {status.decode()} instead of {expected.decode()}")
+
+    with ThreadPoolExecutor(clients) as threads:
+        load = await loop.measure([loop.drive(ask) for _ in range(clients)], WARM_UP_S, session_s)
+    if not load["requests"]:
+        raise LoadFailed(f"no request was answered in {session_s:g} s; raise --session-s")
+    return load
+
+
+def site_figures(name: str, samples: Sequence[Mapping[str, Any]]) -> Iterator[Figure]:
+    """Yield each measure for both systems, and its ratio, which is taken within each round."""
+    for load, (key, words) in product(dict.fromkeys(one["load"] for one in samples), MEASURES.items()):
+        alone, cell = (
+            [one[key] for one in samples if (one["load"], one["system"]) == (load, system)]
+            for system in ("alone", "cell")
+        )
+        for label, values in (("alone", alone), ("cell", cell), ("cell / alone", paired_ratios(cell, alone))):
+            yield from figure_of(f"{name}, {load}: {words}, {label}", values)
