@@ -1,4 +1,4 @@
-"""The generic adapter: a `ServiceAdapter` and `Rewindable` for an unmodified HTTP service.
+"""The generic adapter: a `ServiceAdapter`, `Rewindable` and `ConcurrentReader` for an unmodified HTTP service.
 
 If the service cannot complete a request, or the request's changes cannot be replicated, the adapter undoes the request
 and returns a fixed error reply with an empty update. Any client can send such a request, and it fails on every correct
@@ -10,20 +10,26 @@ import json
 import logging
 import os
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, read_description
 from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout, WorkerCrashed
+from exec_wrapper.adapters.lanes import Lanes
 from exec_wrapper.adapters.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
 from exec_wrapper.adapters.service import Service, own_request
+from exec_wrapper.adapters.shim import LANES_MAX
 from exec_wrapper.adapters.stores.service_state import ServiceState, make_store
 from exec_wrapper.adapters.stores.store import UnsupportedChange
 from exec_wrapper.errors import AdapterError
-from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
+from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
 
 _logger = logging.getLogger(__name__)
+
+NO_READS_VARIABLE = "SPARE_NO_READS"
+"""If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
 
 Work = Callable[[RequestContext], http.HttpReply]
 
@@ -44,6 +50,10 @@ class GenericAdapter:
         self._last_write: Optional[RequestContext] = None
         self._state = make_state(description)
         self._service = Service(description)
+        prefixes = [] if os.environ.get(NO_READS_VARIABLE) else description.read_prefixes
+        self.read_prefixes: Sequence[bytes] = [prefix.encode() for prefix in prefixes]
+        self.lanes = min(configured_lanes(), LANES_MAX)
+        self._lanes = Lanes(description, self._service, self._state.stores.values(), self.lanes)
         try:
             self._service.start_databases()
             self._state.open()
@@ -55,11 +65,9 @@ class GenericAdapter:
 
     def close(self) -> None:
         """Stop the service. Changes that were not synced are lost."""
-        self._service.stop_application()
-        try:
-            self._state.close()
-        finally:
-            self._service.close()
+        with closing(self._service), closing(self._state):
+            self._lanes.close()
+            self._service.stop_application()
 
     # ── requests ──
 
@@ -156,9 +164,9 @@ class GenericAdapter:
                 begin_request(context.seed)
 
     def _prepare_service(self) -> None:
-        self._revive_databases()
+        self._prepare_stores()
         if not self._service.is_application_running():
-            _logger.warning("a process of the service has exited; restarting the application")
+            _logger.warning("a process of the service is not running; restarting the application")
             self._service.kill_application()
             self._service.start_application()
         elif self._are_caches_stale:
@@ -180,11 +188,16 @@ class GenericAdapter:
             return http.UNSUPPORTED
         return http.TIMED_OUT if isinstance(error, RequestTimeout) else http.CRASHED
 
+    def _prepare_stores(self) -> None:
+        self._lanes.allow_writes()
+        self._revive_databases()
+
     def _revive_databases(self) -> bool:
         """If a database has exited, restart the service and rebuild its state; return whether that was necessary."""
         if self._service.are_databases_running():
             return False
         _logger.warning("restarting the database and rebuilding its content")
+        self._lanes.stop_additional()
         self._service.kill_application()
         self._service.kill_databases()
         self._service.start_databases()
@@ -208,25 +221,53 @@ class GenericAdapter:
             self._state.discard()
             self._are_caches_stale = True
 
+    # ── reads ──
+
+    def begin_reads(self) -> None:
+        """See `ConcurrentReader`. The stores stay read-only until another method needs them."""
+        self._last_write = None
+        if not self._lanes.is_read_only and self._lanes.is_usable:
+            self._prepare_service()
+            self._state.check_unchanged()
+            self._begin_request(RequestContext(self.cursor(), 0, bytes(32)))
+            self._lanes.prevent_writes()
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+        """See `ConcurrentReader`. Any idle worker takes the request, so `lane` is not used."""
+        parsed = None if request.startswith(PREFIX) else http.parse_request(request)
+        if parsed is None:
+            return None
+        bytes_max = self._result_bytes_max
+        reply = http.find_refusal(self._description.refusals, parsed) or self._lanes.read(parsed, context, bytes_max)
+        return None if reply is None else http.canonical_reply(reply, parsed.method, context.timestamp_us, bytes_max)
+
+    def end_reads(self, up_to: int) -> None:
+        """See `ConcurrentReader`."""
+        if self._lanes.has_failed:
+            self._lanes.allow_writes()
+        if self.cursor() <= up_to:
+            self._state.skip(up_to)
+
     # ── state ──
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
         """See `ServiceAdapter`."""
-        self._revive_databases()
+        self._prepare_stores()
         self._state.apply_updates(updates, up_to)
         self._are_caches_stale |= bool(updates)
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
         """See `ServiceAdapter`."""
         self._require_format(state_format)
-        self._revive_databases()
+        self._prepare_stores()
         self._last_write = None  # Disables `prepare_next_request`: the stores must not change while parts are read.
         return self._state.take_state(part_bytes_max)
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
         """See `ServiceAdapter`."""
         self._require_format(state_format)
-        self._revive_databases()
+        self._prepare_stores()
+        self._lanes.stop_additional()
         self._state.set_state(point, parts)
         # Restart everything: even data that a process caches forever, such as Django's content types, can differ in the
         # new state.
@@ -243,12 +284,12 @@ class GenericAdapter:
 
     def sync_before(self, cursor: int) -> int:
         """See `Rewindable`."""
-        self._revive_databases()
+        self._prepare_stores()
         return self._state.sync_before(cursor)
 
     def rewind(self, cursor: int) -> None:
         """See `Rewindable`."""
-        self._revive_databases()
+        self._prepare_stores()
         self._state.rewind(cursor)
         self._are_caches_stale = True
 

@@ -160,6 +160,10 @@ class Description:
     run_directory: str = "/run/spare"
     """Holds the memory page that the adapter shares with the shim."""
     shim_path: str = "/usr/local/lib/spare-shim.so"
+    read_prefixes: List[str] = field(default_factory=list)
+    """A request that starts with one of these, such as `GET /`, is first tried in a lane, where it cannot write."""
+    lane_directories: List[str] = field(default_factory=list)
+    """Each additional lane has its own, empty copy of these. They must contain the application's sockets."""
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

@@ -83,6 +83,16 @@ class ServiceProcess:
         if self._child is not None and self.is_running():
             _kill_all(_descendants(self._child.pid))
 
+    def open_paths(self) -> List[str]:
+        """Return the working directories and open files of the process and its descendants."""
+        paths = []
+        for process_id in [self._child.pid, *_descendants(self._child.pid)] if self._child is not None else []:
+            with suppress(FileNotFoundError, ProcessLookupError):
+                for name in ["cwd", *("fd/" + number for number in os.listdir("/proc/%d/fd" % process_id))]:
+                    with suppress(FileNotFoundError, ProcessLookupError):
+                        paths.append(os.readlink("/proc/%d/%s" % (process_id, name)))
+        return paths
+
     @property
     def _stop_signal(self) -> int:
         return signal.Signals[self.spec.stop_signal]

@@ -28,12 +28,13 @@ _POLL_S = 0.02
 class Service:
     """The processes of one service. The databases start first and stop last; the rest is the application."""
 
-    def __init__(self, description: Description) -> None:
-        """Prepare the processes without starting them."""
+    def __init__(self, description: Description, lane: int = 0, first: Optional["Service"] = None) -> None:
+        """Prepare the processes without starting them. An additional `lane` uses the databases of the `first`."""
         self._description = description
-        self._shim = Shim(description.shim_path, Path(description.run_directory))
+        self.shim = Shim(description.shim_path, Path(description.run_directory), lane)
         processes = [self._make_process(spec) for spec in description.processes]
-        self._databases = [process for process in processes if process.spec.is_database]
+        databases = [process for process in processes if process.spec.is_database]
+        self._databases: List[ServiceProcess] = databases if first is None else first._databases
         self._application = [process for process in processes if not process.spec.is_database]
         barrier = description.barrier
         self._probe = own_request(Request(barrier.path), description) if barrier and barrier.path else None
@@ -43,7 +44,7 @@ class Service:
         # The dynamic loader only warns about a missing library, and without the shim the replicas would diverge.
         if spec.preload and not os.path.exists(self._description.shim_path):
             raise StartFailed("the shim %s is missing; rebuild the image" % self._description.shim_path)
-        return ServiceProcess(spec, self._shim.preloaded(plain, spec.is_database) if spec.preload else plain, plain)
+        return ServiceProcess(spec, self.shim.preloaded(plain, spec.is_database) if spec.preload else plain, plain)
 
     # ── processes ──
 
@@ -104,6 +105,18 @@ class Service:
         if _start_missing(self._application) or any(process.spec.replace_workers for process in self._application):
             self._await_worker()
 
+    def replace_workers(self) -> None:
+        """Like `drop_caches`, but start no process, so that any thread may call it."""
+        replaced = [process for process in self._application if process.spec.replace_workers]
+        for process in replaced:
+            process.kill_workers()
+        if replaced:
+            self._await_worker()
+
+    def open_paths(self) -> List[str]:
+        """Return the files and directories that the application has open."""
+        return [path for process in self._application for path in process.open_paths()]
+
     def stop_application(self) -> None:
         """Stop the application gracefully."""
         for process in reversed(self._application):
@@ -114,7 +127,7 @@ class Service:
         self.stop_application()
         for process in self._databases:
             process.stop()
-        self._shim.close()
+        self.shim.close()
 
     def run_step(self, step: Step) -> None:
         """Run a setup step with the real clock and real randomness.
@@ -137,7 +150,7 @@ class Service:
             RequestFailed: the request did not complete. The subclass indicates which processes may still be busy.
         """
         deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
-        with self._shim.request(context.timestamp_us, context.seed):
+        with self.shim.request(context.timestamp_us, context.seed):
             try:
                 reply = exchange(self._description.http_address, request, deadline_s, body_bytes_max)
             except RequestTimeout:
@@ -159,8 +172,8 @@ class Service:
             RequestFailed: as `request` does.
         """
         deadline_s = time.monotonic() + command.timeout_ms / 1000
-        environment = self._shim.preloaded({**self._description.environment, **command.environment})
-        with tempfile.TemporaryFile() as stdin, self._shim.request(context.timestamp_us, context.seed):
+        environment = self.shim.preloaded({**self._description.environment, **command.environment})
+        with tempfile.TemporaryFile() as stdin, self.shim.request(context.timestamp_us, context.seed):
             stdin.write(text.encode())
             stdin.seek(0)
             streams: Dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -182,7 +195,7 @@ class Service:
         if not (self.is_application_running() and self.are_databases_running()):
             raise RequestFailed("a process of the service has exited")
         # When a worker dies, the web server still replies, with its own error page or with the worker's partial output.
-        if not all(map(is_alive, self._shim.acceptors())):
+        if not all(map(is_alive, self.shim.acceptors())):
             crashed = RequestFailed if self._description.barrier is None else WorkerCrashed
             raise crashed("a worker of the service has exited")
 

@@ -21,6 +21,9 @@
  * Files. A file gets the agreed time after every write, which needs no table of descriptors that `dup` or `exec`
  * could defeat. A write through a memory mapping, or to another user's file, keeps the real time.
  *
+ * Reads. While the stores are read-only (lanes.py), a refused write raises a flag in the page, because the service may
+ * swallow the error. Each lane has its own page, and a database thread uses that of the lane that it is serving.
+ *
  * For 64-bit glibc.
  */
 #undef _FORTIFY_SOURCE
@@ -29,6 +32,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <linux/futex.h>
 #include <poll.h>
 #include <pthread.h>
@@ -37,6 +41,7 @@
 #include <spawn.h>
 #include <stdarg.h>
 #include <stdbool.h>
+#include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdio_ext.h>
@@ -54,6 +59,7 @@
 #include <sys/time.h>
 #include <sys/times.h>
 #include <sys/uio.h>
+#include <sys/un.h>
 #include <sys/utsname.h>
 #include <time.h>
 #include <unistd.h>
@@ -61,6 +67,7 @@
 
 #define SECOND_NS 1000000000LL
 #define ACCEPTORS_MAX 16
+#define LANES_MAX 16
 #define STREAM_SLOTS 1000
 #define SPIN_READS 20000            /* this many consecutive clock reads from one call site indicate a busy wait */
 #define MONOTONIC_START_NS SECOND_NS /* below any real uptime, so that joining a request fires no timer */
@@ -76,8 +83,10 @@
 /* A second exported name, such as the large-file variant. */
 #define ALIAS(other, name) __asm__(".globl " #other "\n.set " #other ", " #name);
 
+enum access { READ_WRITE, READ_ONLY, NO_DATABASE };
+
 /* This layout must match shim.py. */
-struct page {
+struct shared_page {
     uint64_t generation; /* 0 between requests; otherwise unique to the request */
     int64_t time_us;
     uint32_t key[8];
@@ -86,9 +95,12 @@ struct page {
     uint32_t acceptor_count;
     int32_t acceptors[ACCEPTORS_MAX]; /* processes that accepted a connection; the adapter checks that they survive */
     uint32_t draws[STREAM_SLOTS];     /* shared, so that two processes never draw the same bytes */
+    uint32_t was_refused;             /* an operation has failed that might have succeeded with READ_WRITE */
+    uint8_t access;
+    uint32_t lane;
 };
 
-static struct page *page;
+static struct shared_page *process_page;
 static bool is_database;
 static uint32_t program_hash;
 static uint32_t process_number;
@@ -100,7 +112,16 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     int64_t last_read_ns[2]; /* of the wall and the monotonic clock; 0 if the real clock was read */
     const void *reader;
     unsigned read_count;
+    struct shared_page *lane_page; /* in a database: the page of the connection's lane, unless that is lane 0 */
 } self;
+
+#define page (self.lane_page ? self.lane_page : process_page)
+
+static bool is_restricted(void) { return page && page->access != READ_WRITE; }
+static void note_refusal(void) {
+    if (is_restricted()) __atomic_store_n(&page->was_refused, 1, __ATOMIC_SEQ_CST);
+}
+static bool admit_message(int fd, ssize_t size);
 
 /* ---- Membership ---- */
 
@@ -117,18 +138,31 @@ static void join(void) {
     self.waited_ns = self.ticks_ns = self.read_count = 0;
 }
 
+/* SQLite reseeds when the process id changes. After a read, the same request may come again, with the same id. */
+static void reseed_sqlite_after_reads(void) {
+    static bool has_read;
+    static void (*randomness)(int, void *);
+    has_read |= is_restricted();
+    if (!has_read) return;
+    void *library = randomness ? NULL : dlopen("libsqlite3.so.0", RTLD_LAZY | RTLD_NOLOAD);
+    if (library) randomness = dlsym(library, "sqlite3_randomness");
+    if (randomness) randomness(0, NULL);
+}
+
 static int accepted(int fd) {
     if (fd < 0 || is_database) return fd;
     join();
     if (in_request() && self.accepted_generation != self.generation) {
         self.accepted_generation = self.generation;
+        reseed_sqlite_after_reads();
         uint32_t index = count(&page->acceptor_count);
         if (index < ACCEPTORS_MAX) page->acceptors[index] = REAL(getpid)();
     }
     return fd;
 }
 
-static ssize_t received(ssize_t size) {
+static ssize_t received(int fd, ssize_t size) {
+    if (size > 0 && is_database && !admit_message(fd, size)) return 0;
     if (size > 0) join();
     return size;
 }
@@ -137,10 +171,10 @@ int accept(int fd, __SOCKADDR_ARG from, socklen_t *size) { return accepted(REAL(
 int accept4(int fd, __SOCKADDR_ARG from, socklen_t *size, int flags) {
     return accepted(REAL(accept4)(fd, from, size, flags));
 }
-ssize_t recv(int fd, void *data, size_t size, int flags) { return received(REAL(recv)(fd, data, size, flags)); }
-ssize_t recvmsg(int fd, struct msghdr *message, int flags) { return received(REAL(recvmsg)(fd, message, flags)); }
+ssize_t recv(int fd, void *data, size_t size, int flags) { return received(fd, REAL(recv)(fd, data, size, flags)); }
+ssize_t recvmsg(int fd, struct msghdr *message, int flags) { return received(fd, REAL(recvmsg)(fd, message, flags)); }
 ssize_t recvfrom(int fd, void *data, size_t size, int flags, __SOCKADDR_ARG from, socklen_t *from_size) {
-    return received(REAL(recvfrom)(fd, data, size, flags, from, from_size));
+    return received(fd, REAL(recvfrom)(fd, data, size, flags, from, from_size));
 }
 
 struct thread_start { void *(*run)(void *); void *argument; uint64_t generation; };
@@ -169,9 +203,7 @@ static void remember_setting(int index, const char *name) {
     if (!value || asprintf(&settings[index], "%s=%s", name, value) < 0) settings[index] = NULL;
 }
 
-__attribute__((constructor)) static void start_shim(void) {
-    const char *path = getenv("SPARE_SHIM_PAGE");
-    if (!path) return;
+static struct shared_page *map_page(const char *path) {
     int fd = REAL(open)(path, O_RDWR | O_CLOEXEC);
     void *mapped = fd < 0 ? MAP_FAILED : mmap(NULL, sizeof *page, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     if (mapped == MAP_FAILED) {
@@ -179,12 +211,19 @@ __attribute__((constructor)) static void start_shim(void) {
         _exit(127);
     }
     close(fd);
+    return mapped;
+}
+
+__attribute__((constructor)) static void start_shim(void) {
+    const char *path = getenv("SPARE_SHIM_PAGE");
+    if (!path) return;
+    struct shared_page *mapped = map_page(path);
     is_database = getenv("SPARE_SHIM_DATABASE") != NULL;
     for (const char *letter = program_invocation_short_name; *letter; letter++)
         program_hash = (program_hash ^ (uint8_t)*letter) * 16777619u;
     remember_setting(0, "LD_PRELOAD");
     remember_setting(1, "SPARE_SHIM_PAGE");
-    page = mapped;
+    process_page = mapped;
     if (!is_database) join();
     number_process();
     pthread_atfork(NULL, NULL, number_process);
@@ -235,6 +274,176 @@ SPAWN(posix_spawnp)
 /* PHP loads its extensions with RTLD_DEEPBIND, which bypasses a preloaded library. This must stay a tail call: the
  * loader finds the caller's search path by the return address. */
 void *dlopen(const char *path, int flags) { return REAL(dlopen)(path, flags & ~RTLD_DEEPBIND); }
+
+/* ---- Lanes: databases ---- */
+
+#define LANE_NAME "spare-lane-"
+#define GOODBYE_BYTES 5 /* the message that ends a connection, in both databases; too short for a statement */
+
+/* A lane gives its end of a database connection an abstract name, which the server finds with getpeername(). */
+int connect(int fd, __CONST_SOCKADDR_ARG to, socklen_t size) {
+    const struct sockaddr_un *server = to.__sockaddr_un__;
+    size_t start = offsetof(struct sockaddr_un, sun_path);
+    if (page && page->lane && size > start && server->sun_family == AF_UNIX &&
+        (memmem(server->sun_path, size - start, "/mysqld.sock", 12) ||
+         memmem(server->sun_path, size - start, "/.s.PGSQL.", 10))) {
+        struct sockaddr_un own = {AF_UNIX};
+        struct stat status = {0};
+        REAL(syscall)(SYS_fstat, fd, &status);
+        int length = sprintf(own.sun_path + 1, LANE_NAME "%u-%lu", page->lane, (unsigned long)status.st_ino);
+        if (bind(fd, (struct sockaddr *)&own, start + 1 + length)) return note_refusal(), -1;
+    }
+    return REAL(connect)(fd, to, size);
+}
+
+static struct shared_page *page_of_peer(int fd) {
+    static struct shared_page *pages[LANES_MAX];
+    struct sockaddr_un peer = {0};
+    socklen_t size = sizeof peer - 1;
+    unsigned lane;
+    if (getpeername(fd, (struct sockaddr *)&peer, &size) || peer.sun_family != AF_UNIX || peer.sun_path[0] ||
+        sscanf(peer.sun_path + 1, LANE_NAME "%u-", &lane) != 1 || lane >= LANES_MAX)
+        return NULL;
+    if (!pages[lane]) {
+        char path[PATH_MAX];
+        snprintf(path, sizeof path, "%s-%u", strchr(settings[1], '=') + 1, lane);
+        pages[lane] = map_page(path);
+    }
+    return pages[lane];
+}
+
+/* Both servers export hooks for their extensions. Through them the shim sees every error, even one that a stored
+ * routine handles. Any error counts as a refusal, which also covers deadlocks between lanes. */
+#define EXPORTED(name) dlsym(RTLD_DEFAULT, name)
+
+typedef void (*mariadb_handler)(unsigned number, const char *text, unsigned long flags);
+static mariadb_handler next_mariadb_handler;
+
+static void on_mariadb_error(unsigned number, const char *text, unsigned long flags) {
+    note_refusal();
+    next_mariadb_handler(number, text, flags);
+}
+
+/* MariaDB's `read_only` setting prevents the writes. */
+static bool hook_mariadb(void) {
+    mariadb_handler *hook = EXPORTED("error_handler_hook");
+    if (!hook) return false;
+    next_mariadb_handler = *hook;
+    __atomic_store_n(hook, on_mariadb_error, __ATOMIC_RELEASE);
+    return true;
+}
+
+static struct { bool *is_read_only; void **error_callbacks; int (*error_code)(void); } postgresql;
+
+static void on_postgresql_message(void *unused) {
+    int class = postgresql.error_code() & 0xfff; /* the first two characters of SQLSTATE, in six bits each */
+    if (class != 0 && class != 1 << 6) note_refusal(); /* neither a notice (00) nor a warning (01) */
+}
+
+/* A session can override every read-only setting of PostgreSQL, so each statement makes its transaction read-only
+ * again. No hook has more than eight arguments, and all are integers or pointers. */
+#define EIGHT_WORDS long a, long b, long c, long d, long e, long f, long g, long h
+#define READ_ONLY_HOOK(name) \
+    static long (*standard_##name)(EIGHT_WORDS); \
+    static long read_only_##name(EIGHT_WORDS) { \
+        if (is_restricted()) *postgresql.is_read_only = true; \
+        return standard_##name(a, b, c, d, e, f, g, h); }
+READ_ONLY_HOOK(planner) READ_ONLY_HOOK(ExecutorStart) READ_ONLY_HOOK(ProcessUtility)
+
+#define INSTALL_HOOK(name) ({ \
+    void **hook = EXPORTED(#name "_hook"); \
+    standard_##name = hook && *hook ? *hook : EXPORTED("standard_" #name); \
+    hook && standard_##name && (*hook = read_only_##name); })
+
+static bool hook_postgresql(void) {
+    return (postgresql.is_read_only = EXPORTED("XactReadOnly")) && (postgresql.error_code = EXPORTED("geterrcode")) &&
+           (postgresql.error_callbacks = EXPORTED("error_context_stack")) && INSTALL_HOOK(planner) &&
+           INSTALL_HOOK(ExecutorStart) && INSTALL_HOOK(ProcessUtility);
+}
+
+static bool is_hooked;
+static void hook_database(void) { is_hooked = hook_postgresql() || hook_mariadb(); }
+
+/* Selects the page for a message that a database has received. False makes the database close the connection. */
+static bool admit_message(int fd, ssize_t size) {
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    static struct { void *previous; void (*call)(void *); void *argument; } callback = {NULL, on_postgresql_message};
+    int saved = errno;
+    self.lane_page = page_of_peer(fd);
+    if (is_restricted()) pthread_once(&once, hook_database);
+    errno = saved;
+    if (!is_restricted()) return true;
+    /* PostgreSQL empties this list after each error. */
+    if (postgresql.error_callbacks && !*postgresql.error_callbacks) *postgresql.error_callbacks = &callback;
+    if (size <= GOODBYE_BYTES || (is_hooked && page->access == READ_ONLY)) return true;
+    return note_refusal(), false;
+}
+
+/* MariaDB reports "too many connections" as the first packet, without its error handler. */
+ssize_t send(int fd, const void *data, size_t size, int flags) {
+    if (is_database && size > 4 && !memcmp((const char *)data + 2, "\0\0\xff", 3)) {
+        struct shared_page *own = self.lane_page;
+        self.lane_page = page_of_peer(fd);
+        if (next_mariadb_handler) note_refusal();
+        self.lane_page = own;
+    }
+    return REAL(send)(fd, data, size, flags);
+}
+
+/* MariaDB reuses the thread, possibly for another lane, and draws a challenge before it receives anything. */
+int shutdown(int fd, int how) {
+    if (is_database && is_restricted()) self.generation = 0, self.lane_page = NULL;
+    return REAL(shutdown)(fd, how);
+}
+
+/* ---- Lanes: files ---- */
+
+/* Read-only mounts prevent the writes. EXDEV is a move into such a mount; EBADF is a write to an SQLite database that
+ * `open_stamped` has opened for reading. */
+static long checked(long result) {
+    if (result < 0 && !is_database && (errno == EROFS || errno == EXDEV || errno == EBADF)) note_refusal();
+    return result;
+}
+
+/* Overrides a function that takes at most six integers or pointers, and returns a negative int on failure. */
+#define OVERRIDE(name, filter) \
+    int override_##name(long a, long b, long c, long d, long e, long f) __asm__(#name); \
+    int override_##name(long a, long b, long c, long d, long e, long f) { \
+        static int (*next)(long, ...); \
+        if (!next) next = dlsym(RTLD_NEXT, #name); \
+        return filter(next(a, b, c, d, e, f)); }
+#define CHECKED(name) OVERRIDE(name, checked)
+CHECKED(mkdir) CHECKED(mkdirat) CHECKED(rmdir) CHECKED(unlink) CHECKED(unlinkat) CHECKED(remove)
+CHECKED(rename) CHECKED(renameat) CHECKED(renameat2) CHECKED(link) CHECKED(linkat) CHECKED(symlink) CHECKED(symlinkat)
+CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmod) CHECKED(fchmodat)
+CHECKED(chown) CHECKED(lchown) CHECKED(fchown) CHECKED(fchownat)
+CHECKED(mknod) CHECKED(mknodat) CHECKED(mkfifo) CHECKED(mkfifoat)
+CHECKED(futimes) CHECKED(lutimes) CHECKED(futimesat) CHECKED(setxattr) CHECKED(lsetxattr) CHECKED(fsetxattr)
+CHECKED(__open_2) CHECKED(__open64_2) CHECKED(__openat_2) CHECKED(__openat64_2)
+
+/* SQLite takes a write lock before it writes. */
+int fcntl(int fd, int command, ...) {
+    va_list list;
+    va_start(list, command);
+    int result = REAL(fcntl)(fd, command, va_arg(list, long));
+    va_end(list);
+    return command == F_SETLK || command == F_SETLKW ? checked(result) : result;
+}
+ALIAS(fcntl64, fcntl)
+
+/* The kernel checks the mount last, so EROFS means that the file is writable outside a lane. */
+static int as_if_writable(int result) { return result && errno == EROFS && is_restricted() ? 0 : result; }
+OVERRIDE(access, as_if_writable) OVERRIDE(faccessat, as_if_writable)
+OVERRIDE(eaccess, as_if_writable) OVERRIDE(euidaccess, as_if_writable)
+
+/* SQLite opens a database for writing even if it only reads. */
+static int open_sqlite_for_reading(int directory, const char *path, int flags) {
+    char magic[16];
+    int fd = REAL(openat)(directory, path, flags & ~(O_ACCMODE | O_CREAT));
+    if (fd >= 0 && pread(fd, magic, sizeof magic, 0) == sizeof magic && !memcmp(magic, "SQLite format 3", 16)) return fd;
+    if (fd >= 0) close(fd);
+    return errno = EROFS, -1;
+}
 
 /* ---- Identity ---- */
 
@@ -479,7 +688,7 @@ long syscall(long number, ...) {
         const struct timespec *deadline = (void *)a[3];
         WAIT_UNTIL(REAL(syscall)(number, a[0], a[1], a[2], &wait.deadline, a[4], a[5]), result && errno == ETIMEDOUT)
     }
-    return REAL(syscall)(number, a[0], a[1], a[2], a[3], a[4], a[5]);
+    return checked(REAL(syscall)(number, a[0], a[1], a[2], a[3], a[4], a[5]));
 }
 
 /* Ask the kernel on every read, so that the device is recognized even after dup() and exec(). */
@@ -519,7 +728,7 @@ static void stamp(int fd) {
 
 /* The body of a function that changes the file `fd` if its result satisfies `changed`. */
 #define STAMPED(call, changed) { \
-    ssize_t result = call; \
+    ssize_t result = checked(call); \
     if (result changed) stamp(fd); \
     return result; }
 
@@ -537,7 +746,7 @@ ALIAS(pwrite64, pwrite) ALIAS(pwritev64, pwritev) ALIAS(sendfile64, sendfile) AL
 ALIAS(fallocate64, fallocate) ALIAS(posix_fallocate64, posix_fallocate)
 
 int truncate(const char *path, off_t size) {
-    int result = REAL(truncate)(path, size);
+    int result = checked(REAL(truncate)(path, size));
     if (!result && in_application()) REAL(utimensat)(AT_FDCWD, path, AGREED_TIMES, 0);
     return result;
 }
@@ -553,8 +762,10 @@ static bool is_missing(int directory, const char *path) {
 static int open_stamped(int directory, const char *path, int flags, mode_t mode) {
     bool changes = in_application() && (flags & O_TRUNC || (flags & O_CREAT && is_missing(directory, path)));
     int fd = REAL(openat)(directory, path, flags, mode);
+    if (fd < 0 && errno == EROFS && is_restricted() && (flags & (O_ACCMODE | O_TRUNC)) == O_RDWR)
+        fd = open_sqlite_for_reading(directory, path, flags);
     if (changes) stamp(fd);
-    return fd;
+    return checked(fd);
 }
 
 #define MODE_ARGUMENT ({ \
@@ -570,10 +781,15 @@ int creat(const char *path, mode_t mode) { return open_stamped(AT_FDCWD, path, O
 ALIAS(open64, open) ALIAS(openat64, openat) ALIAS(creat64, creat)
 
 /* The C library's streams make their system calls without passing through the functions above. */
+static FILE *checked_stream(FILE *file) { return checked(file ? 0 : -1), file; }
+
+FILE *freopen(const char *path, const char *mode, FILE *file) { return checked_stream(REAL(freopen)(path, mode, file)); }
+ALIAS(freopen64, freopen)
+
 FILE *fopen(const char *path, const char *mode) {
-    if (!in_request()) return REAL(fopen)(path, mode);
+    if (!in_request()) return checked_stream(REAL(fopen)(path, mode));
     bool changes = mode[0] == 'w' || (mode[0] == 'a' && is_missing(AT_FDCWD, path));
-    FILE *file = REAL(fopen)(path, mode);
+    FILE *file = checked_stream(REAL(fopen)(path, mode));
     if (file && changes) stamp(fileno(file));
     if (!file || mode[0] != 'r' || !is_random_device(fileno(file))) return file;
     REAL(fclose)(file);
@@ -614,18 +830,18 @@ static const struct timespec *with_agreed_now(const struct timespec *times, stru
 int utimensat(int directory, const char *path, const struct timespec times[2], int flags) {
     struct timespec agreed[2];
     int result = REAL(utimensat)(directory, path, with_agreed_now(times, agreed), flags);
-    return result && errno == EPERM ? REAL(utimensat)(directory, path, times, flags) : result;
+    return result && errno == EPERM ? REAL(utimensat)(directory, path, times, flags) : checked(result);
 }
 int futimens(int fd, const struct timespec times[2]) {
     struct timespec agreed[2];
     int result = REAL(futimens)(fd, with_agreed_now(times, agreed));
-    return result && errno == EPERM ? REAL(futimens)(fd, times) : result;
+    return result && errno == EPERM ? REAL(futimens)(fd, times) : checked(result);
 }
 int utime(const char *path, const struct utimbuf *times) {
-    return times ? REAL(utime)(path, times) : utimensat(AT_FDCWD, path, NULL, 0);
+    return times ? checked(REAL(utime)(path, times)) : utimensat(AT_FDCWD, path, NULL, 0);
 }
 int utimes(const char *path, const struct timeval times[2]) {
-    if (!in_application()) return REAL(utimes)(path, times);
+    if (!in_application()) return checked(REAL(utimes)(path, times));
     return utime(path, times ? &(struct utimbuf){times[0].tv_sec, times[1].tv_sec} : NULL);
 }
 

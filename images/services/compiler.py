@@ -15,6 +15,8 @@ from images.services.schema import SECRETS_DIRECTORY, SERVICE_USER, Database, Fi
 from images.services.secrets import SALT, ensure_secrets
 from images.services.web_presets import setting_text, socket_address, web_tier
 
+READ_METHODS: Final = ("GET", "HEAD")
+_SCRATCH: Final = ("/tmp", "/var/tmp")  # noqa: S108 - in the guest
 _BASE_PACKAGES: Final = ("busybox-static", "python3")
 _DATABASE_PACKAGES: Final = {
     "mariadb": ("mariadb-server", "python3-pymysql"),
@@ -121,6 +123,8 @@ def compile_description(service: ServiceDescription) -> guest.Description:
         ],
         steps_before_start=[own_state, *steps_before, own_state],
         steps_after_start=[*steps_after, own_state],
+        read_prefixes=[f"{method} {path}" for path in service.reads for method in READ_METHODS],
+        lane_directories=_lane_directories(service) if service.reads else [],
     )
 
 
@@ -160,6 +164,12 @@ def source_files(source: Path) -> Iterator[Path]:
 def _databases(service: ServiceDescription) -> dict[str, Database]:
     configured = {"mariadb": service.mariadb, "postgresql": service.postgresql}
     return {kind: database for kind, database in configured.items() if database is not None}
+
+
+def _lane_directories(service: ServiceDescription) -> list[str]:
+    """Return the scratch and socket directories, each before those that it contains."""
+    processes = (*_own_processes(service), *web_tier(service).processes)
+    return sorted({*_SCRATCH, *(directory.path for process in processes for directory in process.directories)})
 
 
 def _environment(service: ServiceDescription) -> dict[str, str]:

@@ -28,6 +28,7 @@ PackageName = Annotated[str, _text(r"[a-z0-9][a-z0-9+.-]+", "the form of a Debia
 GuestPath = Annotated[str, _text(rf"(?:/{_SEGMENT})+", "the form /var/lib/site, without blanks or a final slash")]
 UrlPrefix = Annotated[str, _text(rf"(?:/{_SEGMENT})*/", "the form /static/")]
 Target = Annotated[str, _text(r"/[!-~]*", "the form /path?query, without blanks")]
+PathPrefix = Annotated[str, _text(r"/[!-~]{0,199}", "the form /path, without blanks, at most 200 characters")]
 SiteUrl = Annotated[str, _text(r"https?://(?:[A-Za-z0-9.-]+|\[[0-9a-fA-F:]+\])(?::\d{1,5})?", "the form https://HOST")]
 Socket = Annotated[str, _text(rf"(?:/{_SEGMENT})+|127\.0\.0\.1:\d{{1,5}}", "the form /run/a.sock or 127.0.0.1:PORT")]
 VariableName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_]*", "the form of a variable name")]
@@ -179,3 +180,5 @@ class ServiceDescription(Struct, frozen=True):
     step: list[Step] = []
     periodic: list[Periodic] = []
     command: list[Command] = []
+    reads: list[PathPrefix] = []
+    """GET and HEAD requests whose path starts with one of these are first tried in a lane, where they cannot write."""

@@ -81,6 +81,20 @@ class MariaDbStore:
                 self._unordered.clear()
                 self._set_counters({})
 
+    def prevent_writes(self) -> None:
+        """See `DatabaseStore`. The setting does not apply to `root`, and the service's account cannot change it."""
+        with self._errors():
+            self._session.query(b"SET GLOBAL read_only = 1")
+
+    def allow_writes(self, disconnect: bool) -> bool:
+        """See `DatabaseStore`."""
+        with self._errors():
+            if disconnect:
+                self._session.disconnect_service()
+            has_closed = self._session.activity()[0] > 1 and self._session.end_open_transactions()
+            self._session.query(b"SET GLOBAL read_only = 0")
+            return has_closed
+
     def capture(self) -> Change:
         """See `Store`. A transaction that is still open is rolled back and raises `UnsupportedChange`."""
         with self._errors():

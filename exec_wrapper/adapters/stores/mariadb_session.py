@@ -39,6 +39,8 @@ _OBJECTS = b"""
 _OPEN_TRANSACTION = re.compile(
     rb"^---TRANSACTION [^\n]*, ACTIVE[^\n]*\n(?:(?!---)[^\n]*\n){0,3}?MariaDB thread id (\d+)", re.MULTILINE
 )
+_SERVICE_CONNECTIONS = b"SELECT id FROM information_schema.processlist WHERE user NOT IN ('root', 'system user')"
+_DISCONNECT_TIMEOUT_S = 60
 _SORTED_COLUMNS_MAX = 16
 _HERE = b" WHERE table_schema = DATABASE()"
 _THIS_SCHEMA = b" WHERE schema_name = DATABASE()"
@@ -106,6 +108,15 @@ class Session:
             if not threads or time.monotonic() >= deadline:
                 self._disconnect(threads)
                 return bool(threads)
+            time.sleep(0.001)
+
+    def disconnect_service(self) -> None:
+        """Close the service's connections, and wait until they are gone."""
+        deadline = time.monotonic() + _DISCONNECT_TIMEOUT_S
+        while rows := self.query(_SERVICE_CONNECTIONS):
+            if time.monotonic() > deadline:
+                raise StoreError("a MariaDB connection is still open %d s after it was killed" % _DISCONNECT_TIMEOUT_S)
+            self._disconnect([row[0] for row in rows])
             time.sleep(0.001)
 
     def counters(self) -> Dict[bytes, bytes]:

@@ -91,6 +91,16 @@ class PostgreSqlStore:
             while self._unordered:
                 self._session.reorder(self._unordered.pop())
 
+    def prevent_writes(self) -> None:
+        """See `DatabaseStore`. The shim does all of it, because a session can override the server's settings."""
+
+    def allow_writes(self, disconnect: bool) -> bool:
+        """See `DatabaseStore`."""
+        with self._errors():
+            if disconnect:
+                self._session.disconnect_service()
+            return self._session.poll()[0] and self._session.end_open_transactions()
+
     def capture(self) -> Change:
         """See `Store`. A transaction that is still open is rolled back and raises `UnsupportedChange`."""
         with self._errors():

@@ -130,6 +130,13 @@ class Session:
             time.sleep(0.001)
         return bool(self.query("SELECT pg_terminate_backend(pid, 60000)" + _IN_TRANSACTION))
 
+    def disconnect_service(self) -> None:
+        """Close the service's connections, and wait until they are gone."""
+        self.query(
+            "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity"
+            " WHERE backend_type = 'client backend' AND usename <> 'root'"
+        )
+
     def sequences(self) -> Dict[str, str]:
         """Return the arguments of `setval` that restore each sequence."""
         reads = ["(SELECT last_value || ',' || is_called FROM %s)" % name for name in self._sequences]

@@ -5,7 +5,7 @@ A store is the live copy that the service reads and writes. It is not durable by
 """
 
 from pathlib import Path
-from typing import Iterator, List, NamedTuple, Optional, Protocol, Tuple
+from typing import Iterator, List, NamedTuple, Optional, Protocol, Tuple, runtime_checkable
 
 from exec_wrapper.errors import WrapperError
 
@@ -88,4 +88,21 @@ class Store(Protocol):
 
     def load(self, path: Path) -> None:
         """Replace the content with an SQL dump or a directory. The next `capture` does not report this as a change."""
+        ...
+
+
+@runtime_checkable
+class DatabaseStore(Protocol):
+    """What lanes need from a `Store` that has a server."""
+
+    def prevent_writes(self) -> None:
+        """Make the server refuse the service's writes, as far as the shim does not."""
+        ...
+
+    def allow_writes(self, disconnect: bool) -> bool:
+        """Undo `prevent_writes`. Return whether connections had to be closed first, because of open transactions.
+
+        Args:
+            disconnect: first close all of the service's connections, and wait until their statements have ended.
+        """
         ...

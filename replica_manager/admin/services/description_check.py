@@ -12,7 +12,8 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from exec_wrapper.errors import UsageError
-from images.services.compiler import database_server, source_files, split_refusal
+from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
+from images.services.compiler import READ_METHODS, database_server, source_files, split_refusal
 from images.services.schema import DESCRIPTION_FILE, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from images.typed_text import decode_text
@@ -33,6 +34,7 @@ _NOT_STATE: Final = (
     *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
 )
 _DATABASE_FILES: Final = {"/var/lib/mysql": "mariadb", "/var/lib/postgresql": "postgresql"}
+_SHARED_BY_LANES: Final = ("/run/spare", "/run/mysqld", "/run/postgresql")
 _ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")
 _SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "USER", *_ADAPTER_VARIABLES)
 
@@ -63,7 +65,7 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
     parsed = parse(text, ServiceDescription)
     report = Report(find_positions(parsed.text), list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
     service = decode_as(ServiceDescription, parsed.values, report)
-    for rule in (_check_web, _check_databases, _check_state, _check_patterns, _check_names, _check_work):
+    for rule in (_check_web, _check_databases, _check_state, _check_patterns, _check_names, _check_work, _check_reads):
         rule(service, report)
     _check_files(service, path.parent, report)
     if path.name == DESCRIPTION_FILE:
@@ -204,6 +206,28 @@ def _check_work(service: ServiceDescription, report: Report) -> None:
         elif periodic.command and periodic.command[0] not in commands and not report.is_partial:
             name = periodic.command[0]
             report.error((*path, "command"), f"there is no [[command]] `{name}`", did_you_mean(name, commands))
+
+
+def _check_reads(service: ServiceDescription, report: Report) -> None:
+    if not service.reads:
+        return
+    if len(service.reads) > (count_max := READ_PREFIXES_MAX // len(READ_METHODS)):
+        report.error(("reads",), f"has more than {count_max} prefixes", "use shorter prefixes, which cover more paths")
+    restarted: list[KeyPath] = [("process", at) for at, one in enumerate(service.process) if one.restart_on_rewind]
+    if service.gunicorn is not None and service.gunicorn.restart_on_rewind:
+        restarted.append(("gunicorn",))
+    for path in restarted:
+        message = "cannot be combined with `reads`: every write would restart every lane"
+        report.error((*path, "restart_on_rewind"), message, "remove one of the two settings")
+    sockets: dict[KeyPath, str] = {("process", at, "ready"): one.ready for at, one in enumerate(service.process)}
+    for path, socket in sockets.items():
+        directory = os.path.dirname(socket)
+        if not directory.startswith("/run/") or _overlap(directory, _SHARED_BY_LANES):
+            message = f"with `reads`, each lane needs its own copy of the socket {socket}"
+            report.error(path, message, "use a Unix socket in a directory of its own, such as /run/app/http.sock")
+    if service.http is not None and os.path.dirname(service.http.socket) not in map(os.path.dirname, sockets.values()):
+        message = "with `reads`, this socket must be in the directory of a process's `ready` socket"
+        report.error(("http", "socket"), message, uses=(("process",),))
 
 
 def _check_files(service: ServiceDescription, directory: Path, report: Report) -> None:

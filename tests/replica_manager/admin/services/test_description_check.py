@@ -14,6 +14,8 @@ from replica_manager.config.findings import ConfigError
 
 TOP = 'name = "shop"\nstate = ["/var/lib/shop"]\n'
 PHP = '[php]\nroot = "/srv/shop"\n'
+READS = TOP + 'reads = ["/"]\n'
+PROCESS = '[[process]]\nname = "a"\ncommand = ["a"]\n'
 GUIDE = Path(__file__).parents[4] / "docs" / "wrap-your-service.md"
 
 
@@ -55,6 +57,12 @@ def written(directory: Path, text: str) -> Path:
         (TOP + PHP + '[[file]]\npath = "/tmp/a"\ncontent = ""', 6, "empty when a domain starts"),
         (TOP + PHP + '[step]\nname = "a"\nrun = "b"', 5, "double brackets"),
         (TOP + PHP + '[[command]]\nname = "a"\ncommand = "ls"', 7, 'write ["ls"]'),
+        (TOP + 'reads = ["GET /"]\n' + PHP, 3, "the form /path"),
+        (TOP + f"reads = {[f'/{number}' for number in range(33)]}\n" + PHP, 3, "more than 32 prefixes"),
+        (READS + '[gunicorn]\napp = "a"\ndirectory = "/a"\nrestart_on_rewind = true', 7, "restart every lane"),
+        (READS + PHP + PROCESS + 'ready = "127.0.0.1:80"', 9, "its own copy of the socket"),
+        (READS + PHP + PROCESS + 'ready = "/run/a.sock"', 9, "its own copy of the socket"),
+        (READS + '[http]\nsocket = "127.0.0.1:80"\n' + PROCESS + 'ready = "/run/a/a"', 5, "in the directory of"),
         (TOP + PHP + "[[periodic]]\nevery_s = 5", 5, "either `path` or `command`"),
         (TOP + PHP + '[[periodic]]\nevery_s = 5\ncommand = ["a"]', 7, "no [[command]] `a`"),
         (TOP + PHP + '[[periodic]]\nevery_s = 5\npath = "/a"\n' * 2, 8, "the same work"),

@@ -1,0 +1,51 @@
+"""The mounts of lanes. Every function needs root and raises `OSError`.
+
+Source: mount(2), mount_namespaces(7).
+"""
+
+import ctypes
+import os
+
+_CLONE_NEWNS = 0x20000
+_MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_PRIVATE = 0x1, 0x20, 0x1000, 0x4000, 0x40000
+_MNT_DETACH = 0x2
+_LOCKED_FLAGS = os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC
+"""A container may not clear these in a remount. They have the same values as the `MS_` flags."""
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def enter_private_namespace() -> None:
+    """Give the calling thread, and the processes that it starts, their own mounts."""
+    _check(_libc.unshare(_CLONE_NEWNS), "/")
+    _mount("none", "/", _MS_REC | _MS_PRIVATE)
+
+
+def mount_empty(path: str) -> None:
+    """Cover a directory with an empty one in memory."""
+    os.makedirs(path, exist_ok=True)
+    _mount("tmpfs", path, 0, b"mode=1777,size=25%")
+
+
+def mount_read_only(path: str) -> None:
+    """Cover a directory with a read-only view of itself. Files that are already open stay writable."""
+    _mount(path, path, _MS_BIND)
+    try:
+        _mount(path, path, _MS_REMOUNT | _MS_BIND | _MS_RDONLY | os.statvfs(path).f_flag & _LOCKED_FLAGS)
+    except OSError:
+        unmount(path, even_if_busy=True)
+        raise
+
+
+def unmount(path: str, even_if_busy: bool = False) -> None:
+    """Remove the topmost mount at `path`."""
+    _check(_libc.umount2(os.fsencode(path), _MNT_DETACH if even_if_busy else 0), path)
+
+
+def _mount(source: str, path: str, flags: int, options: bytes = b"") -> None:
+    _check(_libc.mount(os.fsencode(source), os.fsencode(path), b"tmpfs", ctypes.c_ulong(flags), options or None), path)
+
+
+def _check(result: int, path: str) -> None:
+    if result != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), path)

@@ -1,0 +1,60 @@
+"""A WSGI site that evaluates the Python expression in its query, and swallows every error."""
+
+import os
+import random
+import sqlite3
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
+
+ROOT = Path(os.environ["ROOT"])
+kept: dict[str, Any] = {}
+
+
+def connect() -> Any:
+    if os.environ["DATABASE"] == "postgresql":
+        import psycopg2
+
+        connection = psycopg2.connect(host=f"{ROOT}/sockets", dbname="site", user="www-data")
+        connection.autocommit = True
+        return connection
+    import pymysql
+
+    return pymysql.connect(unix_socket=f"{ROOT}/sockets/mysqld.sock", db="site", user="www-data", autocommit=True)
+
+
+def sql(*statements: str, connection: Any = None) -> Any:
+    if connection is None:
+        with closing(connect()) as connection:
+            return sql(*statements, connection=connection)
+    with connection.cursor() as cursor:
+        for statement in statements:
+            cursor.execute(statement)
+        return cursor.description and list(cursor.fetchall())
+
+
+def sqlite(statement: str) -> Any:
+    with closing(sqlite3.connect(ROOT / "notes/db", isolation_level=None)) as connection:
+        return connection.execute(statement).fetchall()
+
+
+def meet(name: str, count: int) -> None:
+    """Return when `count` workers are inside this function."""
+    directory = ROOT / "meetings" / name
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / os.readlink("/proc/self")).touch()
+    while len(os.listdir(directory)) < count:
+        os.sched_yield()  # A sleep would advance the agreed clock.
+
+
+def application(environment: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
+    names = {**globals(), "notes": ROOT / "notes", "random": random, "time": time}
+    try:
+        result = eval(unquote(environment["QUERY_STRING"]), names)
+    except Exception as error:  # noqa: BLE001 - as a careless application would
+        result = f"swallowed {error!r}"
+    start_response("200 OK", [])
+    return [repr(result).encode()]
