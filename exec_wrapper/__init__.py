@@ -2,8 +2,8 @@
 
 In:     frames from the replica manager (`Execute`, `ApplyUpdates`, `TakeState`, …), over one link.
 Out:    the response frames (`Executed`, `Applied`, `StatePart`, …).
-Owns:   the wire format (`protocol`), the session, the links, the `ServiceAdapter` interface with its contract checks,
-        the generic HTTP adapter (`adapters`) and the example services (`examples`).
+Owns:   the wire format (`protocol`), the session with its read lanes, the links, the `ServiceAdapter` interface with
+        its contract checks, the generic HTTP adapter (`adapters`) and the example services (`examples`).
 Never:  interprets a payload outside an adapter, or needs more than Python 3.9 and its standard library. The database
         stores in `adapters` are the exception: they import the image's database drivers.
 Source: SPARE §4.3.1, §4.8; docs/reference/wrapper-protocol.md.

@@ -6,7 +6,7 @@ from typing import Callable, Dict, List, Optional, Set, Tuple, cast
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.lanes import Job, Request, Schedule
 from exec_wrapper.protocol.encoding import encode_executed, encode_read_done
-from exec_wrapper.protocol.wire import READ_PREFIXES_MAX, TEXT_BYTES_MAX, Execute, Read, ToWrapper
+from exec_wrapper.protocol.wire import READ_PREFIXES_MAX, TEXT_BYTES_MAX, Execute, Read, ToWrapper, new_tuple
 from exec_wrapper.service_adapter import LANES_MAX, ConcurrentReader, RequestContext, ServiceAdapter
 
 DECLINED_MAX = 1024
@@ -57,7 +57,7 @@ class Reads:
         """
         _, sequence, timestamp_us, seed, payload = request
         try:
-            reply = self._reader.read(lane, payload, RequestContext(sequence, timestamp_us, seed, True))
+            reply = self._reader.read(lane, payload, new_tuple(RequestContext, (sequence, timestamp_us, seed, True)))
         except Exception as error:  # noqa: BLE001 - an adapter may raise anything
             if type(error) not in self._logged_errors:
                 self._logged_errors.add(type(error))

@@ -41,6 +41,7 @@ from exec_wrapper.protocol.wire import (
     TakeState,
     ToWrapper,
     WrapperHello,
+    new_tuple,
 )
 from exec_wrapper.reads import Reads
 from exec_wrapper.service_adapter import RequestContext, Rewindable, SequencedUpdate, ServiceAdapter
@@ -269,7 +270,7 @@ class Session:
         if previous != self._covered or sequence <= previous:
             raise self._gap("Execute", previous, sequence)
         bytes_max = self._frame_bytes_max - EXECUTED_OVERHEAD_BYTES
-        context = RequestContext(sequence, timestamp_us, seed, self._wants_updates)
+        context = new_tuple(RequestContext, (sequence, timestamp_us, seed, self._wants_updates))
         reply, update = self._adapter.execute(payload, context)
         self._covered = sequence
         if not self._wants_updates:

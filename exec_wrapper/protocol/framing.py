@@ -87,6 +87,7 @@ from exec_wrapper.protocol.wire import (
     ToWrapper,
     WireError,
     WrapperHello,
+    new_tuple,
 )
 
 __all__ = [
@@ -140,14 +141,14 @@ def _decode_execute(data: bytes, start: int, stop: int) -> Execute:
     if stop - start < 56:
         raise _wrong_length("Execute", stop - start)
     _, _, previous, sequence, timestamp_us, seed = EXECUTE_LAYOUT.unpack_from(data, start - 5)
-    return Execute(previous, sequence, timestamp_us, seed, data[start + 56 : stop])
+    return new_tuple(Execute, (previous, sequence, timestamp_us, seed, data[start + 56 : stop]))
 
 
 def _decode_read(data: bytes, start: int, stop: int) -> Read:
     if stop - start < 56:
         raise _wrong_length("Read", stop - start)
     _, _, token, sequence, timestamp_us, seed = EXECUTE_LAYOUT.unpack_from(data, start - 5)
-    return Read(token, sequence, timestamp_us, seed, data[start + 56 : stop])
+    return new_tuple(Read, (token, sequence, timestamp_us, seed, data[start + 56 : stop]))
 
 
 def _decode_apply_updates(data: bytes, start: int, stop: int) -> ApplyUpdates:
@@ -226,7 +227,7 @@ def _decode_executed(data: bytes, start: int, stop: int) -> Executed:
     middle = start + 12 + reply_bytes
     if middle > stop:
         raise WireError("an Executed frame ends within its reply")
-    return Executed(sequence, data[start + 12 : middle], data[middle:stop])
+    return new_tuple(Executed, (sequence, data[start + 12 : middle], data[middle:stop]))
 
 
 def _decode_readable(data: bytes, start: int, stop: int) -> Readable:
@@ -246,7 +247,7 @@ def _decode_read_done(data: bytes, start: int, stop: int) -> ReadDone:
     if stop - start < 9:
         raise _wrong_length("ReadDone", stop - start)
     _, _, token, is_answered = READ_DONE_LAYOUT.unpack_from(data, start - 5)
-    return ReadDone(token, is_answered == 1 or _flag(is_answered), data[start + 9 : stop])
+    return new_tuple(ReadDone, (token, is_answered == 1 or _flag(is_answered), data[start + 9 : stop]))
 
 
 def _decode_state_part(data: bytes, start: int, stop: int) -> StatePart:

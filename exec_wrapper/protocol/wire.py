@@ -21,6 +21,8 @@ TEXT_BYTES_MAX = 1024
 READS_TOKEN = 2**64 - 1
 """A wrapper that supports `Read` answers a `Ping` with this token by `Readable`. Any other wrapper answers `Pong`."""
 READ_PREFIXES_MAX = 64
+new_tuple = tuple.__new__
+"""`new_tuple(Class, fields)` builds a `NamedTuple` in half the time of `Class(*fields)`; for hot paths."""
 
 
 class WireError(Exception):
@@ -57,7 +59,7 @@ class Ping(NamedTuple):
 
 
 class Execute(NamedTuple):
-    """Execute one request. Requests execute one at a time, in order."""
+    """Execute one request. The result is as if requests executed one at a time, in order."""
 
     previous: int
     sequence: int
