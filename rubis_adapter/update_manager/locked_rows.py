@@ -16,7 +16,7 @@ from rubis_adapter.update_manager.row_images import encode_values
 ROWS_MAX: Final = 1000
 """Further rows are not remembered, and are read again if they are updated."""
 
-_PLACES: Final = {
+_PLACES: Final[Mapping[object, tuple[int, int]]] = {
     column: (table, place)
     for table, definition in enumerate(SERVICE_TABLES)
     for place, column in enumerate(definition.columns, -1)
