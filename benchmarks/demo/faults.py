@@ -122,4 +122,6 @@ def unplanned_faults(cell: LocalCell, drill: str | None) -> dict[str, list[str]]
         for event in disputes
         if event["data"]["dissenters"] != [lies.get(event["data"]["sequence"])]
     }
-    return {"convictions": sorted(convicted - set(lies.values())), "disputed_requests": list(disputed.values())}
+    # A drill's lie is always ordered, so no disputed read is planned.
+    texts = [*disputed.values(), *(event["text"] for event in cell.events("read_disputed"))]
+    return {"convictions": sorted(convicted - set(lies.values())), "disputed_requests": texts}

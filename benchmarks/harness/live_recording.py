@@ -21,7 +21,14 @@ from rubis_adapter.client_emulator.emulation import run_emulation
 from rubis_adapter.client_emulator.settings import EmulatorSettings, Progress
 
 CHECKPOINT_TIMEOUT_S = 600.0
-DISAGREEMENTS = ("vote_contradicts", "vote_diverged", "vote_exceeded", "state_vote_exceeded", "domain_misbehaved")
+DISAGREEMENTS = (
+    "vote_contradicts",
+    "vote_diverged",
+    "vote_exceeded",
+    "state_vote_exceeded",
+    "domain_misbehaved",
+    "read_disputed",
+)
 """Events which show that a domain disagreed with the others or violated the protocol."""
 PROGRESS_INTERVAL_S = 10.0
 RECORDINGS = "recordings"

@@ -35,6 +35,11 @@ def test_only_the_planned_lie_is_excepted_unless_a_visitor_may_start_drills() ->
     assert unplanned_faults(cell, None) == {"convictions": ["s0.g1"], "disputed_requests": ["request_disputed 30"]}
 
 
+def test_a_disputed_read_is_never_planned() -> None:
+    cell = cast(LocalCell, RecordedCell(("read_disputed", {"sequence": 7, "domains": ["s0.g1", "s1.g1"]})))
+    assert unplanned_faults(cell, None)["disputed_requests"] == ["read_disputed 7"]
+
+
 GOOD = {
     "service": "rubis",
     "settings": {"session_s": 10},

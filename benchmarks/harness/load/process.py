@@ -81,6 +81,7 @@ class LoadProcess:
     def begin(self, wait_s: float) -> None:
         """Let a waiting generator begin. Return after `wait_s`, or earlier if it has ended."""
         assert self._process.stdin is not None
+        assert self._process.stdout is not None
         with suppress(BrokenPipeError):  # `run` reports the cause
             os.write(self._process.stdin.fileno(), b"go\n")
         select.select([self._process.stdout], [], [], wait_s)

@@ -279,7 +279,9 @@ def directory() -> Iterator[Path]:
 def test_a_real_cell_is_near_the_formula(directory: Path) -> None:
     """Requests of 8 KiB, an update of it, and a recovery: bytes are what is computed, within what time adds."""
     key = SystemKey("spare", "key-value", "", 1, 100, state_bytes=1 * MIB)
-    with running(key, KeyValueService(), Place(directory, directory, has_networks=False), lambda _: None) as system:
+    with running(
+        key, KeyValueService(), Place(directory, directory, has_networks=False, orders_reads=True), lambda _: None
+    ) as system:
         assert isinstance(system, CellSystem)
         samples = [measure_growth(system, GrowthWork(key, *sizes, 16, 1.0, 0)) for sizes in ((8192, 0), (64, 8192))]
         fill_state(system, lambda _: None)
