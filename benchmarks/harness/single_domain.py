@@ -48,7 +48,8 @@ class MachineSource:
 
     def sections(self) -> dict[str, Any]:
         """Return the configuration sections for this kind of domain."""
-        hypervisor = {"driver": self.driver, "image_dir": self.images.resolve()}
+        isolation = "none" if self.driver == "subprocess" else None
+        hypervisor = {"driver": self.driver, "image_dir": self.images.resolve(), "isolation": isolation}
         return {"service": {"image": self.image}, "hypervisor": hypervisor}
 
 
