@@ -74,6 +74,7 @@ class FreshDomain:
         """Prepare; `boot` starts the domain."""
         self.hello: WrapperHello | None = None
         self.boot_s = 0.0
+        self.console_path = Path(os.devnull)
         self._frames: asyncio.Queue[FromWrapper | None] = asyncio.Queue()
         self._powered: asyncio.Queue[PowerAction | None] = asyncio.Queue()
         self._end = ""
@@ -89,6 +90,7 @@ class FreshDomain:
         self._domains = domains
         started_s = time.monotonic()
         spec = DomainSpecs(config, SERVER).make(DOMAIN, 0)
+        self.console_path = spec.console_path
         await domains.start(spec)
         self.boot_s = time.monotonic() - started_s
         if self.hello is None:

@@ -27,6 +27,7 @@ from exec_wrapper.protocol.wire import READS_TOKEN, Execute, Executed, Ping, Rea
 TARGET_LANES = 8
 """The targets of the workloads apply to this number of lanes."""
 WARM_UP_ROUNDS = 1
+READY_TIMEOUT_S = 300.0
 _STEP_US = 1000
 
 
@@ -85,6 +86,7 @@ async def _measure(workload: Workload, settings: LanesSettings) -> tuple[list[fl
     async with AsyncExitStack() as stack:
         replicas = [await _start(stack, workload, settings.directory, lanes) for lanes in (1, settings.lanes)]
         reads = await _prepare(workload, replicas)
+        await _load_until_ready(replicas[1], reads, settings.lanes, workload.ready_text.format(lanes=settings.lanes))
         rates: tuple[list[float], list[float]] = ([], [])
         for order in itertools.islice(itertools.cycle(balanced_orders(2)), WARM_UP_ROUNDS + settings.rounds):
             for side in order:
@@ -131,6 +133,14 @@ async def _prepare(workload: Workload, replicas: Sequence[FreshDomain]) -> list[
             raise DomainFailed(f"the service declined the read {payload[:80]!r}")
         reads.append(KnownRead(request, answer))
     return reads
+
+
+async def _load_until_ready(replica: FreshDomain, reads: Sequence[KnownRead], lanes: int, text: str) -> None:
+    deadline_s = time.monotonic() + READY_TIMEOUT_S
+    while text not in replica.console_path.read_text(errors="replace"):
+        if time.monotonic() > deadline_s:
+            raise DomainFailed(f"the service did not start {lanes} lanes within {READY_TIMEOUT_S:.0f} s")
+        await throughput(replica, reads, 2 * lanes, 1.0)
 
 
 async def throughput(replica: FreshDomain, reads: Sequence[KnownRead], outstanding: int, session_s: float) -> float:

@@ -31,6 +31,8 @@ class Workload(NamedTuple):
     start_us: int
     target: float
     """The least ratio that eight lanes should reach on two cores."""
+    ready_text: str = ""
+    """For a service that starts its lanes under load: what its console shows once it has `{lanes}` of them."""
 
 
 @contextmanager
@@ -65,7 +67,7 @@ def django(_directory: Path, images: Path, report: Report) -> Iterator[Workload]
         visit("django", client, site.secret("admin_password"), Article.of("lanes", _UPLOAD_BYTES))
         return reads
 
-    yield Workload(lambda _: source, prepare, now_us(), 1.6)
+    yield Workload(lambda _: source, prepare, now_us(), 1.6, "{lanes} lanes are ready")
 
 
 @contextmanager
