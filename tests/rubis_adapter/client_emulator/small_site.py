@@ -89,7 +89,7 @@ class SmallSite:
         # A connection that is accepted and not yet served would outlive the site: first let them all arrive.
         for listening in self._server.sockets:
             asyncio.get_running_loop().remove_reader(listening)
-        for _ in range(TURNS_UNTIL_SERVED):
+        for _turn in range(TURNS_UNTIL_SERVED):
             await asyncio.sleep(0)
         self._server.close()
         self.drop_connections()
