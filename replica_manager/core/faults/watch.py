@@ -25,6 +25,7 @@ from replica_manager.protocol.roles import Role
 
 EXTRA_FACTOR = 4
 """An active domain whose vote is not needed may be late by this multiple of the stall timeout."""
+READ_OVERDUE = "a read exceeded the execution limit"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +47,7 @@ class _Waiting:
     owed: tuple[int, int, bool, int, int, bool] = (0, 0, False, 0, 0, False)
     since_ms: int = 0
     read: int = 0
-    """The token of its oldest unanswered read."""
+    """The token of the read that it must answer before anything else; 0 if none."""
     read_since_ms: int = 0
 
 
@@ -77,7 +78,8 @@ class DomainWatch:
         self._looked_ms = now_ms
         stopped = []
         for feed in self._feeds.values():
-            waited_ms = self._waited_ms(feed, now_ms, is_late)
+            read = _first_read(feed) if feed.reading else 0
+            waited_ms = self._waited_ms(feed, now_ms, is_late, is_reading=read > 0)
             if feed.role is Role.STARTING:
                 # Suspecting it would boot another domain and slow it down further. Stop it after the long timeout.
                 if waited_ms >= self._settings.state_timeout_ms:
@@ -88,12 +90,12 @@ class DomainWatch:
                 self._suspect(feed.domain, reason, output)
             if feed.executing and waited_ms >= self._settings.execution_limit_ms:
                 stopped.append((feed.domain, f"request {feed.executing[0]} exceeded the execution limit"))
-            elif feed.reading and self._read_ms(feed, now_ms, is_late) >= self._settings.execution_limit_ms:
-                stopped.append((feed.domain, "a read exceeded the execution limit"))
+            elif read and self._read_ms(feed, read, now_ms, is_late) >= self._settings.execution_limit_ms:
+                stopped.append((feed.domain, READ_OVERDUE))
         self._waiting = {domain: waiting for domain, waiting in self._waiting.items() if domain in self._feeds}
         return stopped
 
-    def _waited_ms(self, feed: Feed, now_ms: int, is_late: bool) -> int:
+    def _waited_ms(self, feed: Feed, now_ms: int, is_late: bool, *, is_reading: bool) -> int:
         """Return how long the same response has been awaited from the domain while it was running."""
         waiting = self._waiting.setdefault(feed.domain, _Waiting())
         executing = feed.executing[0] if feed.executing else 0
@@ -101,7 +103,7 @@ class DomainWatch:
         is_late_vote = executing > 0 and self._is_agreed(executing)
         changing = feed.applying_up_to or feed.rewinding_to
         owed = (executing, changing, feed.is_syncing, feed.state_point, feed.state_part_count, is_late_vote)
-        is_idle = owed[:4] == (0, 0, False, 0) or feed.power is not Power.RUNNING
+        is_idle = owed[:4] == (0, 0, False, 0) or feed.power is not Power.RUNNING or (is_reading and not is_late_vote)
         # `is_late` means that this process was paused. Responses that arrived meanwhile were not late.
         if is_idle or is_late or owed != waiting.owed:
             waiting.owed, waiting.since_ms = owed, now_ms
@@ -109,11 +111,11 @@ class DomainWatch:
             return now_ms - waiting.since_ms
         return int((now_ms - waiting.since_ms) / self._overload.factor(feed.domain, now_ms))
 
-    def _read_ms(self, feed: Feed, now_ms: int, is_late: bool) -> float:
-        """Return how long the same read has been the domain's oldest unanswered one."""
-        waiting, oldest = self._waiting[feed.domain], next(iter(feed.reading))
-        if is_late or oldest != waiting.read or feed.is_held_up or feed.applying_up_to or feed.is_syncing:
-            waiting.read, waiting.read_since_ms = oldest, now_ms
+    def _read_ms(self, feed: Feed, read: int, now_ms: int, is_late: bool) -> float:
+        """Return how long the domain has been working on the same read."""
+        waiting = self._waiting[feed.domain]
+        if is_late or read != waiting.read:
+            waiting.read, waiting.read_since_ms = read, now_ms
         factor = 1 if self._overload is None else self._overload.factor(feed.domain, now_ms)
         return (now_ms - waiting.read_since_ms) / factor
 
@@ -143,3 +145,14 @@ class DomainWatch:
         if record is not None and not record.suspicion and domain not in self._suspected:
             self._suspected.add(domain)
             output.proposals.append(encode_entry(Suspected(domain, reason, self._cell.sequence)))
+
+
+def _first_read(feed: Feed) -> int:
+    """Return the token of the oldest unanswered read, or 0 if it waits behind other work.
+
+    Only the work at the front of the queue is timed. Otherwise many slow requests would add up to a timeout, and any
+    client could have correct domains stopped.
+    """
+    token, (reads, _) = next(iter(feed.reading.items()))
+    ahead = (feed.executing[0] if feed.executing else 0, feed.applying_up_to, feed.is_blocking * feed.state_point)
+    return 0 if any(0 < sequence <= reads.position for sequence in ahead) else token

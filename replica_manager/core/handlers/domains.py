@@ -11,6 +11,7 @@ from replica_manager.core.cell.revival import end_entry
 from replica_manager.core.components import Components
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.faults.watch import READ_OVERDUE
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import (
@@ -86,7 +87,7 @@ class DomainHandler:
         feed = core.feeds.get(domain)
         if feed is None or feed.power is Power.GONE:
             return
-        executing = feed.executing[0] if feed.executing else 0
+        executing = feed.executing[0] if feed.executing and reason != READ_OVERDUE else 0
         # A wrapper that reports a failure sends its earlier answers first, so the request is known. A killed wrapper
         # may lose answers, so any outstanding request may have been the cause.
         through = feed.executing[-1] if executing and not reason.startswith(WRAPPER_FAILED) else executing

@@ -1,7 +1,7 @@
 """Has a local domain execute unordered reads at their position, and turns its answers into votes."""
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 
 from exec_wrapper.protocol.wire import ReadDone
@@ -17,8 +17,8 @@ from replica_manager.protocol.reasons import UNREQUESTED
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import READS_SINCE
 
-WAITING_BATCHES_MAX = 1024
-"""Batches that may wait for their position, and as many for a slow domain. Further ones are refused."""
+WAITING_READS_MAX = 4096
+"""Reads that may wait for their position, and as many for a slow domain. Further ones are refused."""
 
 OnOwnVote = Callable[[Reads, DomainId, int, bytes, bytes], None]
 """Receives a local vote on this server's own read: the batch, the domain, the index, the vote and the reply."""
@@ -56,11 +56,15 @@ class ReadExecution:
                 best = feed
         return best
 
+    def executing(self) -> set[bytes]:
+        """Return the keys of the batches that a local domain has received and not fully answered."""
+        return {reads.key for feed in self._feeds.values() for reads, _ in feed.reading.values()}
+
     def take(self, reads: Reads) -> None:
         """Accept a batch that has its position, unless this server may have answered a later request (R1)."""
         early, delivered = self.early, self._cell.sequence
         latest = early[-1].position if early else delivered
-        if reads.position < latest or len(early) >= WAITING_BATCHES_MAX or not self.is_allowed():
+        if reads.position < latest or (early and _is_full(early)) or not self.is_allowed():
             self.refuse(reads)
         elif reads.position > delivered:
             early.append(reads)
@@ -74,7 +78,7 @@ class ReadExecution:
 
     def _place(self, reads: Reads) -> None:
         cell, feed = self._cell, self.reader()
-        if feed is None or reads.position != cell.sequence or len(feed.reads) >= WAITING_BATCHES_MAX:
+        if feed is None or reads.position != cell.sequence or (feed.reads and _is_full(one[2] for one in feed.reads)):
             self.refuse(reads)
             return
         timestamp_us = max(reads.now_us + cell.clock_offset_us, cell.last_timestamp_us + 1)
@@ -137,3 +141,7 @@ class ReadExecution:
         """Send the votes since the last call, in one message per batch."""
         output.sends += self.votes.values()
         self.votes.clear()
+
+
+def _is_full(batches: Iterable[Reads]) -> bool:
+    return sum([len(reads.payloads) for reads in batches]) >= WAITING_READS_MAX

@@ -30,6 +30,8 @@ PAUSE_MS = 1_000
 CREDIT_MAX, DECLINE_COST, WASTE_PAUSE_MS = 64, 4, 10_000
 """An answered read earns one credit. A service that declines more than a fifth of its reads runs out, and pauses."""
 DISPUTES_MAX = 16
+SUSPICION_PAUSE_MS = 60_000
+"""After all voters were suspected. A faulty image would otherwise have correct domains replaced without a break."""
 
 
 @dataclass(slots=True)
@@ -58,6 +60,8 @@ class _Batch:
     position: int = 0
     domains: set[DomainId] = field(default_factory=set)
     """The domains that have voted."""
+    is_spoiled: bool = False
+    """Whether its votes no longer count. Its reads only wait until a domain has survived them."""
 
 
 class ReadOrigin:
@@ -197,6 +201,8 @@ class ReadOrigin:
         read.voters |= bit
         if vote == CRASHED or read.crashes:
             self._count_crash(batch, index, bit if vote == CRASHED else 0)
+        elif batch.is_spoiled:
+            self._order(self._close(batch, index))
         elif vote in (DECLINED, REFUSED):
             self._order(self._close(batch, index))
             self._credit -= DECLINE_COST
@@ -214,10 +220,15 @@ class ReadOrigin:
         read = batch.reads[index]
         read.crashes |= bit
         self._pause(PAUSE_MS)
-        if read.crashes != read.voters:
+        if read.crashes != read.voters or self._is_overtaken(read):
             self._order(self._close(batch, index))
         elif read.crashes == self._everyone:
             self._finish(self._close(batch, index), Outcome.SKIPPED)
+
+    def _is_overtaken(self, read: _Read) -> bool:
+        """Whether another attempt or a later request is being ordered, or was. It decides the outcome (R2)."""
+        client, number, _ = read.submission
+        return self._cell.clients.last_request(client)[0] >= number or self._admission.is_waiting(client)
 
     def _close(self, batch: _Batch, index: int) -> _Read:
         read = batch.reads.pop(index)
@@ -230,15 +241,14 @@ class ReadOrigin:
     def release(self, output: CoreOutput) -> None:
         """Reply to the agreed reads whose position is stable, so that no request they reveal can be undone."""
         agreed, prefix, answered = self.agreed, self._buffer.prefix, self._answered
-        last_request = self._cell.clients.last_request
         if len(answered) > self._cell.clients.entries_max:
             answered.clear()
         while agreed and agreed[0].batch.position <= prefix:
             read = agreed.popleft()
-            client, number, _ = read.submission
-            if last_request(client)[0] >= number:
-                self._order(read)  # another attempt was ordered meanwhile, and the client must get that one's reply
+            if self._is_overtaken(read):
+                self._order(read)
                 continue
+            client, number, _ = read.submission
             answered[client] = number
             self.answered_count += 1
             self._admission.answered += 1
@@ -277,29 +287,40 @@ class ReadOrigin:
             not self._cell.is_counted(domain) or domain not in record.votes for domain in domains
         )
         if domains and not is_explained:
+            self._pause(SUSPICION_PAUSE_MS)
             output.events.append(NamedEvent("read_disputed", {"domains": domains, "sequence": record.sequence}))
             reason = READ_DIFFERS.format(sequence=record.sequence)
             output.proposals += [encode_entry(Suspected(domain, reason, self._cell.sequence)) for domain in domains]
 
     def order_all(self) -> None:
-        """Order every open read, because its votes may no longer count. A read that has crashed a domain waits."""
+        """Order every open read, because its votes may no longer count. One that may be deadly waits (R3)."""
         self.prefixes = ()
         while self.agreed:
             self._order(self.agreed.popleft())
         self._batches.update((batch.key, batch) for batch in self.unsent)
         self.unsent.clear()
+        for batch in self._batches.values():
+            batch.is_spoiled = True
         self._order_where(lambda read: not read.crashes)
 
     def _order_where(self, is_due: Callable[[_Read], bool]) -> bool:
+        """Order the reads that are due, except those that a local domain executes and that no domain has survived.
+
+        Such a read may hang every domain. It ends with a vote or at the execution limit.
+        """
+        executing = self._execution.executing()
         due = [
-            (batch, index) for batch in self._batches.values() for index in batch.reads if is_due(batch.reads[index])
+            (batch, index)
+            for batch in self._batches.values()
+            for index, read in batch.reads.items()
+            if is_due(read) and (read.vote or batch.key not in executing)
         ]
         for batch, index in due:
             self._order(self._close(batch, index))
         return bool(due)
 
     def on_timer(self, now_ms: int, longest_ms: int) -> None:
-        """Order the reads that are late, and decide whether to try new ones. No read waits beyond `longest_ms`."""
+        """Order the reads that are late, and decide whether to try new ones. `longest_ms` limits a first vote."""
         passed_ms, self._looked_ms, self.now_ms = now_ms - self._looked_ms, now_ms, now_ms
         if self._batches:
             self._order_late(passed_ms, longest_ms)
