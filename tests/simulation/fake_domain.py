@@ -6,6 +6,7 @@ The service is a register file: `set KEY VALUE`, `get KEY`, `append KEY VALUE`. 
 from collections.abc import Iterator
 
 from exec_wrapper.protocol.wire import (
+    READS_TOKEN,
     Applied,
     ApplyUpdates,
     CancelState,
@@ -16,6 +17,9 @@ from exec_wrapper.protocol.wire import (
     OmitUpdates,
     Ping,
     Pong,
+    Read,
+    Readable,
+    ReadDone,
     SetPart,
     SetState,
     StatePart,
@@ -72,6 +76,9 @@ class FakeDomain:
     """
 
     newest_format = 1
+    lanes = 1
+    read_prefixes: tuple[bytes, ...] = ()
+    """Empty for a wrapper without unordered reads."""
 
     def __init__(self, name: str, rows_per_part: int = ROWS_PER_PART, disk: FakeDisk | None = None) -> None:
         """Boot from a disk; None: from a clean one."""
@@ -96,9 +103,14 @@ class FakeDomain:
         is_concurrent = not self.is_blocking
         return WrapperHello(b"e" * 16, self.cursor, self.newest_format, is_concurrent, "registers", "1", "fake")
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a snapshot keeps it from executing."""
+        return self.is_blocking and self._parts is not None
+
     def receive(self, frame: ToWrapper) -> list[FromWrapper]:
         """Handle one frame of the manager, and what was held back before it."""
-        if self.is_blocking and self._parts is not None and self._is_held_back(frame):
+        if self.is_blocked and self._is_held_back(frame):
             self._held.append(frame)
             return []
         answers = self._handle(frame)
@@ -107,7 +119,7 @@ class FakeDomain:
         return answers
 
     def _is_held_back(self, frame: ToWrapper) -> bool:
-        return isinstance(frame, Execute | ApplyUpdates | TakeState | Sync)
+        return isinstance(frame, Execute | Read | ApplyUpdates | TakeState | Sync)
 
     def _note_change(self, sequence: int, key: bytes) -> None:
         """A row is about to change."""
@@ -120,6 +132,10 @@ class FakeDomain:
             self._check_previous(frame.previous)
             self.previous = frame.sequence
             return [self._execute(frame)]
+        if isinstance(frame, Read):
+            assert self.read_prefixes, f"{self.name}: was sent a read without having offered any"
+            assert frame.sequence > self.previous, f"{self.name}: a read at {frame.sequence} after {self.previous}"
+            return [self._read(frame)]
         if isinstance(frame, ApplyUpdates):
             self._check_previous(frame.previous)
             self._apply(frame)
@@ -140,7 +156,8 @@ class FakeDomain:
             self.has_updates = False
             return []
         if isinstance(frame, Ping):
-            return [Pong(frame.token)]
+            is_offer = frame.token == READS_TOKEN and self.read_prefixes
+            return [Readable(self.lanes, self.read_prefixes) if is_offer else Pong(frame.token)]
         if isinstance(frame, CancelState):
             self._parts = None
             return []
@@ -167,6 +184,11 @@ class FakeDomain:
         self._write_behind()
         update = key + b" " + new if self.has_updates else b""
         return Executed(frame.sequence, b"%d:" % frame.timestamp_us + new, update)
+
+    def _read(self, frame: Read) -> ReadDone:
+        command, key, *_ = frame.payload.split(b" ", 2)
+        is_answered = command == b"get"
+        return ReadDone(frame.token, is_answered, self.rows.get(key, b"") if is_answered else b"")
 
     def _apply(self, frame: ApplyUpdates) -> None:
         for sequence, update in frame.updates:

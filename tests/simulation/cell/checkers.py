@@ -118,13 +118,15 @@ def check_linearizable(history: History, model: Model) -> None:
     """Every reply is the model's, and real time is kept.
 
     The sequence number of a request is its place in the linearization, so two conditions decide: the replies are
-    those of a sequential execution in that order, and who ended before another began comes before it.
+    those of a sequential execution in that order, and who ended before another began comes before it. Unordered reads
+    have no sequence number; see `reads`.
     """
-    for operation in history.operations:
+    ordered = [operation for operation in history.operations if operation.unordered is None]
+    for operation in ordered:
         identity = (operation.client, operation.number)
         require(not operation.is_skipped or identity in model.skipped_requests, "skipped requests", operation)
         require(not operation.is_lost or identity in model.replies, "a lost reply is one of an execution", operation)
-    answered = [operation for operation in history.operations if operation.replied_us >= 0]
+    answered = [operation for operation in ordered if operation.replied_us >= 0]
     placed = []
     for operation in answered:
         require((operation.client, operation.number) in model.replies, "stable replies", f"{operation} never ordered")

@@ -5,15 +5,18 @@ from typing import TYPE_CHECKING
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.requests import Outcome, Submission
-from tests.simulation.cell.history import History, Operation
+from tests.simulation.cell.history import History, Operation, Unordered
 from tests.simulation.cell.nondeterminism import CHOICES
+from tests.simulation.cell.options import KEYS
+from tests.simulation.cell.rules import require
 from tests.simulation.cell.world import World
 
 if TYPE_CHECKING:
     from tests.simulation.cell.server import SimulatedServer
 
 PATIENCE_US = 1_500_000
-KEYS = 9
+MOVE_CHANCE = 0.15
+"""Per attempt, that a client of a cell with unordered reads changes its server."""
 
 
 class SimulatedClient:
@@ -32,6 +35,9 @@ class SimulatedClient:
         self.nondeterministic_share = 0.0
         self.is_to_kill = False
         """Whether its next request kills every domain that executes it."""
+        self._reads = servers[0].options.reads
+        self._extra_reads = 0
+        self._last_server: SimulatedServer | None = None
         self._client: ClientId | None = None
         self._number = 0
         self._token = 0
@@ -51,7 +57,9 @@ class SimulatedClient:
 
     def _server(self) -> "SimulatedServer":
         up = [server for server in self._servers if server.is_serving] or self._servers
-        return self._world.random.choice(up)
+        if self._reads is None or self._last_server not in up or self._world.random.random() < MOVE_CHANCE:
+            self._last_server = self._world.random.choice(up)
+        return self._last_server
 
     # -- the identity ------------------------------------------------------------------------------------------
 
@@ -73,29 +81,42 @@ class SimulatedClient:
             self._left = 1
             self._next()
 
+    def read_once_more(self) -> None:
+        """Send two reads if no request is under way. The first may be ordered, if the client has changed its server."""
+        if self.is_done:
+            self._extra_reads = 1
+            self._begin(b"get k0")
+
     # -- requests ----------------------------------------------------------------------------------------------
 
     def _next(self) -> None:
         if self._left == 0 or self._client is None:
             return
         self._left -= 1
-        self._number += 1
-        draw = self._world.random
-        key = b"k%d" % draw.randrange(KEYS)
-        value = b"%s.%d" % (self._name.encode(), self._number)
+        draw, reads = self._world.random, self._reads
+        key = b"k%d" % draw.randrange(reads.keys if reads else KEYS)
+        value = b"%s.%d" % (self._name.encode(), self._number + 1)
         kind = draw.random()
         payload = b"get " + key if kind < 0.3 else (b"set " if kind < 0.5 else b"append ") + key + b" " + value
         if self.nondeterministic_share and draw.random() < self.nondeterministic_share:
             payload = b" ".join((draw.choice(list(CHOICES)), key, value))
         if self.is_to_kill:
             self.is_to_kill = False
-            payload = b"set " + key + b" " + value
+            is_read = reads is not None and draw.random() < reads.lethal_share
+            payload = (b"get " if is_read else b"set ") + key + b" " + value
             self._history.lethal.add(payload)
             self._history.is_bound_exceeded = True
+        if reads is not None:
+            self._extra_reads = draw.randint(0, reads.extra_max)
+        self._begin(payload)
+
+    def _begin(self, payload: bytes) -> None:
+        assert self._client is not None
+        self._number += 1
         self._operation = Operation(self._client, self._number, payload, self._world.now_us)
         self._history.operations.append(self._operation)
         self._send()
-        if draw.random() < 0.03:
+        if self._world.random.random() < 0.03:
             self._send()  # a client that repeats itself at once
 
     def _send(self) -> None:
@@ -111,6 +132,7 @@ class SimulatedClient:
 
     def _maybe_repeat(self, attempt: int) -> None:
         if self._operation is not None and attempt == self._attempt:
+            self._last_server = None
             self._send()
 
     def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
@@ -119,6 +141,7 @@ class SimulatedClient:
         if operation is None or number != operation.number:
             return
         if outcome is Outcome.UNAVAILABLE:
+            self._last_server = None
             self._world.after(20_000, self._send)
             return
         if outcome is Outcome.SKIPPED and self._history.held:
@@ -138,6 +161,21 @@ class SimulatedClient:
         operation.replied_us, operation.reply = self._world.now_us, reply
         self._finish()
 
+    def read_ended(self, number: int, outcome: Outcome, reply: bytes, unordered: Unordered) -> bool:
+        """A request was answered or skipped without a log entry. Return whether the client still waited for it."""
+        operation = self._operation
+        if operation is None or number != operation.number:
+            return False
+        operation.unordered = unordered
+        if outcome is Outcome.SKIPPED:
+            gone_us = [self._history.domain_gone_us.get(server.number, -1) for server in self._servers]
+            require(min(gone_us) >= operation.invoked_us, "only deadly reads are skipped", operation)
+        else:
+            operation.replied_us, operation.reply = self._world.now_us, reply
+        operation.is_skipped = outcome is Outcome.SKIPPED
+        self._finish()
+        return True
+
     def _has_outlived_all(self, operation: Operation) -> bool:
         """Whether every server has come back, one after the other, since a request was sent first.
 
@@ -149,4 +187,8 @@ class SimulatedClient:
 
     def _finish(self) -> None:
         self._operation = None
-        self._world.after(self._world.random.randrange(0, self._think_us), self._next)
+        if self._reads is not None and self._extra_reads:
+            self._extra_reads -= 1
+            self._begin(b"get k%d" % self._world.random.randrange(self._reads.keys))
+        else:
+            self._world.after(self._world.random.randrange(0, self._think_us), self._next)

@@ -31,7 +31,7 @@ def _gets_a_role(kind: str, data: dict[str, object]) -> bool:
 
 def check_acknowledged(servers: "Iterable[SimulatedServer]", history: History, model: Model) -> None:
     """Every write that a client was told of is in the state of a correct domain that serves."""
-    answered = [(one.client, one.number) for one in history.operations if one.replied_us >= 0]
+    answered = [(one.client, one.number) for one in history.operations if one.replied_us >= 0 and not one.unordered]
     require(model.skipped_requests.isdisjoint(answered), "acknowledged writes are there", "one was skipped")
     numbers = {model.replies[identity][0] for identity in answered}
     newest = max((sequence for sequence, _, _ in model.writes if sequence in numbers), default=0)

@@ -9,6 +9,7 @@ from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.misbehaviour import (
     FRESH_KINDS,
     KINDS,
+    READ_KINDS,
     ShortState,
     Stall,
     WrongHello,
@@ -70,6 +71,16 @@ class DomainFaults:
         kind = draw.choice(kinds)
         self._budget.note_bad(name)
         server.misbehave(name, kind(draw))
+        return True
+
+    def misbehave_on_reads(self) -> bool:
+        """An active domain begins to misbehave on unordered reads."""
+        found = self._choose()
+        if found is None or found[0].core.cell.domains[found[1]].role is not Role.ACTIVE:
+            return False
+        server, name = found
+        self._budget.note_bad(name)
+        server.misbehave(name, self._world.random.choice(READ_KINDS)(self._world.random))
         return True
 
     def show_common_defect(self) -> bool:

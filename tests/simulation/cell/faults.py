@@ -229,6 +229,8 @@ class Faults:
         draw, options = self._world.random, self._options
         for _ in range(options.domain_faults):
             self._try(self._when(), self._domains.misbehave)
+        for _ in range(options.reads.faults if options.reads else 0):
+            self._try(self._when(), self._domains.misbehave_on_reads)
         for _ in range(options.common_defects):
             self._try(self._when(), self._domains.show_common_defect)
         for _ in range(options.domain_kills):

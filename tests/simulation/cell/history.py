@@ -3,7 +3,7 @@
 import random
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from agreement.changes import Change, Entry
 from replica_manager.core.cell.effects import RequestResolved
@@ -15,8 +15,27 @@ from tests.simulation.cell.images import BAD_KINDS
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.named_events import names_of
 from tests.simulation.cell.rules import require
+from tests.simulation.fake_domain import FakeDomain
 
 KILLED_BY_REQUEST = "killed by a request"
+KILLED_BY_READ = "killed by a read"
+
+
+class Unordered(NamedTuple):
+    """How far the cell was when a client received the outcome of an unordered read."""
+
+    delivered: int
+    """The last position that any server had delivered."""
+    stable: int
+    """The stable prefix of the server that answered."""
+
+
+class ExecutedRead(NamedTuple):
+    """The state on which a correct domain executed an unordered read."""
+
+    domain: FakeDomain
+    sequence: int
+    rows: dict[bytes, bytes]
 
 
 @dataclass(slots=True)
@@ -35,6 +54,8 @@ class Operation:
     """It was executed before the cell lost power, and its reply is kept nowhere."""
     failure: Outcome | None = None
     """What a cell with best-effort determinism said instead of a reply."""
+    unordered: Unordered | None = None
+    """Set if it ended without a log entry."""
 
 
 @dataclass(slots=True)
@@ -63,6 +84,9 @@ class History:
         """Names that were known already when a domain was booted under them: its server may not have read of that."""
         self._successors: set[DomainId] = set()
         self.operations: list[Operation] = []
+        self.executed_reads: list[ExecutedRead] = []
+        self.domain_gone_us: dict[int, int] = {}
+        """Per server: when it last lost a domain."""
         self.events: Counter[str] = Counter()
         self.lied_until: dict[DomainId, int] = {}
         """For a domain that was faulty only in its first Hello: the number of core events until it was correct."""
@@ -150,6 +174,8 @@ class History:
                 # Its only lie is over and it has received the agreed state, so every rule applies to it again.
                 del self.faulty[data["domain"]]
                 self.lied_until[data["domain"]] = len(self.core_events)
+        if kind == "domain_gone":
+            self.domain_gone_us[server] = now_us
         if kind == "repaired":
             self.repairs[server] += 1
             self.events["second repair"] += self.repairs[server] > 1

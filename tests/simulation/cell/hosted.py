@@ -2,14 +2,15 @@
 
 from collections import Counter, deque
 from collections.abc import Callable
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from exec_wrapper.protocol.wire import ApplyUpdates, Execute, SetPart, SetState, Sync, TakeState, ToWrapper
+from exec_wrapper.protocol.wire import ApplyUpdates, Execute, Read, SetPart, SetState, Sync, TakeState, ToWrapper
 from replica_manager.core.execution.feed import PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import WRAPPER_FAILED
 from tests.simulation.cell.copy_checkers import check_copies_remain
-from tests.simulation.cell.history import KILLED_BY_REQUEST
+from tests.simulation.cell.history import KILLED_BY_READ, KILLED_BY_REQUEST, ExecutedRead
 from tests.simulation.cell.images import check_alone, is_bad, newest_format
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.nondeterminism import RewindingDomain
@@ -81,7 +82,7 @@ class HostedDomains:
         for name, domain in self.running.items():
             for _ in range(draw.randint(0, len(self._handed[name]))):
                 frame = self._handed[name].popleft()
-                if isinstance(frame, Execute) and frame.payload in self._server.history.lethal:
+                if isinstance(frame, Execute | Read) and frame.payload in self._server.history.lethal:
                     break
                 domain.receive(frame)
             domain.disk.lose(draw.choice((0, draw.randint(0, domain.disk.unsynced_count))))
@@ -156,6 +157,9 @@ class HostedDomains:
         self.running[domain] = replica
         replica.is_blocking = server.options.is_blocking
         replica.newest_format = newest_format(self.images.get(domain, ""))
+        reads = server.options.reads
+        if reads is not None and server.world.random.random() >= reads.plain_share:
+            replica.lanes, replica.read_prefixes = reads.lanes, reads.prefixes
         self._known.add(domain)
         self._busy_until_us[domain] = self._frozen[domain] = 0
         self._handed[domain] = deque()
@@ -248,6 +252,9 @@ class HostedDomains:
         if domain in self.suspended:
             self._frozen[domain] += 1
             return
+        if isinstance(self._handed[domain][0], Read) and not self._survives_read(domain):
+            self.kill(domain, KILLED_BY_READ)
+            return
         if reason := self._gives_up(domain):
             self.kill(domain, f"{WRAPPER_FAILED}: {reason}")
             return
@@ -265,6 +272,18 @@ class HostedDomains:
         elif answers:
             self._server.core.on_domain_frames(domain, answers, self._server.world.now_ms)
             self._server.touch()
+
+    def _survives_read(self, domain: DomainId) -> bool:
+        """Move the read whose lane finishes first to the front, and return whether it is harmless."""
+        handed, replica, history = self._handed[domain], self.running[domain], self._server.history
+        running = list(takewhile(lambda frame: isinstance(frame, Read), handed))[: replica.lanes]
+        read = self._server.world.random.choice(running)
+        assert isinstance(read, Read)
+        handed.remove(read)
+        handed.appendleft(read)
+        if domain not in history.faulty and not replica.is_blocked:
+            history.executed_reads.append(ExecutedRead(replica, read.sequence, dict(replica.rows)))
+        return read.payload not in history.lethal
 
     def _gives_up(self, domain: DomainId) -> str:
         """Return why the wrapper cannot answer its next frame; it has sent all earlier answers."""

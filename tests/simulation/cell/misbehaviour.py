@@ -16,6 +16,9 @@ from exec_wrapper.protocol.wire import (
     NextPart,
     Ping,
     Pong,
+    Read,
+    Readable,
+    ReadDone,
     SetPart,
     StatePart,
     StateSet,
@@ -60,7 +63,7 @@ class WrongReply(Misbehaviour):
 
     def say(self, frame: ToWrapper, right: FromWrapper) -> list[FromWrapper]:
         """Lie."""
-        return [right._replace(reply=b"lie")] if isinstance(right, Executed) else [right]
+        return [right._replace(reply=b"lie")] if isinstance(right, Executed | ReadDone) else [right]
 
 
 class WrongUpdate(Misbehaviour):
@@ -259,6 +262,47 @@ class DiesOf(Misbehaviour):
         self.is_fatal = isinstance(frame, Execute)
         return honest
 
+
+class WrongRead(Misbehaviour):
+    """Lies on unordered reads only, and claims to have answered those that write."""
+
+    def say(self, frame: ToWrapper, right: FromWrapper) -> list[FromWrapper]:
+        return [ReadDone(right.token, True, b"lie")] if isinstance(right, ReadDone) else [right]
+
+
+class DeclinedRead(Misbehaviour):
+    """Declines every read."""
+
+    def say(self, frame: ToWrapper, right: FromWrapper) -> list[FromWrapper]:
+        return [ReadDone(right.token, False, b"")] if isinstance(right, ReadDone) else [right]
+
+
+class OmittedRead(Misbehaviour):
+    """Never answers a read, but everything else."""
+
+    def say(self, frame: ToWrapper, right: FromWrapper) -> list[FromWrapper]:
+        return [] if isinstance(right, ReadDone) else [right]
+
+
+class UnaskedRead(Misbehaviour):
+    """Adds a frame to its answer to a read."""
+
+    def say(self, frame: ToWrapper, right: FromWrapper) -> list[FromWrapper]:
+        if not isinstance(right, ReadDone):
+            return [right]
+        return [right, self.draw.choice((right, right._replace(token=right.token + 1000), Readable(1, (b"",))))]
+
+
+class DiesOfRead(Misbehaviour):
+    """Crashes on an unordered read."""
+
+    def answer(self, frame: ToWrapper, honest: list[FromWrapper]) -> list[FromWrapper]:
+        self.is_fatal = isinstance(frame, Read)
+        return honest
+
+
+READ_KINDS = (WrongRead, WrongRead, DeclinedRead, OmittedRead, UnaskedRead, DiesOfRead)
+"""Misbehaviour that no ordered request reveals."""
 
 KINDS: dict[str, tuple[type[Misbehaviour], ...]] = {
     "votes": (WrongReply, WrongUpdate, HiddenUpdate),

@@ -8,6 +8,20 @@ from replica_manager.protocol.reasons import DISSENT
 LEAST_SHARE = 0.01
 """Share of the seeds in which each of them must occur."""
 
+BEFORE_READS = (
+    "link healed",
+    "domain_gone",
+    "repaired",
+    "rejoined",
+    "cell_restarted",
+    "skip",
+    "recovery_complete",
+    "roll_out_complete",
+    "version_raised",
+    "domain_rewound",
+)
+"""Events after which unordered reads must work again."""
+
 NAMED_EVENTS = (
     "LeaderChanged",
     "WitnessUsed",
@@ -94,6 +108,12 @@ NAMED_EVENTS = (
     "void",
     "domain_rewound",
     "dissenter suspected",
+    "read answered",
+    "read skipped",
+    "read_disputed",
+    "read during a recovery",
+    "read beside a faulty domain",
+    *(f"read after {kind}" for kind in BEFORE_READS),
 )
 """Names of agreement's events, of the managers', and of what `names_of` and the history make of these."""
 

@@ -6,6 +6,8 @@ from exec_wrapper.protocol.wire import (
     Execute,
     Executed,
     FromWrapper,
+    Read,
+    ReadDone,
     Rewind,
     Rewound,
     Sync,
@@ -85,6 +87,11 @@ class RewindingDomain(FakeDomain):
         self._note_change(frame.sequence, payload.split(b" ", 2)[1])
         executed = super()._execute(frame._replace(payload=payload))
         return executed._replace(reply=executed.reply + mark)
+
+    def _read(self, frame: Read) -> ReadDone:
+        payload, mark = resolve(frame.payload, self._draw.randrange(choices_of(frame.payload)))
+        done = super()._read(frame._replace(payload=payload))
+        return done._replace(reply=done.reply + mark) if done.is_answered else done
 
     def _note_change(self, sequence: int, key: bytes) -> None:
         self._undo.append((sequence, key, self.rows.get(key)))

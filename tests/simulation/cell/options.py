@@ -22,12 +22,34 @@ from tests.simulation.cell.misbehaviour import KINDS
 
 ALL_END, DISKS_FILL, SHUTDOWN, POISON = COMMON_CAUSES = ("all end", "disks fill", "shutdown", "repeated poison")
 BROKEN_HOST_SHARE = 0.12
+KEYS = 9
 COMMON_CAUSE_SHARE = 0.25
 CLIENT_TABLE_ENTRIES_MAX = 50
 HISTORY_BYTES_AMPLE = 64 * 1024 * 1024
 BEST_EFFORT_SHARE = 0.4
 DISPUTES = DisputeSettings(timeout_ms=4_000, replace_interval_ms=3_000)
 NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, patience_ms=1_500)
+READS_SHARE = 0.75
+
+
+@dataclass(frozen=True)
+class ReadOptions:
+    """How a cell and its clients use unordered reads."""
+
+    lanes: int = 1
+    extra_max: int = 2
+    """After each drawn request, a client sends up to this many reads without a pause."""
+    keys: int = KEYS
+    """With few keys, most reads race with a write."""
+    prefixes: tuple[bytes, ...] = (b"get ", b"coin ", b"noise ", b"maybe ")
+    plain_share: float = 0.0
+    """Share of the domains whose wrapper has no reads."""
+    misplaced_share: float = 0.0
+    """Share of the batches for which the leader names a position that is too low or too high. That must be safe."""
+    faults: int = 0
+    """Domains that begin to misbehave on reads only."""
+    lethal_share: float = 0.0
+    """Share of reads among the requests that kill every domain."""
 
 
 @dataclass(frozen=True)
@@ -143,6 +165,8 @@ class Options:
     spool: SpoolSettings = SpoolSettings()  # noqa: RUF009  (frozen)
     """When waiting updates go to disk."""
     records_kept: int = RECORDS_KEPT
+    reads: ReadOptions | None = None
+    """None: every request is ordered."""
 
     @property
     def mode(self) -> Mode:
@@ -182,6 +206,7 @@ class Options:
             spool=self.spool,
             disputes=DISPUTES,
             resolves_held=self.resolves_held,
+            asks_for_reads=self.reads is not None,
             recovery=RecoverySettings(
                 updates=self.recovery_updates,
                 resilient_every=3,
@@ -239,7 +264,25 @@ def _draw_returns(draw: random.Random, crashes: int, *, is_faulty: bool) -> dict
 
 
 def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
-    """Draw what happens in a run.
+    """Draw what happens in a run. Most cells have unordered reads."""
+    drawn, draw = draw_without_reads(seed, mode_name), random.Random(f"reads {seed}")
+    if draw.random() >= READS_SHARE:
+        return drawn
+    reads = ReadOptions(
+        lanes=draw.choice((1, 2, 8)),
+        extra_max=draw.choice((1, 2, 3)),
+        keys=draw.choice((2, KEYS, KEYS)),
+        prefixes=ReadOptions.prefixes + draw.choice((*[()] * 7, (b"append k0 ",), (b"append k0 ",), (b"",))),
+        plain_share=draw.choice((0, 0, 0, 0, 0, 0.3)),
+        faults=draw.choice((0, 1, 2)) if drawn.is_faulty and drawn.mode.is_voting else 0,
+        lethal_share=draw.choice((0, 0.5, 1)),
+        misplaced_share=draw.choice((0, 0, 0.05)),
+    )
+    return replace(drawn, reads=reads)
+
+
+def draw_without_reads(seed: int, mode_name: ModeName = "spare") -> Options:
+    """Draw a run in which every request is ordered. Reads would change the course of a seed that a test names.
 
     One seed in ten starts at protocol version 1 and one in ten at version 2; some of these are upgraded while they run.
     In all other seeds every server runs the newest version from the start.

@@ -12,6 +12,7 @@ from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.options import Options
+from tests.simulation.cell.reads import is_idle
 from tests.simulation.cell.rules import require
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ def unrest(server: "SimulatedServer", options: Options) -> str | None:
         # It waits while a server is away, if no fault is tolerated then.
         "a roll-out is under way": core.cell.roll_outs.current is not None and core.cell.f_prime > 0,
         f"{core.admission.waiting_count} clients wait": core.admission.waiting_count > 0,
+        "an unordered read is open": not is_idle(core),
         f"{core.voter.early_vote_count} votes wait for their entry": core.voter.early_vote_count > 0,
         f"{values} values are kept": values > 0,
         f"{core.buffer.entry_count} updates are kept": core.buffer.entry_count > update_limit,
@@ -63,6 +65,7 @@ def _owed(feed: Feed) -> list[str]:
         return ["the end"]
     owed = {
         "an answer": bool(feed.executing),
+        "a read": bool(feed.reads or feed.reading),
         "a confirmation": feed.applying_up_to > 0,
         "a rewind": feed.rewinding_to > 0,
         "a sync": feed.is_syncing,

@@ -5,6 +5,8 @@ from typing import Any
 
 from agreement.identifiers import Identity, MemberId
 from replica_manager.protocol.modes import ModeName
+from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import READS_SINCE
 from tests.simulation.cell import checkers, domain_checkers, rest
 from tests.simulation.cell.canary import Plant
 from tests.simulation.cell.checkers import Model
@@ -15,7 +17,8 @@ from tests.simulation.cell.history import History
 from tests.simulation.cell.images import check_images
 from tests.simulation.cell.member import SimulatedWitness
 from tests.simulation.cell.network import Network, NetworkFaults
-from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, Options, draw_options
+from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, Options, ReadOptions, draw_options
+from tests.simulation.cell.reads import check_reads
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.server import SimulatedServer
 from tests.simulation.cell.settled_model import SettledModel, check_best_effort
@@ -33,6 +36,9 @@ NUDGE_US = 10_000_000
 PROVING_US = 120_000_000
 """Time for what is left of a roll-out."""
 PROVING_NUDGE_US = 500_000
+READING_US = 70_000_000
+"""Longer than any pause of unordered reads."""
+READING_NUDGE_US = 1_000_000
 SETTLING_US = 400_000
 """What was ordered last is delivered everywhere by then."""
 QUIET_US = 600_000
@@ -78,6 +84,7 @@ class Run:
         )
 
     def _healed(self, sender: MemberId, receiver: MemberId) -> None:
+        self.history.event(-1, "link healed")
         for server in self.servers:
             if server.own in (sender, receiver):
                 server.on_link_new(receiver if server.own == sender else sender)
@@ -117,6 +124,8 @@ class Run:
             # The roll-out began after those requests, or restarting servers had not read it from their logs yet.
             self._finish_roll_out()
             self._come_to_rest()
+        if self.options.reads is not None:
+            self._read_again(self.options.reads)
         self.check()
         sent, ordered = self.history.manager_messages, len(self.history.longest_order)
         self.world.run_until(self.world.now_us + QUIET_US, lambda: False)
@@ -139,6 +148,23 @@ class Run:
                 return
             self.clients[0].send_one_more()
         self.world.run_until(self.world.now_us + NUDGE_US, self._is_at_rest)
+
+    def _read_again(self, reads: ReadOptions) -> None:
+        """Whatever has happened, a whole cell of correct domains returns to unordered reads."""
+        history, cell = self.history, self.live[0].core.cell
+        is_whole = len(self.live) == len(self.servers) and cell.version >= READS_SINCE and self._is_at_rest()
+        has_faulty = any(record.domain in history.faulty for record in cell.domains_in(Role.ACTIVE))
+        if not is_whole or has_faulty or reads.plain_share:
+            return
+        before = history.events["read answered"]
+        for _ in range(READING_US // READING_NUDGE_US):
+            for client in self.clients:
+                client.read_once_more()
+            self.world.run_until(self.world.now_us + READING_NUDGE_US, lambda: history.events["read answered"] > before)
+            if history.events["read answered"] > before:
+                self._come_to_rest()
+                return
+        raise RuleBroken("liveness: every read is ordered")
 
     def _is_rolling(self) -> bool:
         return any(server.core.cell.roll_outs.current is not None for server in self.live)
@@ -192,6 +218,7 @@ class Run:
         kind = SettledModel if self.options.is_best_effort else Model
         model = kind(self.history, self.options.mode, CLIENT_TABLE_ENTRIES_MAX)
         checkers.check_linearizable(self.history, model)
+        check_reads(self.history, model)
         checkers.check_client_history(self.history, model)
         checkers.check_timestamps(self.history, model)
         checkers.check_cell_states(self.live)

@@ -12,7 +12,7 @@ from typing import Any
 from agreement.changes import Change, ServerJoined, ServerLeft
 from agreement.errors import ProposalError
 from agreement.identifiers import Identity, MemberId
-from agreement.output import RejoinNeeded, Removed, SnapshotInstalled, SnapshotWanted
+from agreement.output import LeaderChanged, RejoinNeeded, Removed, SnapshotInstalled, SnapshotWanted
 from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END
 from replica_manager.core.cell.effects import RequestResolved
@@ -43,6 +43,7 @@ from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.network import Network
 from tests.simulation.cell.nondeterminism import choices_of
 from tests.simulation.cell.options import Options
+from tests.simulation.cell.reads import deliver_reply, frontier
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.world import World
 from tests.simulation.fake_domain import FakeDomain
@@ -123,6 +124,7 @@ class SimulatedServer(SimulatedMember):
         self.begin_process_run(self._make_node(memory))
         assert isinstance(self.agreement, Node)
         self.core.membership.incarnation = self.agreement.identity.incarnation
+        self.core.reads.frontier = partial(frontier, self)
         if memory.standing is MemberState.LEARNING:
             self.write((delete_all_checkpoints(),), lambda: None)
         self.hosted.open(keep_disks=memory.standing is MemberState.RETURNING or self.keeps_disks)
@@ -351,6 +353,8 @@ class SimulatedServer(SimulatedMember):
                 case Removed() | RejoinNeeded():
                     self.rejoin(event.latest_incarnation if isinstance(event, Removed) else 0)
                     return
+                case LeaderChanged(leader=leader):
+                    self.core.reads.leader = None if leader is None else leader.number
                 case SnapshotWanted() if self._missed is not None:
                     self._missed.append(partial(self._hear, [event]))
                 case SnapshotWanted(member=member):
@@ -420,7 +424,7 @@ class SimulatedServer(SimulatedMember):
         for opening in output.openings:
             opening.sink.client_opened(opening.token, opening.client)
         for reply in output.replies:
-            reply.sink.replied(reply.client, reply.number, reply.outcome, reply.reply)
+            deliver_reply(self, reply)
         self._note(output)
         self._repair(output)
         self.file.take(output.export)

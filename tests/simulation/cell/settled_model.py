@@ -78,6 +78,10 @@ class SettledModel(Model):
             if choices_of(operation.payload) == 1:
                 found.append(operation)
                 continue
+            if operation.unordered is not None and operation.replied_us >= 0:
+                key = operation.payload.split(b" ", 2)[1]
+                found.append(replace(operation, payload=b"get " + key, reply=operation.reply.partition(b"|")[0]))
+                operation = replace(operation, replied_us=-1)  # an abandoned copy may be ordered (R2)
             sequence, reply = self.replies.get((operation.client, operation.number), (0, b""))
             for one in [one for one in self.possible.get(sequence, ()) if one.reply == reply][:1]:
                 found.append(replace(operation, payload=one.payload, reply=operation.reply.removesuffix(one.mark)))

@@ -11,7 +11,7 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 from replica_manager.server.control.status import explanation
 from tests.simulation.cell.misbehaviour import Silence, WrongReply, WrongUpdate
-from tests.simulation.cell.options import draw_options, quiet
+from tests.simulation.cell.options import draw_without_reads, quiet
 from tests.simulation.cell.planted_settlement import SETTLEMENT_CANARIES
 from tests.simulation.cell.run import Run
 
@@ -96,7 +96,7 @@ def test_a_restart_may_put_more_updates_into_the_buffer_than_its_bound():
 def test_a_rule_that_is_taken_out_is_missed(name):
     canary, found = SETTLEMENT_CANARIES[name], []
     for seed in chain([SEEN_IN.get(name, 0)], range(3000)):
-        options = draw_options(seed)
+        options = draw_without_reads(seed)
         if not canary.shows(options):
             continue
         try:

@@ -5,7 +5,7 @@ from itertools import chain
 
 import pytest
 
-from tests.simulation.cell.options import draw_options, draw_pinned_options
+from tests.simulation.cell.options import draw_pinned_options, draw_without_reads
 from tests.simulation.cell.planted import CANARIES
 from tests.simulation.cell.run import Run
 
@@ -60,8 +60,8 @@ def test_a_planted_mistake_is_found(name: str) -> None:
     canary = CANARIES[name]
     first, seeds = SEEN_IN.get(name, 0), range(RARE.get(name, SEEDS_MAX))
     assert first in seeds
-    pinned = [(first, draw_pinned_options(first)), (first, draw_options(first))] if name in SEEN_IN else []
-    drawn = chain(pinned, ((seed, draw_options(seed)) for seed in seeds))
+    pinned = [(first, draw_pinned_options(first)), (first, draw_without_reads(first))] if name in SEEN_IN else []
+    drawn = chain(pinned, ((seed, draw_without_reads(seed)) for seed in seeds))
     found = []
     for seed, options in drawn:
         if not canary.shows(options):

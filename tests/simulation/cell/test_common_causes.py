@@ -16,7 +16,7 @@ from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import RecordingSink
 from tests.simulation.cell.options import ALL_END, COMMON_CAUSES, POISON, Options, quiet, with_common_cause
-from tests.simulation.cell.run import Run, draw_options
+from tests.simulation.cell.run import Run, draw_without_reads
 
 pytestmark = pytest.mark.slow
 
@@ -201,7 +201,7 @@ def test_a_server_without_domains_leaves_soon_if_the_others_can_answer_only_then
 
 def test_a_server_keeps_its_disks_in_the_cell_while_a_common_cause_spreads() -> None:
     """In this seed one server has crashed, and a silent domain is among the two that end last."""
-    run = Run(105300139, draw_options(105300139))
+    run = Run(105300139, draw_without_reads(105300139))
     run.go()
     assert run.history.events["cell_reboots"] > 0
     assert run.history.events["server_leaves"] == 0
@@ -216,6 +216,6 @@ def test_a_server_keeps_its_disks_in_the_cell_while_a_common_cause_spreads() -> 
     ],
 )
 def test_rare_interleavings_pass_all_checkers(seed: int) -> None:
-    run = Run(seed, draw_options(seed))
+    run = Run(seed, draw_without_reads(seed))
     run.go()
     assert all(client.is_done for client in run.clients)

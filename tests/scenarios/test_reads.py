@@ -1,0 +1,545 @@
+"""Unordered reads: their position, the client table, faults, and limits.
+
+Source: docs/protocol.md, R1 to R3.
+"""
+
+from dataclasses import replace
+
+import pytest
+
+from agreement.changes import ServerLeft
+from exec_wrapper.protocol.wire import Executed, Read, ReadDone
+from replica_manager.core.faults.watch import READ_OVERDUE, WatchSettings
+from replica_manager.core.reads import execution, origin
+from replica_manager.protocol.large_values import LARGE_BYTES
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.peer_messages import Reads, ReadVotes, StableNotice, Votes
+from replica_manager.protocol.requests import Outcome
+from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.lockstep_cell import FAULTS
+from tests.scenarios.reading_cell import ACTIVE_0, ACTIVE_1, PASSIVE_0, PASSIVE_1, Client, ReadingCell
+from tests.simulation.cell.reads import is_idle
+
+SHORT_LIMITS = {
+    "faults": replace(FAULTS, stall_max_ms=1_000),
+    "watch": WatchSettings(applied_timeout_ms=1_000, state_timeout_ms=1_000, execution_limit_ms=3_000),
+}
+"""As by default, the execution limit is the longest timeout."""
+
+# -- R1: the position of a read ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("mode", ["spare", "appbft", "crash"])
+@pytest.mark.parametrize("server", [0, 1])
+def test_r1_a_read_is_answered_without_a_log_entry(mode, server):
+    cell = ReadingCell(mode)
+    sequence = cell.sequence
+    assert [cell.reader.send(b"get a", server) for _ in range(3)] == [b"old"] * 3
+    assert (cell.sequence, cell.counts) == (sequence, (3, 0))
+    assert all(map(is_idle, cell.cores))
+
+
+def test_r1_only_active_domains_execute_a_read_and_all_with_the_same_context():
+    cell = ReadingCell()
+    cell.reader.queue(b"get a")
+    cell.writer.send(b"get a")
+    first, second = cell.domains[ACTIVE_0].reads
+    assert cell.domains[ACTIVE_1].reads == [first, second]
+    assert first.seed != second.seed
+    assert first.timestamp_us > cell.cores[0].cell.last_timestamp_us
+    assert not cell.domains[PASSIVE_0].reads
+
+
+def test_r1_a_read_waits_for_its_position_and_sees_nothing_later():
+    cell = ReadingCell()
+    later = Client(cell)
+    cell.cores[0].reads.frontier = lambda: (cell.sequence + 1, 0)
+    assert cell.reader.send(b"get a") is None
+    cell.writer.queue(b"set a new")
+    later.send(b"set a later")
+    assert (cell.reader.result, cell.counts) == (b"new", (1, 0))
+
+
+def test_r1_a_domain_that_catches_up_by_updates_stops_at_the_position():
+    cell = ReadingCell()
+    cell.cores[1].order_activation(PASSIVE_1)
+    cell.pause(PASSIVE_1)
+    cell.settle()
+    cell.cores[1].read_execution.reader = lambda: cell.cores[1].feeds[PASSIVE_1]
+    cell.tick(50)
+    cell.writer.send(b"set a new")
+    cell.reader.send(b"get a")
+    cell.writer.send(b"set a later")
+    cell.proceed(PASSIVE_1)
+    assert (cell.reader.result, cell.counts) == (b"new", (1, 0))
+    assert not cell.domains[PASSIVE_1].executed
+
+
+def stale_cell(mode):
+    """Server 1 has answered a write that the leader has not delivered."""
+    cell = ReadingCell(mode)
+    cell.is_unread = lambda server: server == 0
+    assert cell.writer.send(b"set a new", server=1).endswith(b"new")
+    return cell
+
+
+@pytest.mark.parametrize("mode", ["appbft", "crash"])
+def test_r1_a_server_that_has_delivered_a_later_entry_refuses(mode):
+    cell = stale_cell(mode)
+    assert cell.reader.send(b"get a") is None
+    cell.is_unread = lambda _server: False
+    cell.settle()
+    assert (cell.reader.result, cell.counts) == (b"new", (0, 1))
+
+
+@pytest.mark.parametrize("mode", ["spare", "appbft", "crash"])
+def test_r1_the_reply_needs_the_votes_of_all_servers(mode):
+    cell = ReadingCell(mode)
+    last = len(cell.cores) - 1
+    cell.is_lost = lambda sender, _receiver, message: sender == last and isinstance(message, ReadVotes)
+    assert cell.reader.send(b"get a") is None
+
+
+def test_r1_in_crash_mode_a_peer_confirms_without_waiting_for_its_domain():
+    cell = ReadingCell("crash")
+    cell.pause(ACTIVE_1)
+    assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (1, 0))
+
+
+def test_r1_votes_for_different_positions_do_not_add_up():
+    cell = ReadingCell()
+    cell.delay(Reads)
+    cell.reader.send(b"get a")
+    ((_, _, reads),) = cell.delayed
+    cell.delayed = [(0, 1, Reads(0, reads.key, reads.position + 1, reads.now_us, reads.payloads))]
+    cell.writer.send(b"set b other")
+    cell.release()
+    assert cell.counts == (0, 1)
+
+
+def test_r1_the_vote_of_a_domain_that_is_not_active_does_not_count():
+    cell = ReadingCell()
+    cell.delay(ReadVotes)
+    cell.reader.send(b"get a")
+    ((_, _, votes),) = cell.delayed
+    cell.delayed = [(1, 0, ReadVotes(votes.key, votes.position, PASSIVE_1, votes.indexes, votes.votes))]
+    cell.release()
+    assert cell.counts == (0, 1)
+
+
+def unstable_read():
+    """All servers agree on a read that shows a write, whose own votes are delayed."""
+    cell = ReadingCell()
+    cell.delay(Votes, StableNotice)
+    cell.writer.send(b"set a new")
+    assert cell.reader.send(b"get a") is None
+    assert cell.cores[0].reads.agreed
+    return cell
+
+
+def test_r1_the_reply_waits_until_the_position_is_stable():
+    cell = unstable_read()
+    cell.release()
+    assert (cell.reader.result, cell.counts) == (b"new", (1, 0))
+
+
+def test_r1_a_read_does_not_show_a_write_that_is_skipped():
+    cell = unstable_read()
+    cell.is_lost = lambda *_: False
+    cell.cores[0].order_resolution(cell.sequence, "skip", 1)
+    cell.pass_time(500)
+    assert (cell.writer.result, cell.reader.result) == (Outcome.SKIPPED, b"old")
+
+
+def test_r1_a_role_change_discards_the_votes_so_far():
+    cell = ReadingCell()
+    cell.delay(ReadVotes)
+    cell.reader.send(b"get a")
+    cell.cores[0].order_activation(PASSIVE_0)
+    cell.settle()
+    assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
+
+
+def test_r1_a_read_that_was_executing_during_a_role_change_is_ordered_afterwards():
+    cell = ReadingCell()
+    cell.pause(ACTIVE_0, ACTIVE_1)
+    cell.reader.send(b"get a")
+    cell.cores[0].order_activation(PASSIVE_0)
+    cell.settle()
+    cell.proceed(ACTIVE_0, ACTIVE_1)
+    assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
+
+
+def test_r1_a_broken_link_orders_open_reads_at_once():
+    cell = ReadingCell()
+    cell.delay(ReadVotes)
+    cell.reader.send(b"get a")
+    cell.cores[0].on_peer_down(1)
+    cell.settle()
+    assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
+
+
+def test_r1_no_server_takes_part_after_one_has_left():
+    cell = ReadingCell()
+    cell.order_change(ServerLeft(1, fenced=True))
+    assert not cell.cores[0].read_execution.is_allowed()
+    cell.tick(50)
+    assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 0))
+
+
+def test_r1_a_server_that_is_not_serving_refuses():
+    cell = ReadingCell()
+    cell.cores[1].membership.standing = MemberState.RESTARTING
+    cell.reader.send(b"get a")
+    assert cell.counts == (0, 1)
+
+
+def test_r1_a_server_that_needs_every_request_in_the_log_refuses():
+    cell = ReadingCell()
+    cell.cores[1].read_execution.holds.add("recording")
+    assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 1))
+
+
+def test_r1_a_server_whose_wrapper_has_no_reads_refuses():
+    cell = ReadingCell()
+    cell.cores[1].feeds[ACTIVE_1].read_prefixes = ()
+    assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 1))
+    assert not cell.domains[ACTIVE_1].reads
+
+
+def test_r1_a_cell_at_an_older_version_orders_every_request():
+    assert not ReadingCell(version=2).is_reading()
+
+
+def test_r1_the_first_request_of_a_cell_with_a_set_clock_is_ordered():
+    cell = ReadingCell(clock_start_us=5)
+    assert not cell.is_reading()
+    cell.tick(50)
+    assert cell.is_reading()
+
+
+def test_r1_a_server_that_is_not_the_leader_names_no_position():
+    cell = ReadingCell()
+    cell.cores[0].reads.leader = 1
+    assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 1))
+
+
+def test_r1_a_position_that_is_never_reached_times_out():
+    cell = ReadingCell()
+    cell.cores[0].reads.frontier = lambda: (cell.sequence + 100, 0)
+    assert cell.reader.send(b"get a") is None
+    cell.pass_time(300)
+    assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
+
+
+# -- R2: reads and the client table ------------------------------------------------------------------------------
+
+
+def test_r2_a_repetition_is_not_answered_from_a_record():
+    cell = ReadingCell()
+    cell.reader.send(b"get a")
+    cell.writer.send(b"set a new")
+    assert cell.reader.send(b"get a", number=1) == b"new"
+
+
+def test_r2_the_next_number_supersedes_an_undecided_one():
+    """Request 1 is still on its way to another server."""
+    cell = ReadingCell()
+    assert cell.reader.send(b"get a", number=2) == b"old"
+    assert cell.reader.send(b"set a late", server=1, number=1) is Outcome.SUPERSEDED
+
+
+def test_r2_a_read_that_another_server_answered_is_not_known_to_be_finished():
+    cell = ReadingCell()
+    cell.reader.send(b"get a", server=0)
+    sequence = cell.sequence
+    assert (cell.reader.send(b"get a", server=1), cell.sequence) == (b"old", sequence + 1)
+
+
+def test_r2_a_read_is_not_tried_while_its_client_waits_for_an_ordered_request():
+    cell = ReadingCell()
+    cell.delay(Votes)
+    cell.reader.send(b"set a new")
+    cell.reader.send(b"get a")
+    assert cell.reader.replies == [(cell.reader.id, 1, Outcome.SUPERSEDED, b"")]
+    assert not cell.domains[ACTIVE_0].reads
+
+
+@pytest.mark.parametrize("payload", [b"get a", b"get crash"])
+def test_r2_an_attempt_that_was_ordered_on_another_server_decides_the_outcome(payload):
+    cell = ReadingCell()
+    cell.delay(ReadVotes)
+    cell.reader.send(payload)
+    cell.reader.queue(b"set a new", server=1, number=1)
+    cell.settle()
+    cell.release()
+    assert Outcome.SUPERSEDED in [outcome for _, _, outcome, _ in cell.reader.replies]
+    assert cell.counts == (0, 1)
+
+
+def test_r2_an_attempt_that_is_being_ordered_on_the_same_server_decides_the_outcome():
+    cell = ReadingCell()
+    cell.delay(ReadVotes)
+    cell.reader.send(b"get a")
+    cell.is_unread = lambda _server: True
+    cell.reader.send(b"set a new", number=1)
+    cell.release()
+    assert (cell.reader.result, cell.counts) == (Outcome.SUPERSEDED, (0, 1))
+
+
+def test_r2_a_request_that_writes_is_ordered_and_writes_once():
+    cell = ReadingCell()
+    cell.reader.queue(b"append a x", server=0, number=1)
+    assert cell.reader.send(b"append a x", server=1, number=1).endswith(b":oldx")
+    assert (cell.domains[ACTIVE_0].rows[b"a"], cell.counts) == (b"oldx", (0, 2))
+    assert cell.is_reading()
+
+
+def test_r2_an_unknown_client_cannot_read():
+    cell = ReadingCell()
+    cell.reader.id = bytes(len(cell.reader.id))
+    assert cell.reader.send(b"get a") is Outcome.UNKNOWN_CLIENT
+
+
+def test_r2_a_client_that_only_reads_is_not_evicted():
+    cell = ReadingCell(client_table_entries_max=8)
+    for _ in range(20):
+        Client(cell)
+        assert cell.reader.send(b"get a") == b"old"
+    assert cell.counts[0] > 10
+
+
+# -- R3: faults on reads -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("liar", [ACTIVE_0, ACTIVE_1])
+def test_r3_a_lie_that_the_repetition_shows_convicts_only_the_liar(liar):
+    cell = ReadingCell()
+    cell.domains[liar].lies_on = (Executed, ReadDone)
+    cell.reader.send(b"get a")
+    cell.pass_time(200)
+    assert cell.reader.result == b"old"
+    assert cell.cores[0].cell.domains[liar].reason.startswith("convicted")
+    assert not cell.told("read_disputed")
+    assert not cell.suspected - {liar}
+
+
+def test_r3_a_lie_on_reads_alone_replaces_all_voters_but_not_again_at_once():
+    def boot_liar(name):
+        domain = type(cell.domains[ACTIVE_1])(name)
+        domain.lies_on = (ReadDone,) if name.startswith("s1") else ()
+        return domain
+
+    cell = ReadingCell()
+    cell.fresh_domain = boot_liar
+    cell.domains[ACTIVE_1].lies_on = cell.domains[PASSIVE_1].lies_on = (ReadDone,)
+    for _ in range(40):
+        assert cell.reader.send(b"get a") == b"old"
+        cell.pass_time(200, tick_ms=100)
+    assert cell.suspected == {ACTIVE_0, ACTIVE_1}
+    assert {cell.cores[0].cell.domains[domain].role for domain in cell.suspected} == {Role.RETIRED}
+
+
+def test_r3_a_baseline_suspects_nobody_because_it_cannot_replace_a_domain():
+    cell = ReadingCell("appbft")
+    cell.domains[ACTIVE_1].lies_on = (ReadDone,)
+    assert (cell.reader.send(b"get a"), cell.suspected) == (b"old", set())
+
+
+@pytest.mark.parametrize("fault", ["difference", "refusal", "timeout"])
+def test_r3_a_fault_pauses_reads_for_a_second(fault):
+    cell = ReadingCell("appbft")
+    domain, holds = cell.domains[ACTIVE_1], cell.cores[1].read_execution.holds
+    domain.lies_on = (ReadDone,) if fault == "difference" else ()
+    domain.omits = (ReadDone,) if fault == "timeout" else ()
+    holds.update(["test"] if fault == "refusal" else [])
+    cell.reader.send(b"get a")
+    cell.pass_time(300)
+    assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
+    domain.lies_on = domain.omits = ()
+    holds.clear()
+    cell.pass_time(600)
+    assert not cell.is_reading()
+    cell.pass_time(400)
+    assert cell.is_reading()
+
+
+def test_r3_a_silent_domain_is_suspected_although_clients_only_read():
+    cell = ReadingCell()
+    cell.pause(ACTIVE_1)
+    cell.reader.send(b"get a")
+    cell.pass_time(700)
+    assert (cell.reader.result, cell.suspected) == (b"old", {ACTIVE_1})
+
+
+def test_r3_a_read_that_crashes_all_active_domains_never_reaches_a_passive_one():
+    cell = ReadingCell()
+    cell.delay(ReadVotes)
+    cell.reader.send(b"get crash")
+    cell.pass_time(100)
+    cell.release()
+    assert cell.reader.result is Outcome.SKIPPED
+    assert cell.writer.send(b"get a") == b"old"
+    assert {data["domain"] for data in cell.told("domain_gone")} == {ACTIVE_0, ACTIVE_1}
+
+
+@pytest.mark.parametrize("victim", [ACTIVE_0, ACTIVE_1])
+@pytest.mark.parametrize("is_crash_first", [False, True])
+def test_r3_a_read_that_a_domain_survives_is_ordered(victim, is_crash_first):
+    cell = ReadingCell()
+    survivor = ACTIVE_1 if victim == ACTIVE_0 else ACTIVE_0
+    cell.pause(*([victim, survivor] if is_crash_first else [victim]))
+    cell.reader.send(b"get a")
+    cell.cores[int(victim[1])].on_domain_gone(victim, "killed")
+    cell.settle()
+    cell.proceed(*([survivor] if is_crash_first else []))
+    assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
+
+
+def test_r3_a_read_that_hangs_all_active_domains_is_skipped_and_no_write_is_blamed():
+    cell = ReadingCell(**SHORT_LIMITS)
+    cell.reader.send(b"get hang")
+    cell.writer.send(b"set a new")
+    cell.pass_time(2_500, tick_ms=100)
+    assert (cell.reader.result, cell.suspected) == (None, set())
+    cell.pass_time(1_000, tick_ms=100)
+    assert cell.reader.result is Outcome.SKIPPED
+    assert cell.writer.result.endswith(b":new")
+    assert [(data["reason"], data["executing"]) for data in cell.told("domain_gone")] == [(READ_OVERDUE, 0)] * 2
+    assert not any(b"get hang" in domain.requests for domain in cell.domains.values())
+
+
+def test_r3_a_hanging_read_is_not_ordered_because_of_a_role_change():
+    cell = ReadingCell(**SHORT_LIMITS)
+    cell.reader.send(b"get hang")
+    cell.cores[0].order_activation(PASSIVE_0)
+    cell.pass_time(200)
+    assert not cell.domains[PASSIVE_0].is_hanging
+
+
+def test_r3_a_domain_that_omits_a_read_is_stopped_although_it_answers_everything_else():
+    cell = ReadingCell(**SHORT_LIMITS, sync_ms=500)
+    cell.domains[ACTIVE_1].omits = (ReadDone,)
+    cell.reader.send(b"get a")
+    for _ in range(32):
+        cell.pause(ACTIVE_1)
+        cell.writer.send(b"set a new")
+        cell.tick(50)
+        cell.tick(50)
+        cell.proceed(ACTIVE_1)
+    assert [(data["domain"], data["reason"]) for data in cell.told("domain_gone")] == [(ACTIVE_1, READ_OVERDUE)]
+
+
+@pytest.mark.parametrize("payloads", [[b"get a"] * 4 + [b"set a new"], [b"set a new"] * 4 + [b"get a"]])
+def test_r3_slow_requests_do_not_add_up_to_the_execution_limit(payloads):
+    cell = ReadingCell(**SHORT_LIMITS, sync_ms=100_000)
+    clients = [Client(cell) for _ in payloads]
+    cell.pause(ACTIVE_0, ACTIVE_1)
+    for client, payload in zip(clients, payloads, strict=True):
+        client.send(payload)
+    for _ in payloads:
+        cell.pass_time(900, tick_ms=100)
+        cell.proceed_with_one(ACTIVE_0)
+        cell.proceed_with_one(ACTIVE_1)
+    assert (cell.told("domain_gone"), cell.suspected) == ([], set())
+    assert all(isinstance(client.result, bytes) for client in clients)
+
+
+def test_r3_an_answer_to_a_read_that_was_not_sent_stops_the_domain():
+    cell = ReadingCell()
+    cell.reader.send(b"get a")
+    (read,) = cell.domains[ACTIVE_1].reads
+    cell.cores[1].on_domain_frames(ACTIVE_1, [ReadDone(read.token, True, b"old")], cell.now_ms)
+    cell.settle()
+    assert cell.cores[0].cell.domains[ACTIVE_1].role is Role.RETIRED
+
+
+# -- limits ------------------------------------------------------------------------------------------------------
+
+
+def test_a_large_request_is_ordered():
+    cell = ReadingCell(request_bytes_max=100_000)
+    cell.reader.send(b"get a ".ljust(origin.PAYLOAD_BYTES_MAX))
+    cell.reader.send(b"get a ".ljust(origin.PAYLOAD_BYTES_MAX + 1))
+    assert (cell.reader.result, cell.counts) == (b"old", (1, 0))
+
+
+def test_the_size_limit_for_requests_applies_to_reads():
+    assert ReadingCell(request_bytes_max=100).reader.send(b"get a ".ljust(101)) is Outcome.TOO_LARGE
+
+
+def test_a_read_with_a_large_reply_is_ordered():
+    cell = ReadingCell()
+    cell.reader.send(b"get %d" % LARGE_BYTES)
+    cell.reader.send(b"get %d" % (LARGE_BYTES + 1))
+    assert cell.counts == (1, 1)
+
+
+def test_open_reads_are_limited_and_sent_in_limited_batches():
+    cell = ReadingCell(open_requests_max=4096)
+    cell.delay(Reads)
+    for _ in range(origin.OPEN_READS_MAX + 1):
+        cell.reader.queue(b"get a", number=1)
+    cell.settle()
+    sizes = [len(reads.payloads) for _, _, reads in cell.delayed]
+    assert sizes == [origin.BATCH_READS_MAX] * (origin.OPEN_READS_MAX // origin.BATCH_READS_MAX)
+    assert len(cell.reader.replies) == 1
+
+
+def test_the_replies_that_wait_for_votes_are_limited(monkeypatch):
+    monkeypatch.setattr(origin, "REPLY_BYTES_MAX", 2_500)
+    cell = ReadingCell()
+    cell.delay(ReadVotes)
+    for client in [Client(cell) for _ in range(4)]:
+        client.send(b"get 1000")
+    cell.release()
+    assert cell.counts == (3, 1)
+    assert is_idle(cell.cores[0])
+
+
+@pytest.mark.parametrize("ahead", [0, 1], ids=["for a domain", "for their position"])
+def test_the_reads_that_wait_on_a_server_are_limited(ahead):
+    cell = ReadingCell()
+    cell.pause(ACTIVE_1)
+    cell.delay(ReadVotes)
+    size = origin.BATCH_READS_MAX
+    for _ in range(execution.WAITING_READS_MAX // size + 10):
+        cell.cores[1].on_peer_message(0, Reads(0, cell.random(), cell.sequence + ahead, 0, [b"get a"] * size), 50)
+        cell.settle()
+    sent = sum(isinstance(frame, Read) for frame in cell.paused[ACTIVE_1])
+    refused = sum(len(votes.votes) for _, _, votes in cell.delayed)
+    assert (sent, refused) == ((0, 10 * size) if ahead else (256, 10 * size - 256))
+
+
+def test_a_service_that_declines_most_reads_is_not_asked_for_a_while():
+    cell = ReadingCell()
+    for _ in range(30):
+        cell.reader.send(b"append a x")
+    assert cell.counts == (0, origin.CREDIT_MAX // origin.DECLINE_COST + 1)
+    cell.pass_time(origin.WASTE_PAUSE_MS - 100, tick_ms=100)
+    assert not cell.is_reading()
+    cell.tick(100)
+    assert cell.is_reading()
+
+
+def test_a_service_that_declines_few_reads_keeps_them():
+    cell = ReadingCell()
+    for payload in ([b"get a"] * origin.DECLINE_COST + [b"append b x"]) * 20:
+        cell.reader.send(payload)
+    assert cell.counts == (20 * origin.DECLINE_COST, 20)
+
+
+def test_disputes_whose_repetition_is_never_ordered_are_limited():
+    cell = ReadingCell()
+    cell.domains[ACTIVE_1].lies_on = (ReadDone,)
+    for client in [Client(cell) for _ in range(origin.DISPUTES_MAX + 5)]:
+        client.queue(b"get a")
+    cell.is_unread = lambda _server: True
+    cell.settle()
+    assert len(cell.cores[0].reads.disputes) == origin.DISPUTES_MAX
+
+
+def test_the_numbers_of_answered_reads_are_limited():
+    cell = ReadingCell(client_table_entries_max=4)
+    assert all(cell.is_reading() for _ in range(20))
+    assert len(cell.cores[0].reads._answered) <= 5
