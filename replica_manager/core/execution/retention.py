@@ -23,9 +23,9 @@ DIGESTS_KEPT = 64
 """How many past digests of the cell state are kept, to compare them with the reports of slower servers."""
 FOLLOWER_LAG_MAX = 5_000
 """Values are retained for a peer below `stable_all` only while it lags by at most this many sequence numbers."""
-RECORDS_KEPT = 25_000
-"""Records of stable requests that are kept for domains that need only their updates. A passive replica is refreshed
-before it lags this far, but a fresh domain that loads a large snapshot may lag by millions.
+RECORDS_KEPT = 5_000
+"""Records of stable requests that are kept for domains that need only their updates. A fresh domain that loads a
+large snapshot may lag by millions, and each record takes several hundred bytes.
 """
 OVERRUN_FACTOR = 2
 """At this multiple of the buffer limits, the slowest local domain is retired.
