@@ -15,7 +15,6 @@ from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import SpoolSettings, UpdateBuffer
-from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 
@@ -145,8 +144,8 @@ class Retention:
             self._requests.drop_through(min([stable_all - self.records_kept, *executing]))
         self._buffer.drop_below(needed_from)
 
-    def maybe_spool(self, settings: SpoolSettings, output: CoreOutput) -> None:
-        """Move updates to disk if too many wait in memory. Report when that begins, and when it is not possible.
+    def maybe_spool(self, settings: SpoolSettings, emit: Callable[..., None]) -> None:
+        """Move updates to disk if too many wait in memory. `emit` an event when that begins or is not possible.
 
         Only a snapshot transfer starts this. A replica that lags without one is of no use in a fault, and is retired at
         the lower limits on memory.
@@ -160,10 +159,9 @@ class Retention:
         self.drop()  # updates that the domains have confirmed since the last report need no disk space
         was_empty, obstacle = not buffer.disk_count, buffer.spool(settings)
         if was_empty and buffer.disk_count:
-            output.events.append(NamedEvent("updates_spooled", {"updates": buffer.entry_count}))
+            emit("updates_spooled", updates=buffer.entry_count)
         if obstacle and not self._is_spool_blocked:
-            detail = f"waiting updates stay in memory: {obstacle}"
-            output.events.append(NamedEvent("limit_reached", {"limit": "buffer_disk", "detail": detail}))
+            emit("limit_reached", limit="buffer_disk", detail=f"waiting updates stay in memory: {obstacle}")
         self._is_spool_blocked = buffer.is_filling_up and (self._is_spool_blocked or bool(obstacle))
 
     def _held_for_followers(self) -> list[int]:

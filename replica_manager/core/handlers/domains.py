@@ -141,7 +141,7 @@ class DomainHandler:
     def maybe_retire_lagging(self, now_ms: int) -> None:
         """Retire a domain for which more updates or requests are buffered than the limits allow."""
         core = self._core
-        core.retention.maybe_spool(core.settings.spool, core.output)
+        core.retention.maybe_spool(core.settings.spool, core.emit)
         domain = core.retention.lagging_replica(core.settings.buffer_entries_max, core.settings.buffer_bytes_max)
         # A restart of a best-effort cell refills the buffer from the log. Domains that are still catching up with it
         # may hold the only copies of the state, so they are spared.
