@@ -11,6 +11,8 @@ replica. After a timeout, the databases are rebuilt too, since a statement outli
 recycled, since a vanished worker counts as a crash. A change between requests stops the domain, because no vote
 covers it.
 
+Reads. Requests with a prefix from the description are first tried with writes prevented; see `lanes`.
+
 Jobs. Management commands and periodic jobs are ordered requests that only a manager can submit. No schedule is
 stored, so a run can be missed or repeated when a server fails.
 """

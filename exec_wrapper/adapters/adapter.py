@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, read_description
+from exec_wrapper.adapters.description import DESCRIPTION_PATH, NO_READS_VARIABLE, Description, read_description
 from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout, WorkerCrashed
 from exec_wrapper.adapters.lanes import Lanes
 from exec_wrapper.adapters.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
@@ -27,9 +27,6 @@ from exec_wrapper.errors import AdapterError
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
 
 _logger = logging.getLogger(__name__)
-
-NO_READS_VARIABLE = "SPARE_NO_READS"
-"""If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
 
 Work = Callable[[RequestContext], http.HttpReply]
 

@@ -14,6 +14,8 @@ from typing import Any, Dict, List, Optional, Union, get_args, get_origin, get_t
 from exec_wrapper.errors import UsageError
 
 DESCRIPTION_PATH = Path("/etc/spare/service.json")
+NO_READS_VARIABLE = "SPARE_NO_READS"
+"""If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
 
 
 @dataclass(frozen=True)

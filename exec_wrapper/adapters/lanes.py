@@ -19,6 +19,7 @@ workers that the description marks as caching are replaced.
 
 import logging
 import os
+import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -37,6 +38,8 @@ from exec_wrapper.service_adapter import RequestContext
 
 _logger = logging.getLogger(__name__)
 
+MEMORY_MIB_MIN = 160
+"""No lane is added with less memory available. A copy of Django takes about 50 MiB, and requests need the rest."""
 _UNMOUNT_ATTEMPTS = 100
 """One per millisecond. A web server may close a file shortly after it has sent it."""
 
@@ -229,13 +232,13 @@ class Lanes:
     def _start(self, lane: _Lane) -> None:
         failure: Optional[Exception] = None
         try:
+            _require_memory()
             self._mount(lane)
             lane.service.shim.take_refusal()
             lane.service.start_application()
             if lane.service.shim.take_refusal():
                 raise StartFailed("the application uses a database or writes to a store while it starts")
-            for request in self._description.warm_up:
-                self._warm_up(lane, own_request(request, self._description))
+            self._warm_up(lane)
         except (OSError, RequestFailed, StartFailed) as error:
             failure = error
             lane.service.kill_application()
@@ -267,15 +270,24 @@ class Lanes:
             mounts.mount_read_only(path)
         lane.is_mounted = True
 
-    def _warm_up(self, lane: _Lane, request: HttpRequest) -> None:
-        """Load as much code as possible without the databases, because a write has to wait for the second attempt."""
+    def _warm_up(self, lane: _Lane) -> None:
+        """Try all requests without the databases first, because a write has to wait for a request that uses them.
+
+        The two passes are not interleaved, or the first would close a connection that the application keeps.
+        """
         context = RequestContext(0, time.time_ns() // 1000, os.urandom(32))
-        if self._starting is not lane or lane.read(request, context, 0) is not None:
-            return
-        with self._changed:
-            self._changed.wait_for(lambda: self.is_read_only or self._starting is not lane)
-            if self._starting is not lane:
-                return
-            self._busy.append(lane)
-        with self._occupied(lane):
-            lane.read(request, context, 0)
+        requests = [own_request(request, self._description) for request in self._description.warm_up]
+        for request in [request for request in requests if lane.read(request, context, 0) is None]:
+            with self._changed:
+                self._changed.wait_for(lambda: self.is_read_only or self._starting is not lane)
+                if self._starting is not lane:
+                    return
+                self._busy.append(lane)
+            with self._occupied(lane):
+                lane.read(request, context, 0)
+
+
+def _require_memory() -> None:
+    found = re.search(r"MemAvailable: +(\d+)", Path("/proc/meminfo").read_text(encoding="ascii"))
+    if found and int(found[1]) // 1024 < MEMORY_MIB_MIN:
+        raise StartFailed("less than %d MiB of memory are available; raise memory_mib" % MEMORY_MIB_MIN)

@@ -162,7 +162,7 @@ static int accepted(int fd) {
 }
 
 static ssize_t received(int fd, ssize_t size) {
-    if (size > 0 && is_database && !admit_message(fd, size)) return 0;
+    if (size > 0 && is_database && !admit_message(fd, size)) return errno = ECONNRESET, -1;
     if (size > 0) join();
     return size;
 }
@@ -388,12 +388,6 @@ ssize_t send(int fd, const void *data, size_t size, int flags) {
         self.lane_page = own;
     }
     return REAL(send)(fd, data, size, flags);
-}
-
-/* MariaDB reuses the thread, possibly for another lane, and draws a challenge before it receives anything. */
-int shutdown(int fd, int how) {
-    if (is_database && is_restricted()) self.generation = 0, self.lane_page = NULL;
-    return REAL(shutdown)(fd, how);
 }
 
 /* ---- Lanes: files ---- */

@@ -84,7 +84,8 @@ class MariaDbStore:
     def prevent_writes(self) -> None:
         """See `DatabaseStore`. The setting does not apply to `root`, and the service's account cannot change it."""
         with self._errors():
-            self._session.query(b"SET GLOBAL read_only = 1")
+            # A reused thread adds microseconds to a time that it has seen before, as when a read is executed again.
+            self._session.query(b"SET GLOBAL read_only = 1, GLOBAL thread_cache_size = 0")
 
     def allow_writes(self, disconnect: bool) -> bool:
         """See `DatabaseStore`."""

@@ -66,7 +66,7 @@ class Instance:
             raise InstanceFailed("An image can only be run as root.", "Run the command with sudo.")
         base = sandbox_root(catalog, image)
         self._binds = dict(binds or {})
-        self._environment = {"SPARE_IMAGE": image.image_id, **(environment or {})}
+        self.environment = {"SPARE_IMAGE": image.image_id, **(environment or {})}
         self._directory = Path(tempfile.mkdtemp(prefix="spare-instance-", dir=_SCRATCH))
         self._disk = self._directory / "disk"
         self._console = self._directory / "console"
@@ -210,11 +210,11 @@ class Instance:
 
     def _sandboxed(self, command: Sequence[str], environment: Mapping[str, str]) -> list[str]:
         shutil.rmtree(self._disk / WORK / "work", ignore_errors=True)
-        variables = {**self._environment, **environment}
+        variables = {**self.environment, **environment}
         return [*_ENDS_WITH_PARENT, *sandbox_command(self._disk, command, variables, self._binds, is_durable=False)]
 
     def _entered(self, command: Sequence[str]) -> list[str]:
-        variables = (f"{name}={value}" for name, value in {**GUEST_ENVIRONMENT, **self._environment}.items())
+        variables = (f"{name}={value}" for name, value in {**GUEST_ENVIRONMENT, **self.environment}.items())
         enter = ("nsenter", f"--target={self.init_pid()}", "--mount", "--pid", "--net", "--uts", "--ipc", "--")
         return [*enter, "env", "-i", *variables, *command]
 

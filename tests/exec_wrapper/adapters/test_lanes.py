@@ -7,7 +7,7 @@ import time
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,9 +15,19 @@ from urllib.parse import quote
 
 import pytest
 
-from exec_wrapper.adapter_contract import make_context, state_parts
+from exec_wrapper.adapter_contract import check_reads, make_context, state_parts
+from exec_wrapper.adapters import lanes
 from exec_wrapper.adapters.adapter import GenericAdapter
-from exec_wrapper.adapters.description import Barrier, Description, Directory, Process, Refusal, Request, StoreSpec
+from exec_wrapper.adapters.description import (
+    NO_READS_VARIABLE,
+    Barrier,
+    Description,
+    Directory,
+    Process,
+    Refusal,
+    Request,
+    StoreSpec,
+)
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
 from exec_wrapper.service_adapter import LANES_VARIABLE, ConcurrentReader, Outcome, SequencedUpdate
 
@@ -90,6 +100,7 @@ def running(shim_library: str, database: str = "", replace_workers: bool = False
             working_directory=str(Path(__file__).parent),
             directories=[Directory(f"{root}/web"), Directory(f"{root}/scratch")],
             ready_address=address,
+            stop_signal="SIGKILL",
             replace_workers=replace_workers,
         )
         servers = [SERVERS[database]("site", "www-data", {}, f"{root}/db", f"{root}/sockets")] if database else []
@@ -198,6 +209,20 @@ def test_lanes_work_again_after_a_crash_or_timeout(shim_library: str, expression
 
 
 @pytest.mark.long
+def test_the_adapter_contract_for_reads(shim_library: str) -> None:
+    requests = [get("time.time()"), get("(notes / 'a').touch()"), get("os.listdir(notes)"), b"GET /malformed"]
+    with ExitStack() as stack:
+        check_reads(lambda: stack.enter_context(running(shim_library)).adapter, requests)
+
+
+@pytest.mark.long
+def test_a_variable_switches_reads_off(shim_library: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(NO_READS_VARIABLE, "1")
+    with running(shim_library) as site:
+        assert not site.adapter.read_prefixes
+
+
+@pytest.mark.long
 def test_no_lane_answers_from_a_stale_cache(shim_library: str) -> None:
     cached = "kept.setdefault('names', sorted(os.listdir(notes)))"
     with running(shim_library, replace_workers=True) as site:
@@ -220,16 +245,20 @@ def test_no_lane_answers_from_a_stale_cache(shim_library: str) -> None:
 
 
 @pytest.mark.long
-def test_one_lane_serves_all_reads_if_no_other_can_start(shim_library: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(("memory_mib", "reason"), [(0, "would share the address"), (1 << 40, "raise memory_mib")])
+def test_one_lane_serves_all_reads_if_no_other_can_start(
+    shim_library: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, memory_mib: int, reason: str
+) -> None:
+    monkeypatch.setattr(lanes, "MEMORY_MIB_MIN", memory_mib)
     with running(shim_library, lane_directories=[]) as site:
-        while "all lanes would share the address" not in caplog.text:
+        while reason not in caplog.text:
             assert list(map(body, site.read("time.sleep(0.05)", "time.sleep(0.05)"))) == ["None", "None"]
         assert list(map(body, site.read("1", "2"))) == ["1", "2"]
 
 
 def test_the_database_uses_the_time_and_seed_of_each_lane(database: Site) -> None:
     random = {"mariadb": "RAND()", "postgresql": "random()"}[database.adapter.service]
-    for value in ("current_timestamp(6)", random):
+    for value in ("current_timestamp(6)", random) * 3:  # Which thread serves a connection is a matter of chance.
         assert len(set(database.assert_reads_like_execute(f"sql('SELECT {value}, n FROM t')"))) == LANES
 
 

@@ -1,6 +1,6 @@
 """Runs the same requests on three instances, one after the other, and compares the results.
 
-    warm          executes every request; its results are the reference
+    warm          executes every request, without lanes; its results are the reference
     state-filled  executes every request, and loads the warm instance's snapshot before requests 1, 5, 17, 65, ...
     woken         alternates between applying the warm instance's updates and executing, like a passive replica
 
@@ -17,7 +17,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from exec_wrapper.adapters.description import Description
+from exec_wrapper.adapters.description import NO_READS_VARIABLE, Description
 from exec_wrapper.adapters.http_messages import ERROR_HEADER
 from exec_wrapper.adapters.operator_requests import JOB, OperatorRequest
 from exec_wrapper.protocol.wire import SEED_BYTES
@@ -131,7 +131,10 @@ class Rehearsal:
     @contextmanager
     def _started(self, name: str) -> Iterator[Replica]:
         self._report(f"starting the {name} instance")
-        with self._make_instance() as instance, closing(Replica(name, instance, self._transcript)) as replica:
+        instance = self._make_instance()
+        if name == WARM:
+            instance.environment[NO_READS_VARIABLE] = "1"
+        with instance, closing(Replica(name, instance, self._transcript)) as replica:
             try:
                 yield replica
             except InstanceFailed as error:

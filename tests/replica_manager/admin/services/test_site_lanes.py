@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from benchmarks.sites.flows import run_flow
-from exec_wrapper.adapters.adapter import NO_READS_VARIABLE
+from exec_wrapper.adapters.description import NO_READS_VARIABLE
 from exec_wrapper.protocol import wire
 from exec_wrapper.service_adapter import LANES_VARIABLE
 from images.catalog import Catalog
