@@ -409,6 +409,14 @@ def test_r3_a_read_that_hangs_all_active_domains_is_skipped_and_no_write_is_blam
     assert not any(b"get hang" in domain.requests for domain in cell.domains.values())
 
 
+def test_r3_a_read_behind_a_request_that_hangs_all_active_domains_is_not_skipped():
+    cell = ReadingCell(**SHORT_LIMITS, resolves_held=True)
+    cell.writer.send(b"get hang", number=5)  # the gap in its numbers has it ordered
+    cell.reader.send(b"get a")
+    cell.pass_time(6_000, tick_ms=100)
+    assert (cell.writer.result, cell.reader.result) == (Outcome.SKIPPED, b"old")
+
+
 def test_r3_a_hanging_read_is_not_ordered_because_of_a_role_change():
     cell = ReadingCell(**SHORT_LIMITS)
     cell.reader.send(b"get hang")

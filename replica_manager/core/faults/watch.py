@@ -25,7 +25,8 @@ from replica_manager.protocol.roles import Role
 
 EXTRA_FACTOR = 4
 """An active domain whose vote is not needed may be late by this multiple of the stall timeout."""
-READ_OVERDUE = "a read exceeded the execution limit"
+OVERDUE = "exceeded the execution limit"
+READ_OVERDUE = f"a read {OVERDUE}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +90,7 @@ class DomainWatch:
             if reason:
                 self._suspect(feed.domain, reason, output)
             if feed.executing and waited_ms >= self._settings.execution_limit_ms:
-                stopped.append((feed.domain, f"request {feed.executing[0]} exceeded the execution limit"))
+                stopped.append((feed.domain, f"request {feed.executing[0]} {OVERDUE}"))
             elif read and self._read_ms(feed, read, now_ms, is_late) >= self._settings.execution_limit_ms:
                 stopped.append((feed.domain, READ_OVERDUE))
         self._waiting = {domain: waiting for domain, waiting in self._waiting.items() if domain in self._feeds}

@@ -11,7 +11,7 @@ from replica_manager.core.cell.revival import end_entry
 from replica_manager.core.components import Components
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Power, PowerAction
-from replica_manager.core.faults.watch import READ_OVERDUE
+from replica_manager.core.faults.watch import OVERDUE, READ_OVERDUE
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import (
@@ -92,7 +92,8 @@ class DomainHandler:
         # may lose answers, so any outstanding request may have been the cause.
         through = feed.executing[-1] if executing and not reason.startswith(WRAPPER_FAILED) else executing
         feed.on_gone()
-        core.read_execution.withdraw(feed, has_crashed=True)
+        is_cause_known = reason.startswith(WRAPPER_FAILED) or reason.endswith(OVERDUE)
+        core.read_execution.withdraw(feed, has_crashed=True, culprit=executing if is_cause_known else 0)
         core.emit("domain_gone", domain=domain, reason=reason, executing=executing)
         is_known = domain in core.cell.domains
         if core.membership.standing is MemberState.RESTARTING:

@@ -107,13 +107,17 @@ class ReadExecution:
         elif is_voting:
             self._vote(reads, feed.domain, index, vote)
 
-    def withdraw(self, feed: Feed, *, has_crashed: bool = False) -> None:
-        """Refuse the reads that wait for a domain that is no longer active, and report those that it lost."""
+    def withdraw(self, feed: Feed, *, has_crashed: bool = False, culprit: int = 0) -> None:
+        """Refuse the reads that wait for a domain that is no longer active, and report those that it lost.
+
+        `culprit` is the request that is known to have caused the crash, or 0. The reads behind it never began.
+        """
         while feed.reads:
             self.refuse(feed.reads.popleft().reads)
         if not feed.is_linked:
             for reads, index in feed.reading.values():
-                self._vote(reads, feed.domain, index, CRASHED if has_crashed else REFUSED)
+                may_be_cause = has_crashed and not 0 < culprit <= reads.position
+                self._vote(reads, feed.domain, index, CRASHED if may_be_cause else REFUSED)
             feed.reading.clear()
 
     def refuse(self, reads: Reads) -> None:

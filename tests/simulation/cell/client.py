@@ -8,7 +8,6 @@ from replica_manager.protocol.requests import Outcome, Submission
 from tests.simulation.cell.history import History, Operation, Unordered
 from tests.simulation.cell.nondeterminism import CHOICES
 from tests.simulation.cell.options import KEYS
-from tests.simulation.cell.rules import require
 from tests.simulation.cell.world import World
 
 if TYPE_CHECKING:
@@ -167,10 +166,7 @@ class SimulatedClient:
         if operation is None or number != operation.number:
             return False
         operation.unordered = unordered
-        if outcome is Outcome.SKIPPED:
-            gone_us = [self._history.domain_gone_us.get(server.number, -1) for server in self._servers]
-            require(min(gone_us) >= operation.invoked_us, "only deadly reads are skipped", operation)
-        else:
+        if outcome is Outcome.ANSWERED:
             operation.replied_us, operation.reply = self._world.now_us, reply
         operation.is_skipped = outcome is Outcome.SKIPPED
         self._finish()

@@ -9,7 +9,7 @@ from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.reasons import UNPROVEN
 from replica_manager.protocol.roles import DomainRecord, Role
 from tests.simulation.cell.checkers import Model
-from tests.simulation.cell.history import KILLED_BY_REQUEST, History
+from tests.simulation.cell.history import KILLED_BY_READ, KILLED_BY_REQUEST, History
 from tests.simulation.cell.nondeterminism import RewindingDomain
 from tests.simulation.cell.rules import require
 from tests.simulation.fake_domain import FakeDomain
@@ -115,8 +115,12 @@ def check_kept_without_proof(history: History) -> None:
 
 
 def check_held(history: History) -> None:
-    """A request that killed more domains than the bound allows is held before all are gone."""
-    require(bool(history.held), "deadly requests are held", sorted(history.faulty))
+    """A request that killed more domains than the bound allows is held before all are gone.
+
+    An unordered read has no entry that could be held. It kills all domains only where all are active.
+    """
+    is_read = KILLED_BY_READ in history.faulty.values()
+    require(bool(history.held) or is_read, "deadly requests are held", sorted(history.faulty))
 
 
 def check_few_are_fed_what_kills(history: History, f: int) -> None:

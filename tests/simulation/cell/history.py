@@ -24,6 +24,7 @@ KILLED_BY_READ = "killed by a read"
 class Unordered(NamedTuple):
     """How far the cell was when a client received the outcome of an unordered read."""
 
+    at_us: int
     delivered: int
     """The last position that any server had delivered."""
     stable: int
@@ -85,8 +86,8 @@ class History:
         self._successors: set[DomainId] = set()
         self.operations: list[Operation] = []
         self.executed_reads: list[ExecutedRead] = []
-        self.domain_gone_us: dict[int, int] = {}
-        """Per server: when it last lost a domain."""
+        self.domain_gone_us: dict[int, list[int]] = {}
+        """Per server: when it lost domains."""
         self.events: Counter[str] = Counter()
         self.lied_until: dict[DomainId, int] = {}
         """For a domain that was faulty only in its first Hello: the number of core events until it was correct."""
@@ -175,7 +176,7 @@ class History:
                 del self.faulty[data["domain"]]
                 self.lied_until[data["domain"]] = len(self.core_events)
         if kind == "domain_gone":
-            self.domain_gone_us[server] = now_us
+            self.domain_gone_us.setdefault(server, []).append(now_us)
         if kind == "repaired":
             self.repairs[server] += 1
             self.events["second repair"] += self.repairs[server] > 1

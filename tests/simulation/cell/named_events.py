@@ -14,6 +14,7 @@ BEFORE_READS = (
     "repaired",
     "rejoined",
     "cell_restarted",
+    "request_held",
     "skip",
     "recovery_complete",
     "roll_out_complete",
@@ -113,7 +114,7 @@ NAMED_EVENTS = (
     "read_disputed",
     "read during a recovery",
     "read beside a faulty domain",
-    *(f"read after {kind}" for kind in BEFORE_READS),
+    *(f"read after {kind}" for kind in BEFORE_READS if kind != "skip"),  # too rare for `LEAST_SHARE`
 )
 """Names of agreement's events, of the managers', and of what `names_of` and the history make of these."""
 

@@ -30,6 +30,7 @@ BEST_EFFORT_SHARE = 0.4
 DISPUTES = DisputeSettings(timeout_ms=4_000, replace_interval_ms=3_000)
 NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, patience_ms=1_500)
 READS_SHARE = 0.75
+DEADLY_READ_SHARE = 0.25
 
 
 @dataclass(frozen=True)
@@ -278,6 +279,9 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
         lethal_share=draw.choice((0, 0.5, 1)),
         misplaced_share=draw.choice((0, 0, 0.05)),
     )
+    has_other_cause = drawn.is_poisoned or drawn.common_cause or drawn.is_host_broken or drawn.old_servers
+    if drawn.is_faulty and not has_other_cause and draw.random() < DEADLY_READ_SHARE:
+        return replace(drawn, is_poisoned=True, reads=replace(reads, lethal_share=1))
     return replace(drawn, reads=reads)
 
 

@@ -41,7 +41,8 @@ def deliver_reply(server: "SimulatedServer", reply: ClientReply) -> None:
         sink.replied(client, number, outcome, data)
         return
     assert isinstance(sink, SimulatedClient)
-    if sink.read_ended(number, outcome, data, Unordered(len(history.longest_order), core.buffer.prefix)):
+    unordered = Unordered(server.world.now_us, len(history.longest_order), core.buffer.prefix)
+    if sink.read_ended(number, outcome, data, unordered):
         history.events.update(_circumstances(core, history) if outcome is Outcome.ANSWERED else ["read skipped"])
 
 
@@ -61,10 +62,11 @@ def is_idle(core: ManagerCore) -> bool:
     return not any((*queues, origin._reply_bytes, core.admission.reading_count))
 
 
-def check_reads(history: History, model: Model) -> None:
+def check_reads(history: History, model: Model, server_count: int) -> None:
     """Apply every checker of this module."""
     _check_positions(history, model)
     _check_executions(history, model)
+    _check_skips(history, server_count)
     for server, kind, data in history.core_events:
         if kind == "read_disputed":
             has_liar = any(domain in history.faulty for domain in data["domains"])
@@ -104,6 +106,15 @@ def _lowest_position(read: Operation, unordered: Unordered, lowest: int, model: 
     is_stable = fitting[0] <= unordered.stable
     require(is_stable, "reads reveal only stable state", (read, f"position {fitting[0]}"))
     return fitting[0]
+
+
+def _check_skips(history: History, server_count: int) -> None:
+    """A read is skipped only if every server has lost a domain while it was open."""
+    for read in history.operations:
+        if read.is_skipped and read.unordered is not None:
+            open_us = range(read.invoked_us, read.unordered.at_us + 1)
+            hit = [times for times in history.domain_gone_us.values() if any(time in open_us for time in times)]
+            require(len(hit) == server_count, "only deadly reads are skipped", read)
 
 
 def _check_executions(history: History, model: Model) -> None:

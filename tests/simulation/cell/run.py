@@ -218,7 +218,7 @@ class Run:
         kind = SettledModel if self.options.is_best_effort else Model
         model = kind(self.history, self.options.mode, CLIENT_TABLE_ENTRIES_MAX)
         checkers.check_linearizable(self.history, model)
-        check_reads(self.history, model)
+        check_reads(self.history, model, len(self.servers))
         checkers.check_client_history(self.history, model)
         checkers.check_timestamps(self.history, model)
         checkers.check_cell_states(self.live)
