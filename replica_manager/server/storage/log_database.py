@@ -21,11 +21,13 @@ ASYNC_SYNC_INTERVAL_S = 0.010
 """With `durability = "async"`, a power failure loses at most this interval of acknowledged writes."""
 PUTS_PER_STATEMENT_MAX = 128
 """SQLite allows 32,766 parameters, but longer statements are no faster, and each length is compiled separately."""
-CHECKPOINT_PAGES = 1024
-"""Pages in the write-ahead log at which a commit copies them into the database file. A larger value makes that commit
+WAL_BYTES = 4 * 1024 * 1024
+"""Size of the write-ahead log at which a commit copies it into the database file. A larger value makes that commit
 slower and the others no faster.
 """
-PAGE_BYTES = 4096
+PAGE_BYTES = 1024
+"""The page size of a new log. A small commit appends two pages, which then mostly fit in one block of the disk."""
+CHECKPOINT_PAGES = WAL_BYTES // PAGE_BYTES
 CACHE_KIB = 4096
 """The size of SQLite's page cache. The log is appended at its end and deleted at its start, so little is reused."""
 STATEMENT_CACHE_SIZE = PUTS_PER_STATEMENT_MAX + 32
@@ -154,12 +156,13 @@ def connect_database(path: Path, durability: Durability, resources: ExitStack) -
         f"page_size = {PAGE_BYTES}",
         "journal_mode = WAL",
         f"synchronous = {_SYNCHRONOUS[durability]}",
-        f"wal_autocheckpoint = {CHECKPOINT_PAGES}",
         # Debian's SQLite overwrites deleted data with zeros, which would write the whole log two more times.
         "secure_delete = OFF",
         f"cache_size = -{CACHE_KIB}",
     ):
         connection.exec_driver_sql(f"PRAGMA {pragma}")
+    page_bytes = connection.exec_driver_sql("PRAGMA page_size").scalar_one()  # an existing log keeps its own
+    connection.exec_driver_sql(f"PRAGMA wal_autocheckpoint = {WAL_BYTES // page_bytes}")
     # Not `quick_check`: only the full check compares the table with the index through which records are found.
     finding = connection.exec_driver_sql("PRAGMA integrity_check(1)").scalars().first()
     if finding != "ok":
@@ -178,8 +181,7 @@ def preallocate_wal(connection: sa.Connection) -> None:
     of each sync.
     """
     filler = sa.insert(RECORD).prefix_with("OR REPLACE")
-    size = CHECKPOINT_PAGES * PAGE_BYTES
-    connection.execute(filler.values(key=FILLER_KEY, value=sa.func.zeroblob(size)))
+    connection.execute(filler.values(key=FILLER_KEY, value=sa.func.zeroblob(WAL_BYTES)))
     connection.execute(sa.delete(RECORD).where(RECORD.c.key == FILLER_KEY))
 
 

@@ -15,11 +15,11 @@ from agreement.errors import StorageError
 from agreement.progress import Progress
 from agreement.storage import DeleteRange, Discard, Put, Write
 from replica_manager.server.storage import log_tail
-from replica_manager.server.storage.log_database import LogCutShort, LogDamaged
+from replica_manager.server.storage.log_database import PAGE_BYTES, LogCutShort, LogDamaged
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 
 RECORDS = [(b"k%03d" % number, b"value %03d " % number * 20) for number in range(100)]
-FRAME_BYTES = 4096 + 24
+FRAME_BYTES = PAGE_BYTES + 24
 
 
 def crashed(tmp_path: Path, *last: Write) -> Path:
@@ -103,7 +103,7 @@ def test_no_flipped_bit_in_the_database_changes_what_is_read(tmp_path: Path, cou
     with closing(SqliteStableStorage(tmp_path / "good" / "log", "none")) as storage:
         storage.write([Put(*record) for record in RECORDS])
     used = [offset for offset, byte in enumerate((tmp_path / "good" / "log").read_bytes()) if byte]
-    structure = [offset for offset in used if offset < 3 * 4096]
+    structure = [offset for offset in used if offset < 3 * PAGE_BYTES]
     rng, noticed = random.Random(0), 0
     for _ in range(count):
         copy = shutil.copytree(tmp_path / "good", tmp_path / "copy")
