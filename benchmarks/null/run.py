@@ -121,11 +121,12 @@ def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]
         samples = _interleaved_rounds(settings, targets, report)
         memory = _memory_run(settings, next(iter(cells.values())), report) if settings.memory_requests else None
     document = {**before, "settings": _plain(settings), "memory": memory}
-    for kind, prefix in (("request", ""), ("write", "write_")):
-        document[f"{prefix}runs"] = _rows(samples, kind)
-        document[f"{prefix}replication"] = {
-            system: _replication_figures(samples[Series(kind, system, CLIENT_COUNTS[-1])]) for system in cells
-        }
+    reads, writes = (
+        {system: _replication_figures(samples[Series(kind, system, CLIENT_COUNTS[-1])]) for system in cells}
+        for kind in ("request", "write")
+    )
+    document |= {"runs": _rows(samples, "request"), "replication": reads}
+    document |= {"write_runs": _rows(samples, "write"), "write_replication": writes}
     document |= next(iter(document["replication"].values()))
     document["figures"] = [asdict(one) for system in cells for one in null_figures(samples, system)]
     document["load_average_after"] = environment()["load_average"]

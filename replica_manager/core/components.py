@@ -210,6 +210,8 @@ class Components:
         """Whether it must check at least the feeds that have reads to send."""
         self.needs_look = False
         """Whether the next `take_output` must check for a stalled vote instead of waiting for the timer."""
+        self.changed_ms = now_ms
+        """When `emit` last reported a change, such as one of roles, members or domains."""
         self.now_ms = self.voter.now_ms
         """Monotonic time of the most recent input that carried one."""
 
@@ -229,6 +231,7 @@ class Components:
 
     def emit(self, kind: str, **data: object) -> None:
         """Add an event to the event log."""
+        self.changed_ms = self.now_ms
         self.output.events.append(NamedEvent(kind, data))
 
     @property

@@ -39,6 +39,11 @@ from replica_manager.protocol.reasons import BOOT_FAILED
 from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.version import FRAGMENTS_SINCE
 
+REST_MS = 250
+"""The interval of periodic work while nothing is awaited."""
+SETTLE_MS = 2_000
+"""No tick is skipped for this long after a change, so that the steps that follow from it are not delayed."""
+
 
 class ManagerCore(Components):
     """One server's replica manager without its I/O. `Components` defines its attributes."""
@@ -70,6 +75,7 @@ class ManagerCore(Components):
         self.entry_handler = EntryHandler(self, self.domain_handler)
         self.peer_handler = PeerHandler(self, self.domain_handler)
         self.command_handler = CommandHandler(self)
+        self._timer_ms = now_ms
         self._progress_at_ms = now_ms + settings.progress_ms
         self._sync_at_ms = now_ms + settings.sync_ms
 
@@ -226,8 +232,18 @@ class ManagerCore(Components):
         """Return when `on_timer` must run for work that cannot wait for the next tick; None if there is none."""
         return self.faults.next_due_ms(self.now_ms)
 
+    def may_skip_timer(self, now_ms: int) -> bool:
+        """Whether this tick may omit `on_timer`, because no timeout is running. Ticks dominate idle cost."""
+        self.reads.now_ms = now_ms
+        if now_ms - self._timer_ms >= REST_MS or now_ms - self.changed_ms < SETTLE_MS:
+            return False
+        if self.requests.last > self.buffer.prefix or self.admission.waiting_count or self.cell.state_point is not None:
+            return False
+        return self.membership.standing is MemberState.SERVING and not any(feed.is_busy for feed in self.feeds.values())
+
     def on_timer(self, now_ms: int) -> None:
         """Run periodic work. The caller does this every 20 to 100 ms, and at `next_due_ms`."""
+        self._timer_ms = now_ms
         self.now_ms = self.voter.now_ms = self.reads.now_ms = now_ms
         self.needs_pump = True
         self.gate.retry(self.output)

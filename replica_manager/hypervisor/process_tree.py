@@ -16,6 +16,7 @@ from typing import Final
 from replica_manager.hypervisor.domain_process import ProcessUsage, parent_of, process_usage
 
 _PROPORTIONAL_SIZE: Final = re.compile(rb"^Pss: +(\d+) kB", re.MULTILINE)
+CALLS_PER_SIZE: Final = 10
 
 Children = Mapping[int, Sequence[int]]
 
@@ -25,6 +26,8 @@ class ProcessTable:
 
     def __init__(self) -> None:
         self._parents: dict[int, int] = {}
+        self._sizes: dict[int, int] = {}
+        self._call_count = 0
 
     def children(self) -> Children:
         """Return the children of every process of this machine."""
@@ -40,9 +43,15 @@ class ProcessTable:
         return dict(children)
 
     def usages(self, leaders: Iterable[int]) -> dict[int, ProcessUsage | None]:
-        """Return the `tree_usage` of each of `leaders`. Blocks for about a millisecond per process."""
+        """Return the `tree_usage` of each of `leaders`. Blocks for about a millisecond per process.
+
+        Most of that is the memory size, for which the kernel walks all pages. It is therefore reused for some calls.
+        """
+        self._call_count += 1
+        if self._call_count % CALLS_PER_SIZE == 0:
+            self._sizes = {}
         children = self.children()
-        return {pid: tree_usage(pid, children) for pid in leaders}
+        return {pid: tree_usage(pid, children, self._sizes) for pid in leaders}
 
 
 def read_children() -> Children:
@@ -80,19 +89,22 @@ def has_ended(pid: int) -> bool:
     return usage is None or usage.state == "Z"
 
 
-def tree_usage(pid: int, children: Children) -> ProcessUsage | None:
+def tree_usage(pid: int, children: Children, sizes: dict[int, int] | None = None) -> ProcessUsage | None:
     """Return the total usage of `pid` and its live descendants, with the state of `pid`. None if it does not exist.
 
-    The processes share much of their memory, so each one counts with its proportional set size (PSS).
+    The processes share much of their memory, so each one counts with its proportional set size (PSS). `sizes`
+    caches these by process.
     """
     leader = process_usage(pid)
     if leader is None or pid not in children:
         return leader
     usages = {member: usage for member in tree_of(pid, children) if (usage := process_usage(member)) is not None}
+    sizes = {} if sizes is None else sizes
+    sizes.update({member: _proportional_bytes(member) for member in usages.keys() - sizes.keys()})
     return replace(
         leader,
         cpu_seconds=sum(usage.cpu_seconds for usage in usages.values()),
-        memory_bytes=sum(_proportional_bytes(member) or usage.memory_bytes for member, usage in usages.items()),
+        memory_bytes=sum(sizes[member] or usage.memory_bytes for member, usage in usages.items()),
         written_bytes=sum(usage.written_bytes or 0 for usage in usages.values()),
     )
 

@@ -171,11 +171,13 @@ class ReplicaServer:
     def _tick(self) -> None:
         if self._is_halted:
             return
-        self.core.on_timer(monotonic_ms())
-        self._touch()
+        now_ms = monotonic_ms()
+        if not self.core.may_skip_timer(now_ms):
+            self.core.on_timer(now_ms)
+            self._touch()
+            self.agreement.on_tick()
+            self.monitor.on_timer(now_ms, self.driver.core, self.channel.post)
         self.peers.on_tick()
-        self.agreement.on_tick()
-        self.monitor.on_timer(monotonic_ms(), self.driver.core, self.channel.post)
         self._loop.call_later(TICK_S, self._tick)
 
     def _arm(self) -> None:

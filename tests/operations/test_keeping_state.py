@@ -12,7 +12,7 @@ import pytest
 from exec_wrapper.examples.key_value_commands import encode_get
 from replica_manager.protocol.requests import Outcome
 from tests.operations.live_cell import TIMEOUT_S, LiveCell, SteadyClient
-from tests.operations.poisonous_service import POISON
+from tests.operations.poisonous_service import POISON, POISONOUS_READ
 
 pytestmark = pytest.mark.slow
 
@@ -76,6 +76,15 @@ def test_a_request_that_kills_is_skipped_however_often_it_is_sent(make_cell: Cal
     assert read(cell, b"kept").endswith(b"acknowledged")
     assert cell.events("cell_reboots")
     assert len(cell.events("request_skipped")) >= 3
+
+
+def test_a_read_that_kills_is_skipped_and_spares_the_passive_replicas(make_cell: Callable[..., LiveCell]) -> None:
+    cell = make_cell(service="tests.operations.poisonous_service", cell='repair = "next-recovery"', crash_ms=10_000)
+    start(cell)
+    cell.wait("a read", lambda: read(cell, b"kept") and any(cell.ask(one)["reads"]["answered"] for one in (0, 1)))
+    cell.ask_for(POISONOUS_READ, Outcome.SKIPPED)
+    assert read(cell, b"kept").endswith(b"acknowledged")
+    assert (len(cell.events("read_skipped")), cell.events("cell_reboots")) == (1, [])
 
 
 def test_needed_disks_are_set_aside_and_no_command_takes_the_last_ones(make_cell: Callable[..., LiveCell]) -> None:

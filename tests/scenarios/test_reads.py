@@ -10,6 +10,7 @@ import pytest
 from agreement.changes import ServerLeft
 from exec_wrapper.protocol.wire import Executed, Read, ReadDone
 from replica_manager.core.faults.watch import READ_OVERDUE, WatchSettings
+from replica_manager.core.manager import REST_MS, SETTLE_MS
 from replica_manager.core.reads import execution, origin
 from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.member_state import MemberState
@@ -551,3 +552,27 @@ def test_the_numbers_of_answered_reads_are_limited():
     cell = ReadingCell(client_table_entries_max=4)
     assert all(cell.is_reading() for _ in range(20))
     assert len(cell.cores[0].reads._answered) <= 5
+
+
+# -- ticks -------------------------------------------------------------------------------------------------------
+
+
+def test_an_idle_server_runs_its_timers_four_times_a_second():
+    cell = ReadingCell()
+    cell.tick(SETTLE_MS)
+    core = cell.cores[1]
+    assert core.may_skip_timer(core.now_ms + REST_MS - 1)
+    assert not core.may_skip_timer(core.now_ms + REST_MS)
+    core.emit("role_changed")
+    assert not core.may_skip_timer(core.now_ms + 1)
+
+
+@pytest.mark.parametrize("payload", [b"get a", b"set a new"])
+@pytest.mark.parametrize("hung", [ACTIVE_0, ACTIVE_1])
+def test_no_tick_is_skipped_while_a_client_waits_or_a_domain_owes_an_answer(payload, hung):
+    cell = ReadingCell()
+    cell.tick(SETTLE_MS)
+    cell.pause(hung)
+    assert cell.reader.send(payload) is None
+    is_involved = [True, hung == ACTIVE_1 or payload.startswith(b"set")]
+    assert [not core.may_skip_timer(core.now_ms + 1) for core in cell.cores] == is_involved

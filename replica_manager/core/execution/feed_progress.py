@@ -267,6 +267,12 @@ class FeedProgress:
         self.synced_cursor = max(self.synced_cursor, cursor)
 
     @property
+    def is_busy(self) -> bool:
+        """Whether the domain owes an answer."""
+        is_changing = self.applying_up_to or self.rewinding_to or self.is_syncing or self.state_point
+        return bool(self.executing or self.reading or is_changing)
+
+    @property
     def is_held_up(self) -> bool:
         """Whether the service is blocked by a snapshot, and so cannot process what was sent after it."""
         return self.is_blocking and self.state_point > 0 and not self.executing

@@ -30,6 +30,7 @@ PAUSE_MS = 1_000
 CREDIT_MAX, DECLINE_COST, WASTE_PAUSE_MS = 64, 4, 10_000
 """An answered read earns one credit. A service that declines more than a fifth of its reads runs out, and pauses."""
 DISPUTES_MAX = 16
+TICK_MS_MAX = 100
 SUSPICION_PAUSE_MS = 60_000
 """After all voters were suspected. A faulty image would otherwise have correct domains replaced without a break."""
 
@@ -203,11 +204,11 @@ class ReadOrigin:
             self._count_crash(batch, index, bit if vote == CRASHED else 0)
         elif batch.is_spoiled:
             self._order(self._close(batch, index))
-        elif vote in (DECLINED, REFUSED):
+        elif vote == REFUSED:
+            self._pause(PAUSE_MS)
             self._order(self._close(batch, index))
-            self._credit -= DECLINE_COST
-            if vote == REFUSED or self._credit < 0:
-                self._pause(PAUSE_MS if vote == REFUSED else WASTE_PAUSE_MS)
+        elif vote == DECLINED:
+            self._waste(self._close(batch, index))
         elif vote != CONFIRMED and vote != (read.vote or vote):
             self._dispute(self._close(batch, index))
         elif read.voters == self._everyone:
@@ -224,6 +225,7 @@ class ReadOrigin:
             self._order(self._close(batch, index))
         elif read.crashes == self._everyone:
             self._finish(self._close(batch, index), Outcome.SKIPPED)
+            self._output().events.append(NamedEvent("read_skipped", {"position": batch.position}))
 
     def _is_overtaken(self, read: _Read) -> bool:
         """Whether another attempt or a later request is being ordered, or was. It decides the outcome (R2)."""
@@ -272,9 +274,18 @@ class ReadOrigin:
         self._paused_until_ms = max(self._paused_until_ms, self.now_ms + pause_ms)
         self.prefixes, self._credit = (), max(self._credit, DECLINE_COST)
 
+    def _waste(self, read: _Read) -> None:
+        self._order(read)
+        self._credit -= DECLINE_COST
+        if self._credit < 0:
+            self._pause(WASTE_PAUSE_MS)
+
     def _dispute(self, read: _Read) -> None:
+        if self._cell.mode.is_best_effort:
+            self._waste(read)  # any client can cause a difference
+            return
         self._pause(PAUSE_MS)
-        if not self._cell.mode.is_best_effort and self._cell.mode.has_passive_replicas:
+        if self._cell.mode.has_passive_replicas:
             if len(self.disputes) >= DISPUTES_MAX:
                 del self.disputes[next(iter(self.disputes))]
             self.disputes[read.submission[:2]] = set(read.batch.domains)
@@ -321,7 +332,7 @@ class ReadOrigin:
 
     def on_timer(self, now_ms: int, longest_ms: int) -> None:
         """Order the reads that are late, and decide whether to try new ones. `longest_ms` limits a first vote."""
-        passed_ms, self._looked_ms, self.now_ms = now_ms - self._looked_ms, now_ms, now_ms
+        passed_ms, self._looked_ms, self.now_ms = min(now_ms - self._looked_ms, TICK_MS_MAX), now_ms, now_ms
         if self._batches:
             self._order_late(passed_ms, longest_ms)
         cell, reader = self._cell, self._execution.reader()

@@ -50,6 +50,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("request_held", "request_held"),
     AlarmRule("request_disputed", "request_disputed"),
     AlarmRule("request_skipped", "request_skipped"),
+    AlarmRule("request_skipped", "read_skipped"),
     AlarmRule("cell_reboots", "cell_reboots"),
     AlarmRule("below_threshold", "below_threshold"),
     AlarmRule("not_serving", "not_serving"),

@@ -75,6 +75,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("request_held request_released", "A request was quarantined, or a late vote released it."),
         Entry("request_resolved request_skipped", "A skip or retry was decided, or the cell skipped by itself."),
         Entry("request_disputed", "Results differ under best-effort determinism.", "case"),
+        Entry("read_skipped", "An unordered read was outstanding when the domains of all servers stopped."),
         Entry("read_disputed", "Replies to a read differed, but not to its repetition; all voters are replaced."),
         Entry("domain_rewound", "A domain undid tentative requests."),
     ),

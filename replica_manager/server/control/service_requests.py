@@ -90,7 +90,7 @@ class ServiceRequests:
         """Run the periodic jobs that have become due since the last call, one at a time."""
         core = self._server.core
         is_lowest = core.settings.server == min(core.cell.live_servers, default=None)
-        if not (is_lowest and self._is_serving and await self._has_generic_adapter()):
+        if not (is_lowest and await self._has_generic_adapter() and self._is_serving):
             self._last_tick_s = None
             return
         await self._maybe_read_schedule()
