@@ -9,6 +9,7 @@ import pytest
 
 from agreement.changes import ServerLeft
 from exec_wrapper.protocol.wire import Executed, Read, ReadDone
+from replica_manager.core.cell.entries import RestartBegun
 from replica_manager.core.faults.watch import READ_OVERDUE, WatchSettings
 from replica_manager.core.manager import REST_MS, SETTLE_MS
 from replica_manager.core.reads import execution, origin
@@ -193,6 +194,44 @@ def test_r1_a_server_that_is_not_serving_refuses():
     cell.cores[1].membership.standing = MemberState.RESTARTING
     cell.reader.send(b"get a")
     assert cell.counts == (0, 1)
+
+
+def test_r1_no_server_takes_part_once_a_restart_has_begun():
+    cell = ReadingCell()
+    cell.order_entry(RestartBegun(1))
+    assert not any(core.read_execution.is_allowed() for core in cell.cores)
+
+
+def test_r1_all_requests_are_ordered_during_a_roll_out():
+    cell = ReadingCell()
+    cell.is_boot_slow = True
+    for core in cell.cores:
+        for domain in core.feeds:
+            core.note_image(domain, "old")
+    cell.pass_time(200)
+    cell.cores[0].order_roll_out({0: "new", 1: "new"}, 1)
+    cell.tick(50)
+    cell.tick(50)
+    assert cell.told("roll_out_began")
+    assert not cell.is_reading()
+
+
+def test_r1_a_domain_that_a_snapshot_blocks_is_sent_no_reads():
+    cell = ReadingCell()
+    cell.cores[1].feeds[ACTIVE_1].is_blocking = True
+    cell.pause(ACTIVE_1)
+    cell.cores[0].order_checkpoint(1)
+    cell.settle()
+    cell.reader.send(b"get a")
+    assert cell.counts == (0, 1)
+
+
+def test_r1_a_batch_with_a_lower_position_than_a_waiting_one_is_refused():
+    cell = ReadingCell()
+    cell.cores[0].reads.frontier = lambda: (cell.sequence + 2, 0)
+    cell.writer.send(b"get a")
+    cell.cores[0].reads.frontier = lambda: (cell.sequence + 1, 0)
+    assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 1))
 
 
 def test_r1_a_server_that_needs_every_request_in_the_log_refuses():

@@ -15,8 +15,16 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import RecordingSink
-from tests.simulation.cell.options import ALL_END, COMMON_CAUSES, POISON, Options, quiet, with_common_cause
-from tests.simulation.cell.run import Run, draw_without_reads
+from tests.simulation.cell.options import (
+    ALL_END,
+    COMMON_CAUSES,
+    POISON,
+    Options,
+    draw_without_reads,
+    quiet,
+    with_common_cause,
+)
+from tests.simulation.cell.run import Run
 
 pytestmark = pytest.mark.slow
 
