@@ -7,18 +7,18 @@ so syncs and bytes are told per agreed entry, and messages are left to the simul
 from collections import Counter
 from pathlib import Path
 
-from benchmarks.harness.cell import MeasuredCell, null_cell
+from benchmarks.harness.cell import MeasuredCell, MeasuredPlan, measured_cell
 from benchmarks.harness.load.process import FRAMED, load_command, run_load
 
 REQUESTS = 400
-"""One client, echoes of 128 bytes."""
+"""One client, ordered echoes of 128 bytes."""
 SESSION_LIMIT_S = 120
 """A limit; the load ends when its requests are answered."""
 
 
 def counted(directory: Path) -> dict[str, float]:
     """Run a cell in `directory`; return its figures."""
-    with null_cell(directory, lambda _: None) as cell:
+    with measured_cell(MeasuredPlan(directory, "spare", 1, orders_reads=True), lambda _: None) as cell:
         _load(cell, 20)
         before = _counters(cell)
         _load(cell, REQUESTS)
