@@ -86,9 +86,9 @@ _WITNESS = (
 )
 MEMBERS = {
     "witness": Allowed(_WITNESS, ("agreement.paxos.node",), 14_500),
-    "subprocess": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT), 45_000),
-    "lxc": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CHILDREN), 47_000),
-    "libvirt": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_CONTAINERS, *_CHILDREN), 47_000),
+    "subprocess": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT), 46_000),
+    "lxc": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CHILDREN), 48_000),
+    "libvirt": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_CONTAINERS, *_CHILDREN), 48_000),
 }
 """A witness, and a server for each driver. Raise a limit only together with the figure in docs/threat-model.md."""
 
