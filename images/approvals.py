@@ -4,7 +4,13 @@ A statement approves or revokes one image for some or all servers of a cell. For
 an image applies. The statements of one key have consecutive serial numbers, so deleting a revocation leaves a gap, and
 a ledger with a gap approves nothing. Deleting the newest statements leaves no gap and is not detected here.
 
-Source: SPARE §4.5.4; docs/decisions.md, 0021.
+Source: SPARE §4.5.4.
+
+An operator signs an image's manifest digest and the cell's name with Ed25519. The key is separate from the certificate
+authority, because issuing certificates and choosing code are different duties. Statements have consecutive serial
+numbers; a gap may hide a revocation, so it blocks booting. The newest approval wins, so building an image changes
+nothing. Revocation affects only fresh domains; otherwise a revocation and a power cut would lose the state. The
+signature is outside the manifest, so an image can be built without the key, and approved later or for one server.
 """
 
 import re

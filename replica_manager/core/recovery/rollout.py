@@ -8,6 +8,13 @@
 Evidence against the new image is evaluated when entries are applied, in `core.cell.transitions.rollout`.
 
 Source: SPARE §4.5.4.
+
+A roll-out is a pure plan over the agreed state, so it survives crashes, and a rollback is the same plan with the old
+images. The new image replaces the active domain first, so the passive replica remains as a fallback. Every server
+proves the image, since it may behave differently on another host. No other recovery starts meanwhile, because it would
+move roles and the image with them. Adapters convert state formats, because managers never interpret service data. All
+domains use one format, or their snapshots could not be compared. Replies and updates have no format, so a patch must
+not change them for existing requests. See rule M5.
 """
 
 from collections.abc import Container, Mapping
