@@ -111,8 +111,8 @@ class AgreementNode(MemberCore, Protocol):
         ...
 
     @property
-    def proposed_sequence(self) -> int:
-        """On the leader, the sequence number that its last proposed entry is expected to get. Only an estimate."""
+    def accepted_sequence(self) -> int:
+        """The sequence number that the last entry this node has voted for is expected to get. Only an estimate."""
         ...
 
     @property

@@ -270,13 +270,12 @@ class Node:
         return self._context.log.delivered
 
     @property
-    def proposed_sequence(self) -> int:
+    def accepted_sequence(self) -> int:
         """See `AgreementNode`."""
-        log, proposer = self._context.log, self._context.proposer
-        if proposer is None or not proposer.in_flight:
+        log, votes = self._context.log, self._context.acceptor.votes
+        if not votes:
             return log.delivered
-        undecided = (proposal for slot, proposal in proposer.in_flight.items() if slot > log.decided)
-        return log.delivered + sum(len(proposal.batch.entries) for proposal in undecided)
+        return log.delivered + sum(len(vote.batch.entries) for slot, vote in votes.items() if slot > log.decided)
 
     @property
     def undelivered_count(self) -> int:

@@ -76,6 +76,7 @@ class ManagerCore(Components):
         self.peer_handler = PeerHandler(self, self.domain_handler)
         self.command_handler = CommandHandler(self)
         self._timer_ms = now_ms
+        self._awaited: set[object] = set()
         self._progress_at_ms = now_ms + settings.progress_ms
         self._sync_at_ms = now_ms + settings.sync_ms
 
@@ -233,13 +234,18 @@ class ManagerCore(Components):
         return self.faults.next_due_ms(self.now_ms)
 
     def may_skip_timer(self, now_ms: int) -> bool:
-        """Whether this tick may omit `on_timer`, because no timeout is running. Ticks dominate idle cost."""
+        """Whether this tick may omit `on_timer`, because nothing has been awaited since the previous tick.
+
+        Periodic work is most of the cost of a lightly loaded server.
+        """
         self.reads.now_ms = now_ms
-        if now_ms - self._timer_ms >= REST_MS or now_ms - self.changed_ms < SETTLE_MS:
-            return False
-        if self.requests.last > self.buffer.prefix or self.admission.waiting_count or self.cell.state_point is not None:
-            return False
-        return self.membership.standing is MemberState.SERVING and not any(feed.is_busy for feed in self.feeds.values())
+        awaited: set[object] = {self.reads.oldest_key, *(feed.awaited for feed in self.feeds.values())} - {None}
+        if self.requests.last > self.buffer.prefix or self.admission.waiting_count > self.admission.reading_count:
+            awaited.add(self.buffer.prefix)
+        earlier, self._awaited = self._awaited, awaited
+        is_due = now_ms - self._timer_ms >= REST_MS or now_ms - self.changed_ms < SETTLE_MS
+        is_busy = self.faults.clock.is_running or self.cell.state_point is not None or not earlier.isdisjoint(awaited)
+        return not is_due and not is_busy and self.membership.standing is MemberState.SERVING
 
     def on_timer(self, now_ms: int) -> None:
         """Run periodic work. The caller does this every 20 to 100 ms, and at `next_due_ms`."""
@@ -297,7 +303,7 @@ class ManagerCore(Components):
     def take_output(self) -> CoreOutput:
         """Return the work that the inputs since the last call have produced."""
         reads = self.reads
-        if reads.unsent or reads.unplaced:
+        if reads.unsent:
             reads.send(self.output)
             self.has_new_reads = True
         if self.settling is not None and self.needs_pump:

@@ -150,15 +150,15 @@ class ResultReceived(_PeerMessage, frozen=True, tag=61):
 
 
 class Reads(_PeerMessage, frozen=True, tag=62):
-    """Unordered reads, from their origin to the leader, and from the leader to all servers; from version 3 on."""
+    """Unordered reads, from their origin to all other servers; from version 3 on."""
 
     origin: int
     key: bytes
     """16 random bytes that identify the batch. The seeds derive from them."""
     position: int
-    """The reads see every entry up to this one and no other; 0 until the leader has named it."""
+    """The reads see every entry up to this one and no other."""
     now_us: int
-    """The leader's wall clock."""
+    """The origin's wall clock."""
     payloads: list[bytes]
 
 

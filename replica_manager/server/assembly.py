@@ -145,6 +145,8 @@ class ServerAssembly:
         settings = core_settings(self._config, self._id)
         core = ManagerCore(settings, monotonic_ms(), self._log.standing, self._log.start.cell, self._clock.wall_us())
         core.use_buffers(self._spool.new_buffer)
+        skew_us = 1000 * self._config.cell.max_clock_skew_ms
+        core.read_execution.is_from_the_future = lambda now_us: now_us > self._clock.wall_us() + skew_us
         if not self._config.service.unordered_reads:
             core.read_execution.holds.add("configuration")
         self.server = ReplicaServer(

@@ -140,7 +140,7 @@ class ReplicaServer:
     ) -> None:
         """Connect the parts that call back into this server."""
         self.driver, self.channel, self.domains = driver, channel, domains
-        self.core.reads.frontier = lambda: (driver.core.proposed_sequence, self._clock.wall_us())
+        self.core.reads.frontier = lambda: driver.core.accepted_sequence
         self.agreement = AgreementEvents(
             self.core,
             driver,

@@ -83,7 +83,7 @@ class Client(RecordingSink):
 
 
 class ReadingCell(LockstepCell):
-    """Server 0 is the leader, and the key `a` has the value `old`."""
+    """The key `a` has the value `old`."""
 
     domains: dict[DomainId, ReadingDomain]
 
@@ -98,7 +98,6 @@ class ReadingCell(LockstepCell):
         for core in self.cores:
             for name in core.feeds:
                 core.on_domain_linked(name, self.domains[name].hello())
-        self.elect(0)
         self.order_entry(VersionRaised(version, 0))
         self.writer, self.reader = Client(self), Client(self)
         if not settings.get("clock_start_us"):
@@ -108,11 +107,6 @@ class ReadingCell(LockstepCell):
     def random(self) -> bytes:
         """Return 16 bytes that differ in every call."""
         return next(self._randoms).to_bytes(16, "big")
-
-    def elect(self, leader: int | None) -> None:
-        """Tell every server who leads."""
-        for core in self.cores:
-            core.reads.leader = leader
 
     def delay(self, *kinds: type) -> None:
         """Hold back messages of these kinds until `release`."""

@@ -9,7 +9,7 @@ import pytest
 
 from agreement.changes import ServerLeft
 from exec_wrapper.protocol.wire import Executed, Read, ReadDone
-from replica_manager.core.cell.entries import RestartBegun
+from replica_manager.core.cell.entries import RestartBegun, VersionRaised
 from replica_manager.core.faults.watch import READ_OVERDUE, WatchSettings
 from replica_manager.core.manager import REST_MS, SETTLE_MS
 from replica_manager.core.reads import execution, origin
@@ -55,7 +55,7 @@ def test_r1_only_active_domains_execute_a_read_and_all_with_the_same_context():
 def test_r1_a_read_waits_for_its_position_and_sees_nothing_later():
     cell = ReadingCell()
     later = Client(cell)
-    cell.cores[0].reads.frontier = lambda: (cell.sequence + 1, 0)
+    cell.cores[0].reads.frontier = lambda: cell.sequence + 1
     assert cell.reader.send(b"get a") is None
     cell.writer.queue(b"set a new")
     later.send(b"set a later")
@@ -78,7 +78,7 @@ def test_r1_a_domain_that_catches_up_by_updates_stops_at_the_position():
 
 
 def stale_cell(mode):
-    """Server 1 has answered a write that the leader has not delivered."""
+    """Server 1 has answered a write that server 0 has not delivered."""
     cell = ReadingCell(mode)
     cell.is_unread = lambda server: server == 0
     assert cell.writer.send(b"set a new", server=1).endswith(b"new")
@@ -226,12 +226,14 @@ def test_r1_a_domain_that_a_snapshot_blocks_is_sent_no_reads():
     assert cell.counts == (0, 1)
 
 
-def test_r1_a_batch_with_a_lower_position_than_a_waiting_one_is_refused():
+def test_r1_batches_wait_in_the_order_of_their_positions():
     cell = ReadingCell()
-    cell.cores[0].reads.frontier = lambda: (cell.sequence + 2, 0)
+    cell.cores[0].reads.frontier = lambda: cell.sequence + 2
     cell.writer.send(b"get a")
-    cell.cores[0].reads.frontier = lambda: (cell.sequence + 1, 0)
-    assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 1))
+    cell.cores[0].reads.frontier = lambda: cell.sequence + 1
+    cell.reader.send(b"get a")
+    cell.order_entry(VersionRaised(3, 0))
+    assert (cell.reader.result, cell.writer.result, cell.counts) == (b"old", None, (1, 0))
 
 
 def test_r1_a_server_that_needs_every_request_in_the_log_refuses():
@@ -258,15 +260,15 @@ def test_r1_the_first_request_of_a_cell_with_a_set_clock_is_ordered():
     assert cell.is_reading()
 
 
-def test_r1_a_server_that_is_not_the_leader_names_no_position():
+def test_r1_a_read_whose_time_is_too_far_ahead_is_ordered():
     cell = ReadingCell()
-    cell.cores[0].reads.leader = 1
+    cell.cores[1].read_execution.is_from_the_future = lambda _now_us: True
     assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 1))
 
 
 def test_r1_a_position_that_is_never_reached_times_out():
     cell = ReadingCell()
-    cell.cores[0].reads.frontier = lambda: (cell.sequence + 100, 0)
+    cell.cores[0].reads.frontier = lambda: cell.sequence + 100
     assert cell.reader.send(b"get a") is None
     cell.pass_time(300)
     assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
@@ -608,10 +610,11 @@ def test_an_idle_server_runs_its_timers_four_times_a_second():
 
 @pytest.mark.parametrize("payload", [b"get a", b"set a new"])
 @pytest.mark.parametrize("hung", [ACTIVE_0, ACTIVE_1])
-def test_no_tick_is_skipped_while_a_client_waits_or_a_domain_owes_an_answer(payload, hung):
+def test_no_tick_is_skipped_once_a_reply_or_an_answer_has_been_awaited_for_a_whole_tick(payload, hung):
     cell = ReadingCell()
     cell.tick(SETTLE_MS)
     cell.pause(hung)
     assert cell.reader.send(payload) is None
     is_involved = [True, hung == ACTIVE_1 or payload.startswith(b"set")]
+    assert all(core.may_skip_timer(core.now_ms + 1) for core in cell.cores)
     assert [not core.may_skip_timer(core.now_ms + 1) for core in cell.cores] == is_involved

@@ -267,10 +267,13 @@ class FeedProgress:
         self.synced_cursor = max(self.synced_cursor, cursor)
 
     @property
-    def is_busy(self) -> bool:
-        """Whether the domain owes an answer."""
-        is_changing = self.applying_up_to or self.rewinding_to or self.is_syncing or self.state_point
-        return bool(self.executing or self.reading or is_changing)
+    def awaited(self) -> tuple[DomainId, int] | None:
+        """Identifies the oldest answer that the domain owes; None if it owes none."""
+        if self.applying_up_to or self.rewinding_to or self.is_syncing or self.state_point:
+            return self.domain, 0
+        if self.reading:
+            return self.domain, -next(iter(self.reading))
+        return (self.domain, self.executing[0]) if self.executing else None
 
     @property
     def is_held_up(self) -> bool:

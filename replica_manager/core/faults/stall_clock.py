@@ -83,6 +83,11 @@ class StallClock:
             self._decayed_at_ms = now_ms
 
     @property
+    def is_running(self) -> bool:
+        """Whether the tracked request had a vote, but not all, when it was last seen."""
+        return self._voted_ms is not None
+
+    @property
     def limit_ms(self) -> int:
         """The current timeout for a vote, measured from the first vote on the request."""
         return self._limit_ms(self._waited_ms)

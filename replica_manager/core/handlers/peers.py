@@ -43,7 +43,7 @@ class PeerHandler:
                 core.reads.on_votes(server, message)
                 return
             case Reads():
-                core.reads.on_reads(message)
+                core.read_execution.take(message)
                 core.has_new_reads = True
                 return
             case Position(stable=stable):

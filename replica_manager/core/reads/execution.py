@@ -1,6 +1,6 @@
 """Has a local domain execute unordered reads at their position, and turns its answers into votes."""
 
-from collections import deque
+from bisect import insort
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 
@@ -33,9 +33,11 @@ class ReadExecution:
         self._server, self._cell, self._feeds, self._is_serving = server, cell, feeds, is_serving
         self.on_own_vote: OnOwnVote = lambda _reads, _domain, _index, _vote, _reply: None
         """`ReadOrigin` sets it."""
+        self.is_from_the_future: Callable[[int], bool] = lambda _now_us: False
+        """Whether a time is more than the allowed skew ahead of this server's clock. The caller sets it."""
         self.holds: set[str] = set()
         """Names of the activities that need every request in the log, such as a recording."""
-        self.early: deque[Reads] = deque()
+        self.early: list[Reads] = []
         """Batches whose position has not been delivered here yet, ascending."""
         self.votes: dict[tuple[bytes, int], tuple[int, ReadVotes]] = {}
         """The votes to send and their origin, by the key and the position of the batch."""
@@ -61,20 +63,21 @@ class ReadExecution:
         return {reads.key for feed in self._feeds.values() for reads, _ in feed.reading.values()}
 
     def take(self, reads: Reads) -> None:
-        """Accept a batch that has its position, unless this server may have answered a later request (R1)."""
+        """Accept a batch, unless this server may have answered a later request (R1)."""
         early, delivered = self.early, self._cell.sequence
-        latest = early[-1].position if early else delivered
-        if reads.position < latest or (early and _is_full(early)) or not self.is_allowed():
+        if reads.position < delivered or (early and _is_full(early)) or not self.is_allowed():
             self.refuse(reads)
+        elif reads.origin != self._server and self.is_from_the_future(reads.now_us):
+            self.refuse(reads)  # the leader lowers the timestamp when the requests are ordered (M9)
         elif reads.position > delivered:
-            early.append(reads)
+            insort(early, reads, key=lambda one: one.position)
         else:
             self._place(reads)
 
     def on_delivered(self) -> None:
         """Hand the batches whose position has been reached to a domain."""
         while self.early and self.early[0].position <= self._cell.sequence:
-            self._place(self.early.popleft())
+            self._place(self.early.pop(0))
 
     def _place(self, reads: Reads) -> None:
         cell, feed = self._cell, self.reader()

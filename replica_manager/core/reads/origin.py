@@ -83,17 +83,16 @@ class ReadOrigin:
         self._server, self._cell, self._buffer, self._admission, self._gate = server, cell, buffer, admission, gate
         self._execution, self._clock, self._output = execution, clock, output
         execution.on_own_vote = self._on_own_vote
-        self.leader: int | None = None
-        """The leader of agreement. Any value is safe. The caller keeps it current."""
-        self.frontier: Callable[[], tuple[int, int]] = lambda: (cell.sequence, 0)
-        """Returns the position of this server's last proposal as the leader, and the wall clock. The caller sets it."""
+        self.frontier: Callable[[], int] = lambda: cell.sequence
+        """Returns the position of the last entry that this server has voted for in agreement. The caller sets it.
+
+        No other server is normally further. Any value is safe.
+        """
         self.prefixes: tuple[bytes, ...] = ()
         """Requests that start with one of these are tried as reads. Empty while all requests are ordered."""
         self.now_ms = 0
         """Monotonic time of the input that is being handled; set by the caller."""
         self.unsent: list[_Batch] = []
-        self.unplaced: list[Reads] = []
-        """Batches that this server, as the leader, has yet to give a position."""
         self.agreed: deque[_Read] = deque()
         """Reads with equal votes from all servers, whose position may not be stable yet."""
         self.disputes: dict[tuple[bytes, int], set[DomainId]] = {}
@@ -105,6 +104,11 @@ class ReadOrigin:
         self._reply_bytes = self._paused_until_ms = self._looked_ms = 0
         self._credit = CREDIT_MAX
         self.answered_count = self.ordered_count = 0
+
+    @property
+    def oldest_key(self) -> bytes | None:
+        """The key of the oldest batch that lacks votes, if there is one."""
+        return next(iter(self._batches), None)
 
     # -- from clients ------------------------------------------------------------------------------------------
 
@@ -130,36 +134,18 @@ class ReadOrigin:
         return True
 
     def send(self, output: CoreOutput) -> None:
-        """Pass new batches to the leader; as the leader, send them to all servers with their position."""
-        for batch in self.unsent:
-            self._batches[batch.key] = batch
-            reads = Reads(self._server, batch.key, 0, 0, [read.submission[2] for read in batch.reads.values()])
-            if self.leader is None or self.leader == self._server:
-                self.unplaced.append(reads)
-            else:
-                output.sends.append((self.leader, reads))
-        self.unsent.clear()
-        for reads in self.unplaced:
-            if self.leader != self._server or not self._execution.is_allowed():
-                self._execution.refuse(reads)
-                continue
-            position, now_us = self.frontier()
-            placed = Reads(reads.origin, reads.key, position, now_us, reads.payloads)
-            output.sends += [(server, placed) for server in self._cell.members if server != self._server]
-            self.on_reads(placed)
-        self.unplaced.clear()
+        """Name the position of the new batches, and send them to all servers."""
+        unsent, self.unsent = self.unsent, []
+        position = self.frontier()
+        for batch in unsent:
+            self._batches[batch.key], batch.position = batch, position
+            payloads = [read.submission[2] for read in batch.reads.values()]
+            reads = Reads(self._server, batch.key, position, batch.now_us, payloads)
+            self._execution.take(reads)
+            if batch.reads:  # else this server has refused them
+                output.sends += [(server, reads) for server in self._cell.members if server != self._server]
 
     # -- from servers ------------------------------------------------------------------------------------------
-
-    def on_reads(self, reads: Reads) -> None:
-        """Handle a batch from its origin, without a position, or from the leader."""
-        if not reads.position:
-            self.unplaced.append(reads)
-            return
-        batch = self._batches.get(reads.key)
-        if batch is not None and not batch.position:
-            batch.position = reads.position
-        self._execution.take(reads)
 
     def on_votes(self, server: int, message: ReadVotes) -> None:
         """Count another server's votes."""
@@ -183,7 +169,6 @@ class ReadOrigin:
 
     def _is_valid(self, batch: _Batch, position: int, domain: DomainId) -> bool:
         """Whether a vote comes from an active domain, and is for the same position as the others."""
-        batch.position = batch.position or position
         if domain not in batch.domains:
             record = self._cell.domains.get(domain)
             if record is None or record.role is not Role.ACTIVE:
@@ -338,7 +323,6 @@ class ReadOrigin:
         cell, reader = self._cell, self._execution.reader()
         is_possible = (
             now_ms >= self._paused_until_ms
-            and self.leader is not None
             and self._execution.is_allowed()
             and not (cell.clock_start_us and not cell.last_timestamp_us)  # the first ordered request sets the clock
             and len({record.server for record in cell.domains_in(Role.ACTIVE)}) == cell.mode.server_count
@@ -349,7 +333,7 @@ class ReadOrigin:
         now_ms, limit_ms, delivered = self.now_ms, self._clock.limit_ms, self._cell.sequence
 
         def is_late(read: _Read) -> bool:
-            if read.vote or not 0 < read.batch.position <= delivered:
+            if read.vote or read.batch.position > delivered:
                 return now_ms - (read.voted_ms if read.vote else read.batch.opened_ms) >= limit_ms
             return now_ms - (read.voted_ms if read.crashes else read.batch.opened_ms) >= longest_ms
 

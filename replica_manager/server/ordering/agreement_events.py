@@ -120,7 +120,6 @@ class AgreementEvents:
             match event:
                 case LeaderChanged(configuration=number, leader=leader):
                     self._record("leader_changed", configuration=number, leader=str(leader or "none"))
-                    self._core.reads.leader = None if leader is None else leader.number
                     if self.fencing is not None and leader is not None:
                         self.fencing.on_leader()
                 case ConfigurationChanged(configuration=configuration):

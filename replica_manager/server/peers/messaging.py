@@ -38,6 +38,7 @@ MANAGER_MESSAGES = (
     Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, StatusMessage, Relay, Returned,
     ResultPart, ResultReceived, Overloaded, Reads, ReadVotes,
 )  # fmt: skip
+_ABOUT_READS = (Reads, ReadVotes)
 
 
 class PeerMessaging:
@@ -110,8 +111,10 @@ class PeerMessaging:
         self._record(_snake_case(type(event).__name__), **data)
 
     def send(self, output: CoreOutput) -> None:
-        """Queue the core's messages. A changed position is sent first."""
-        if not output.broadcasts and not output.sends:
+        """Queue the core's messages. A changed position is sent first, unless they only concern unordered reads."""
+        if not output.broadcasts and all(type(message) in _ABOUT_READS for _, message in output.sends):
+            for server, message in output.sends:
+                self.post(server, message)
             return
         for message in output.broadcasts:
             if isinstance(message, Votes):

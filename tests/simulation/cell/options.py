@@ -46,7 +46,7 @@ class ReadOptions:
     plain_share: float = 0.0
     """Share of the domains whose wrapper has no reads."""
     misplaced_share: float = 0.0
-    """Share of the batches for which the leader names a position that is too low or too high. That must be safe."""
+    """Share of the batches for which the origin names a position that is too low or too high. That must be safe."""
     faults: int = 0
     """Domains that begin to misbehave on reads only."""
     lethal_share: float = 0.0

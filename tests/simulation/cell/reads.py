@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from tests.simulation.cell.server import SimulatedServer
 
 
-def frontier(server: "SimulatedServer") -> tuple[int, int]:
-    """Return the position and the time that a leader names for a batch of reads."""
+def frontier(server: "SimulatedServer") -> int:
+    """Return the position that a server names for a batch of reads."""
     assert isinstance(server.agreement, Node)
-    position, reads, draw = server.agreement.proposed_sequence, server.options.reads, server.world.random
+    position, reads, draw = server.agreement.accepted_sequence, server.options.reads, server.world.random
     if reads is not None and draw.random() < reads.misplaced_share:
         position = max(1, position + draw.randint(-3, 2))
-    return position, server.wall_us
+    return position
 
 
 def deliver_reply(server: "SimulatedServer", reply: ClientReply) -> None:
@@ -58,7 +58,7 @@ def _circumstances(core: ManagerCore, history: History) -> list[str]:
 def is_idle(core: ManagerCore) -> bool:
     """Whether a server keeps nothing for any read."""
     origin, execution = core.reads, core.read_execution
-    queues = (origin.unsent, origin.unplaced, origin.agreed, origin._batches, execution.early, execution.votes)
+    queues = (origin.unsent, origin.agreed, origin._batches, execution.early, execution.votes)
     return not any((*queues, origin._reply_bytes, core.admission.reading_count))
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from agreement.changes import Change, ServerJoined, ServerLeft
 from agreement.errors import ProposalError
 from agreement.identifiers import Identity, MemberId
-from agreement.output import LeaderChanged, RejoinNeeded, Removed, SnapshotInstalled, SnapshotWanted
+from agreement.output import RejoinNeeded, Removed, SnapshotInstalled, SnapshotWanted
 from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END
 from replica_manager.core.cell.effects import RequestResolved
@@ -125,6 +125,7 @@ class SimulatedServer(SimulatedMember):
         assert isinstance(self.agreement, Node)
         self.core.membership.incarnation = self.agreement.identity.incarnation
         self.core.reads.frontier = partial(frontier, self)
+        self.core.read_execution.is_from_the_future = lambda now_us: now_us > self.wall_us + SKEW_US
         if memory.standing is MemberState.LEARNING:
             self.write((delete_all_checkpoints(),), lambda: None)
         self.hosted.open(keep_disks=memory.standing is MemberState.RETURNING or self.keeps_disks)
@@ -353,8 +354,6 @@ class SimulatedServer(SimulatedMember):
                 case Removed() | RejoinNeeded():
                     self.rejoin(event.latest_incarnation if isinstance(event, Removed) else 0)
                     return
-                case LeaderChanged(leader=leader):
-                    self.core.reads.leader = None if leader is None else leader.number
                 case SnapshotWanted() if self._missed is not None:
                     self._missed.append(partial(self._hear, [event]))
                 case SnapshotWanted(member=member):
