@@ -239,7 +239,8 @@ class ManagerCore(Components):
         Periodic work is most of the cost of a lightly loaded server.
         """
         self.reads.now_ms = now_ms
-        awaited: set[object] = {self.reads.oldest_key, *(feed.awaited for feed in self.feeds.values())} - {None}
+        awaited: set[object] = {self.reads.oldest_key, *(feed.awaited for feed in self.feeds.values())}
+        awaited.discard(None)
         if self.requests.last > self.buffer.prefix or self.admission.waiting_count > self.admission.reading_count:
             awaited.add(self.buffer.prefix)
         earlier, self._awaited = self._awaited, awaited
