@@ -11,6 +11,9 @@ from exec_wrapper.service_adapter import LANES_MAX, ConcurrentReader, RequestCon
 
 DECLINED_MAX = 1024
 """How many declined payloads are remembered until they return as `Execute`."""
+UNORDERED_BYTES_MAX = 1024 * 1024
+"""A `Read` with a longer reply is declined. The manager would collect that reply in memory, and then order the request.
+"""
 
 _logger = logging.getLogger("exec_wrapper")
 
@@ -63,7 +66,9 @@ class Reads:
                 self._logged_errors.add(type(error))
                 _logger.exception("a read failed and is declined; further errors of this type are not logged")
             return None
-        return reply if reply is not None and len(reply) <= self.reply_bytes_max else None
+        if reply is None or len(reply) > self.reply_bytes_max:
+            return None
+        return None if len(reply) > UNORDERED_BYTES_MAX and isinstance(request, Read) else reply
 
     def answer(self, message: Read) -> None:
         """Execute and answer a read in the calling thread."""

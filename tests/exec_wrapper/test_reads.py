@@ -30,6 +30,7 @@ from exec_wrapper.protocol.wire import (
 )
 from exec_wrapper.service_adapter import ServiceAdapter, configured_lanes
 from exec_wrapper.session import REPLY_TOO_LARGE, Session
+from replica_manager.protocol.large_values import LARGE_BYTES
 from tests.exec_wrapper.conversation import HELLO, SEED, execute
 from tests.exec_wrapper.reading_service import BROKEN, ReadingService
 from tests.exec_wrapper.recording_adapter import RecordingAdapter
@@ -122,6 +123,16 @@ def test_a_read_that_writes_or_is_oversized_is_declined_and_changes_nothing(coun
     lanes.session.reads.reply_bytes_max -= 100
     assert lanes.ask(read(1, payload), Sync()) == [ReadDone(1, False, b""), Synced(1)]
     assert list(adapter.take_state(1, 1, 100)) == list(KeyValueAdapter().take_state(1, 1, 100))
+
+
+@any_lanes
+@pytest.mark.parametrize("excess", [0, 1])
+def test_a_reply_that_the_manager_would_discard_is_sent_only_for_an_execute(count: int, excess: int) -> None:
+    reply = bytes(LARGE_BYTES + excess)
+    lanes = Lanes(type("Download", (ReadingService,), {"read": lambda *_: reply})(count))
+    lanes.say(HELLO._replace(frame_bytes_max=2 * LARGE_BYTES))
+    assert lanes.session.reads.run(0, execute(1, GET)) == reply
+    assert lanes.ask(read(1)) == [ReadDone(1, False, b"") if excess else ReadDone(1, True, reply)]
 
 
 @any_lanes
