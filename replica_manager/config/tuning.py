@@ -112,7 +112,7 @@ class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     stall_max_ms: Milliseconds = 30_000
     """Upper bound of the estimate that starts at `stall_start_ms`."""
     execution_limit_ms: Milliseconds = 120_000
-    """Time limit for executing one request. A domain that takes longer is stopped."""
+    """A domain that needs longer for one attempt at a request is stopped."""
     state_ms: Milliseconds = 120_000
     """A snapshot transfer that makes no progress for this long is retried another way. A donor that sent nothing is
     suspected."""

@@ -14,6 +14,7 @@ reveals:
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from exec_wrapper.protocol.wire import TEXT_BYTES_MAX
 from replica_manager.core.cell.entries import Suspected, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed, Power
@@ -89,7 +90,7 @@ class DomainWatch:
             reason = self._complaint(feed, waited_ms, stall_limit_ms)
             if reason:
                 self._suspect(feed.domain, reason, output)
-            if feed.executing and waited_ms >= self._settings.execution_limit_ms:
+            if feed.executing and waited_ms >= self._settings.execution_limit_ms * self._attempts(feed):
                 stopped.append((feed.domain, f"request {feed.executing[0]} {OVERDUE}"))
             elif read and self._read_ms(feed, read, now_ms, is_late) >= self._settings.execution_limit_ms:
                 stopped.append((feed.domain, READ_OVERDUE))
@@ -111,6 +112,11 @@ class DomainWatch:
         if self._overload is None or self._overload.slowdown == 1:
             return now_ms - waiting.since_ms
         return int((now_ms - waiting.since_ms) / self._overload.factor(feed.domain, now_ms))
+
+    def _attempts(self, feed: Feed) -> int:
+        """Return how often the oldest request may run. One that times out or writes in a lane runs again alone."""
+        record = self._requests.get(feed.executing[0]) if feed.lanes > 1 else None
+        return 2 if record is not None and bytes(record.payload[:TEXT_BYTES_MAX]).startswith(feed.read_prefixes) else 1
 
     def _read_ms(self, feed: Feed, read: int, now_ms: int, is_late: bool) -> float:
         """Return how long the domain has been working on the same read."""

@@ -190,6 +190,19 @@ def test_a_request_that_takes_longer_than_any_may_stops_its_domain() -> None:
     assert bench.stopped == [(ACTIVE, "request 1 exceeded the execution limit")]
 
 
+@pytest.mark.parametrize(("lanes", "prefix", "attempts"), [(2, b"p", 2), (2, b"q", 1), (1, b"p", 1)])
+def test_a_request_that_is_tried_in_a_lane_has_time_to_run_again(lanes: int, prefix: bytes, attempts: int) -> None:
+    """Otherwise a page that reaches the service's own timeout twice would stop every correct domain."""
+    bench = Bench()
+    bench.feeds[ACTIVE].lanes, bench.feeds[ACTIVE].read_prefixes = lanes, (prefix,)
+    bench.execute(is_stable=False)
+    bench.tick(TICK_MS)
+    bench.run(attempts * EXECUTION_MS - 1)
+    assert bench.stopped == []
+    bench.tick(1)
+    assert bench.stopped == [(ACTIVE, "request 1 exceeded the execution limit")]
+
+
 def test_each_request_has_its_own_time() -> None:
     bench = Bench()
     bench.execute(is_stable=False)
