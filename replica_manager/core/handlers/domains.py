@@ -68,7 +68,7 @@ class DomainHandler:
             return  # the frames were in flight when the domain's exit was noticed
         misuse = core.answers.take(domain, frames, core.output)
         if misuse is None and {*map(type, frames)} == _ONLY_READS:
-            core.has_new_reads = True  # the domain has room for more, and nothing else has changed
+            core.has_new_reads = True  # the domain can take more reads, and nothing else has changed
             return
         if points := core.answers.take_completed_points():
             self.close_points(points)
