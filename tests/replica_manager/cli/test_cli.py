@@ -42,11 +42,21 @@ def test_help_names_every_command_and_imports_none() -> None:
 
 @pytest.mark.parametrize("name", sorted(COMMANDS))
 def test_every_command_has_help(cell: FakeCell, name: str) -> None:
-    """Also with -h; the short help in the list is kept by hand and must not be empty."""
-    result = cell.run(name, "-h", config=False)
+    """The short help in the list is kept by hand and must not be empty."""
+    result = cell.run(name, "--help", config=False)
     assert result.exit_code == 0, result.output
     assert "Usage: " in result.output
     assert COMMANDS[name].short_help.endswith(".")
+
+
+@pytest.mark.slow
+def test_every_command_accepts_the_short_help_option() -> None:
+    """This needs a new process: click keeps the help option of the first context in which a command was used."""
+    program = (
+        "from click.testing import CliRunner; from replica_manager.cli.root import COMMANDS, spare\n"
+        "print([name for name in COMMANDS if 'Usage: ' not in CliRunner().invoke(spare, [name, '-h']).stdout])"
+    )
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "[]\n"
 
 
 def test_a_wrong_command_line_is_one_sentence_and_a_hint(cell: FakeCell) -> None:
