@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -40,10 +41,15 @@ def test_a_blocked_read_does_not_delay_the_execution_of_other_reads(
     async def executed_everywhere(key: str) -> None:
         await asyncio.to_thread(cell.wait, key, lambda: len(list(tmp_path.glob(f"{key}.*"))) == ACTIVE_DOMAINS)
 
-    async def run() -> None:
-        slow, quick = SteadyClient(cell), SteadyClient(cell)
+    def unordered_count() -> int:
+        return sum(cell.ask(server)["reads"]["answered"] for server in cell.servers)
+
+    async def run(slow: SteadyClient, quick: SteadyClient) -> None:
         await quick.request(encode_set(b"watched", b"value"))
         await slow.request(encode_get(b"other"))
+        # A cell that has just started orders every read.
+        while is_unordered and await asyncio.to_thread(unordered_count) == 0:
+            await slow.request(encode_get(b"other"))
         blocked = asyncio.create_task(slow.request(BLOCKED))
         await executed_everywhere("blocked")
         other = asyncio.create_task(quick.request(encode_get(b"watched")))
@@ -54,10 +60,11 @@ def test_a_blocked_read_does_not_delay_the_execution_of_other_reads(
         (tmp_path / "gate").touch()
         assert b"value" in await other
         await blocked
-        slow.close()
-        quick.close()
-        await asyncio.sleep(0)  # Lets the loop close the connections.
 
-    asyncio.run(asyncio.wait_for(run(), TIMEOUT_S))
-    assert any(cell.ask(server)["reads"]["answered"] for server in cell.servers) == is_unordered
+    async def with_clients() -> None:
+        with closing(SteadyClient(cell)) as slow, closing(SteadyClient(cell)) as quick:
+            await asyncio.wait_for(run(slow, quick), TIMEOUT_S)
+
+    asyncio.run(with_clients())
+    assert bool(unordered_count()) == is_unordered
     assert cell.serves()

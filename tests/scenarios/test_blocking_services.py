@@ -194,8 +194,10 @@ def test_what_a_domain_is_told_while_it_gives_its_state_need_not_be_confirmed_be
     cell = Cell(applied_timeout_ms=1_000)
     Slow.is_generous = False
     cell.cores[0].order_checkpoint(7)
+    cell.settle()
+    cell.cores[0].buffer.wanted_on_disk = cell.cores[0].cell.sequence  # makes the passive replica refresh
     cell.pass_time(4_000)
-    assert cell.cores[0].feeds[ACTIVE_0].applying_up_to
+    assert cell.cores[0].feeds[PASSIVE_0].applying_up_to
     assert not cell.told("domain_suspected")
     cell.pass_time(4_000)
     assert "did not send its snapshot at" in str(cell.told("domain_suspected"))

@@ -52,6 +52,18 @@ def test_r1_only_active_domains_execute_a_read_and_all_with_the_same_context():
     assert not cell.domains[PASSIVE_0].reads
 
 
+def test_a_command_between_two_reads_sends_no_frame_that_would_wait_for_the_lanes():
+    cell = ReadingCell()
+    feed, before = cell.cores[0].feeds[ACTIVE_0], cell.sequence
+    cell.pause(ACTIVE_0)
+    cell.reader.send(b"get a")
+    cell.pass_time(200)
+    Client(cell)
+    cell.writer.send(b"get a")
+    assert cell.sequence > before
+    assert (len(feed.reading), feed.applying_up_to) == (2, 0)
+
+
 def test_r1_a_read_waits_for_its_position_and_sees_nothing_later():
     cell = ReadingCell()
     later = Client(cell)

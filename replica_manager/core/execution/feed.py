@@ -129,11 +129,15 @@ class Feed(FeedProgress):
             return True
         if self.applying_up_to:
             return False
-        if self.cursor <= buffer.prefix and not self.is_replaying:
+        if self.cursor > requests.last and self.cursor > buffer.prefix:
+            return False
+        record = requests.get(self.cursor)
+        # A command needs no frame. Even an empty batch of updates would wait for all lanes, and end the run of reads.
+        is_command = record is None and requests.first <= self.cursor <= requests.last
+        if self.cursor <= buffer.prefix and not self.is_replaying and not is_command:
             return self._apply(buffer, out)
         if self.cursor > requests.last or len(self.executing) >= EXECUTES_IN_FLIGHT_MAX:
             return False
-        record = requests.get(self.cursor)
         if record is None or record.is_skipped:
             self.cursor += 1
             self._note_confirmed()
