@@ -17,6 +17,7 @@ from typing import Any
 
 from benchmarks.harness.cell import MeasuredCell
 from benchmarks.harness.environment import now_us
+from benchmarks.harness.load.framed import send_paced
 from benchmarks.harness.load.pacing import Pace
 from benchmarks.harness.load.results import LoadFailed, LoadResult, Record, Window, rate_rps, recovery_figures
 from benchmarks.harness.load.thread import LoadThread, Phases
@@ -26,10 +27,8 @@ from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 from benchmarks.recovery.targets import MIB
 from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.admin.checkpoint import take_checkpoint
-from replica_manager.client.errors import ClientError
-from replica_manager.client.failover_client import ClientSession, FailoverClient
+from replica_manager.client.failover_client import FailoverClient
 from replica_manager.lab.cell import wait_until
-from replica_manager.protocol.requests import Outcome
 
 FACTOR = 10
 SESSIONS = 32
@@ -153,7 +152,7 @@ def _sending(cell: MeasuredCell, commands: Iterator[bytes], rate: float) -> Iter
         pace = Pace(rate)
         async with FailoverClient(addresses) as client, asyncio.TaskGroup() as group:
             for session in [await client.open_session() for _ in range(SESSIONS)]:
-                group.create_task(_send(session, commands, pace, record))
+                group.create_task(send_paced(session, commands, pace, record))
             group.create_task(pace.run())
             await phases.stopping.wait()
             record.unsent = await pace.end()
@@ -168,16 +167,3 @@ def _sending(cell: MeasuredCell, commands: Iterator[bytes], rate: float) -> Iter
         thread.require_running()
     finally:
         thread.stop(0.0)
-
-
-async def _send(session: ClientSession, commands: Iterator[bytes], pace: Pace, record: Record) -> None:
-    while (due_s := await pace.next_due()) is not None and (command := next(commands, None)) is not None:
-        try:
-            outcome, _ = await session.request(command)
-        except ClientError as error:
-            record.fail(str(error))
-            continue
-        if outcome is Outcome.ANSWERED:
-            record.reply(due_s)
-        else:
-            record.fail(outcome.name.lower())

@@ -88,8 +88,11 @@ async def _run_with_failover(addresses: Sequence[Address], options: argparse.Nam
         sessions = [await cell.open_session() for _ in range(options.clients)]
         if not announce_ready(waits=options.wait):
             return {}
-        pace, record, values = Pace(options.rate_rps), Record(), itertools.count(1)
-        tasks = [asyncio.create_task(_write(session, pace, values, record)) for session in sessions]
+        pace, record = Pace(options.rate_rps), Record()
+        writes = (
+            encode_set(b"key %d" % random.randrange(KEYS), b"%0*d" % (VALUE_BYTES, n)) for n in itertools.count(1)
+        )
+        tasks = [asyncio.create_task(send_paced(session, writes, pace, record)) for session in sessions]
         pacing = asyncio.create_task(pace.run())
         await asyncio.wait(tasks, timeout=options.session_s, return_when=asyncio.FIRST_EXCEPTION)
         record.unsent = await pace.end()
@@ -98,9 +101,9 @@ async def _run_with_failover(addresses: Sequence[Address], options: argparse.Nam
         return {"replies": record.replies, "failed": record.failed, "unsent": record.unsent}
 
 
-async def _write(session: ClientSession, pace: Pace, values: Iterator[int], record: Record) -> None:
-    while (due_s := await pace.next_due()) is not None:
-        payload = encode_set(b"key %d" % random.randrange(KEYS), b"%0*d" % (VALUE_BYTES, next(values)))
+async def send_paced(session: ClientSession, payloads: Iterator[bytes], pace: Pace, record: Record) -> None:
+    """Send a request whenever one is due, until `pace` or `payloads` ends, and record each outcome."""
+    while (due_s := await pace.next_due()) is not None and (payload := next(payloads, None)) is not None:
         try:
             outcome, _ = await session.request(payload)
         except ClientError as error:
