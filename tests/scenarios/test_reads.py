@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from agreement.changes import ServerLeft
-from exec_wrapper.protocol.wire import Executed, Read, ReadDone
+from exec_wrapper.protocol.wire import Executed, Failed, Read, ReadDone
 from replica_manager.core.cell.entries import RestartBegun, VersionRaised
 from replica_manager.core.faults.watch import READ_OVERDUE, WatchSettings
 from replica_manager.core.manager import REST_MS, SETTLE_MS
@@ -448,6 +448,19 @@ def test_r3_a_read_that_a_domain_survives_is_ordered(victim, is_crash_first):
     cell.settle()
     cell.proceed(*([survivor] if is_crash_first else []))
     assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
+
+
+def test_r3_a_write_behind_a_read_on_which_the_wrappers_fail_is_not_blamed():
+    cell = ReadingCell(resolves_held=True)
+    cell.pause(ACTIVE_0, ACTIVE_1)
+    cell.reader.send(b"get a")
+    cell.writer.send(b"set a new")
+    for core, domain in zip(cell.cores, (ACTIVE_0, ACTIVE_1), strict=True):
+        core.on_domain_frames(domain, [Failed("the service crashed")], cell.now_ms)
+    cell.pass_time(1_000, tick_ms=100)
+    assert [data["executing"] for data in cell.told("domain_gone")] == [0, 0]
+    assert cell.reader.result is Outcome.SKIPPED
+    assert cell.writer.result.endswith(b":new")
 
 
 def test_r3_a_read_that_hangs_all_active_domains_is_skipped_and_no_write_is_blamed():

@@ -12,7 +12,7 @@ reveals:
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from exec_wrapper.protocol.wire import TEXT_BYTES_MAX
 from replica_manager.core.cell.entries import Suspected, encode_entry
@@ -28,6 +28,8 @@ EXTRA_FACTOR = 4
 """An active domain whose vote is not needed may be late by this multiple of the stall timeout."""
 OVERDUE = "exceeded the execution limit"
 READ_OVERDUE = f"a read {OVERDUE}"
+_NO_SYNC = "it did not sync its state to disk in time"
+_NO_SNAPSHOT = "it did not send its snapshot at {} in time"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,8 @@ class _Waiting:
     read: int = 0
     """The token of the read that it must answer before anything else; 0 if none."""
     read_since_ms: int = 0
+    withheld: dict[str, tuple[object, set[int], int]] = field(default_factory=dict)
+    """For a sync and a snapshot part: which is awaited, the unanswered work before it, and when that last existed."""
 
 
 class DomainWatch:
@@ -87,7 +91,7 @@ class DomainWatch:
                 if waited_ms >= self._settings.state_timeout_ms:
                     stopped.append((feed.domain, "it stopped responding after it had loaded its snapshot"))
                 continue
-            reason = self._complaint(feed, waited_ms, stall_limit_ms)
+            reason = self._complaint(feed, waited_ms, stall_limit_ms) or self._withheld(feed, now_ms, is_late)
             if reason:
                 self._suspect(feed.domain, reason, output)
             if feed.executing and waited_ms >= self._settings.execution_limit_ms * self._attempts(feed):
@@ -109,22 +113,24 @@ class DomainWatch:
         # `is_late` means that this process was paused. Responses that arrived meanwhile were not late.
         if is_idle or is_late or owed != waiting.owed:
             waiting.owed, waiting.since_ms = owed, now_ms
+        return self._scaled_ms(feed, waiting.since_ms, now_ms)
+
+    def _scaled_ms(self, feed: Feed, since_ms: int, now_ms: int) -> int:
         if self._overload is None or self._overload.slowdown == 1:
-            return now_ms - waiting.since_ms
-        return int((now_ms - waiting.since_ms) / self._overload.factor(feed.domain, now_ms))
+            return now_ms - since_ms
+        return int((now_ms - since_ms) / self._overload.factor(feed.domain, now_ms))
 
     def _attempts(self, feed: Feed) -> int:
         """Return how often the oldest request may run. One that times out or writes in a lane runs again alone."""
         record = self._requests.get(feed.executing[0]) if feed.lanes > 1 else None
         return 2 if record is not None and bytes(record.payload[:TEXT_BYTES_MAX]).startswith(feed.read_prefixes) else 1
 
-    def _read_ms(self, feed: Feed, read: int, now_ms: int, is_late: bool) -> float:
+    def _read_ms(self, feed: Feed, read: int, now_ms: int, is_late: bool) -> int:
         """Return how long the domain has been working on the same read."""
         waiting = self._waiting[feed.domain]
         if is_late or read != waiting.read:
             waiting.read, waiting.read_since_ms = read, now_ms
-        factor = 1 if self._overload is None else self._overload.factor(feed.domain, now_ms)
-        return (now_ms - waiting.read_since_ms) / factor
+        return self._scaled_ms(feed, waiting.read_since_ms, now_ms)
 
     def _is_agreed(self, sequence: int) -> bool:
         record = self._requests.get(sequence)
@@ -138,14 +144,40 @@ class DomainWatch:
             is_late = self._is_agreed(feed.executing[0]) and waited_ms >= limit_ms
             return f"no vote on {feed.executing[0]} in time, although the other domains have agreed" if is_late else ""
         if feed.state_point and waited_ms >= self._settings.state_timeout_ms:
-            return f"it did not send its snapshot at {feed.state_point} in time"
+            return _NO_SNAPSHOT.format(feed.state_point)
         if feed.is_held_up or waited_ms < self._settings.applied_timeout_ms:
             return ""
         if feed.rewinding_to:
             return f"rewinding to {feed.rewinding_to} not confirmed in time"
         if feed.applying_up_to:
             return f"updates up to {feed.applying_up_to} not confirmed in time"
-        return "it did not sync its state to disk in time" if feed.is_syncing else ""
+        return _NO_SYNC if feed.is_syncing else ""
+
+    def _withheld(self, feed: Feed, now_ms: int, is_late: bool) -> str:
+        """Return a complaint if the domain answers later requests, but not a sync or the request for a snapshot part.
+
+        The time starts when all earlier work is answered. One execution limit is added for requests in other lanes.
+        """
+        waiting, settings = self._waiting[feed.domain], self._settings
+        former, waiting.withheld = waiting.withheld, {}
+        owed: dict[str, tuple[object, int]] = {}
+        if feed.is_syncing and not (feed.is_blocking and feed.state_point):
+            owed[_NO_SYNC] = feed.synced_cursor, settings.applied_timeout_ms
+        if feed.state_point:
+            owed[_NO_SNAPSHOT.format(feed.state_point)] = feed.state_part_count, settings.state_timeout_ms
+        for reason, (step, limit_ms) in owed.items():
+            work = {*feed.executing, feed.applying_up_to, feed.rewinding_to, *(-token for token in feed.reading)} - {0}
+            ahead, since_ms = former[reason][1:] if reason in former and former[reason][0] == step else (work, now_ms)
+            if ahead or is_late or feed.power is not Power.RUNNING:
+                since_ms = now_ms
+            waiting.withheld[reason] = step, ahead & work, since_ms
+            if self._scaled_ms(feed, since_ms, now_ms) >= limit_ms + settings.execution_limit_ms:
+                return reason
+        return ""
+
+    def is_behind_read(self, feed: Feed) -> bool:
+        """Whether the oldest request cannot have begun, because it needs all lanes and an earlier read is open."""
+        return bool(feed.reading and _first_read(feed)) and self._attempts(feed) == 1
 
     def _suspect(self, domain: DomainId, reason: str, output: CoreOutput) -> None:
         record = self._cell.domains.get(domain)

@@ -88,12 +88,15 @@ class DomainHandler:
         if feed is None or feed.power is Power.GONE:
             return
         executing = feed.executing[0] if feed.executing and reason != READ_OVERDUE else 0
-        # A wrapper that reports a failure sends its earlier answers first, so the request is known. A killed wrapper
-        # may lose answers, so any outstanding request may have been the cause.
-        through = feed.executing[-1] if executing and not reason.startswith(WRAPPER_FAILED) else executing
+        # A wrapper that reports a failure sends its earlier answers first, so the oldest open request or read caused
+        # it. A killed wrapper may lose answers, so any outstanding request may have been the cause.
+        is_reported = reason.startswith(WRAPPER_FAILED)
+        culprit = executing if is_reported or reason.endswith(OVERDUE) else 0
+        if executing and is_reported and core.watch.is_behind_read(feed):
+            executing = 0
+        through = feed.executing[-1] if executing and not is_reported else executing
         feed.on_gone()
-        is_cause_known = reason.startswith(WRAPPER_FAILED) or reason.endswith(OVERDUE)
-        core.read_execution.withdraw(feed, has_crashed=True, culprit=executing if is_cause_known else 0)
+        core.read_execution.withdraw(feed, has_crashed=True, culprit=culprit)
         core.emit("domain_gone", domain=domain, reason=reason, executing=executing)
         is_known = domain in core.cell.domains
         if core.membership.standing is MemberState.RESTARTING:

@@ -113,7 +113,7 @@ class ReadExecution:
     def withdraw(self, feed: Feed, *, has_crashed: bool = False, culprit: int = 0) -> None:
         """Refuse the reads that wait for a domain that is no longer active, and report those that it lost.
 
-        `culprit` is the request that is known to have caused the crash, or 0. The reads behind it never began.
+        `culprit` is a request at or before which the crash is known to have happened, or 0. Later reads never began.
         """
         while feed.reads:
             self.refuse(feed.reads.popleft().reads)

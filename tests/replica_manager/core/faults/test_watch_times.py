@@ -180,6 +180,47 @@ def test_while_it_executes_a_domain_owes_nothing_else() -> None:
     assert bench.run(EXECUTION_MS - 1) == []
 
 
+def answer_and_execute(bench: Bench, *, after_ms: int) -> list[CellEntry]:
+    """Let the active domain answer its oldest request after this time, and send it another one."""
+    found = bench.run(after_ms)
+    bench.feeds[ACTIVE].executing.popleft()
+    bench.execute(is_stable=False)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("owed", "limit_ms", "reason"),
+    [
+        ({"is_syncing": True}, APPLIED_MS, "it did not sync its state to disk in time"),
+        ({"state_point": 9}, STATE_MS, "it did not send its snapshot at 9 in time"),
+    ],
+)
+def test_only_earlier_requests_extend_the_timeout_of_a_sync_or_snapshot(
+    owed: dict[str, int], limit_ms: int, reason: str
+) -> None:
+    bench = Bench()
+    for _ in range(4):
+        bench.execute(is_stable=False)
+    vars(bench.feeds[ACTIVE]).update(owed)
+    for _ in range(4):
+        assert answer_and_execute(bench, after_ms=EXECUTION_MS - TICK_MS) == []
+    for _ in range((limit_ms + EXECUTION_MS) // TICK_MS):
+        assert answer_and_execute(bench, after_ms=TICK_MS) == []
+    assert bench.tick(TICK_MS) == [Suspected(ACTIVE, reason, 0)]
+
+
+def test_each_sync_and_each_snapshot_part_has_its_own_timeout_under_load() -> None:
+    bench = Bench()
+    feed = bench.feeds[ACTIVE]
+    feed.is_syncing, feed.state_point = True, 9
+    bench.execute(is_stable=False)
+    for _ in range(4):
+        feed.synced_cursor += 1
+        feed.state_part_count += 1
+        for _ in range(3):
+            assert answer_and_execute(bench, after_ms=APPLIED_MS) == []
+
+
 def test_a_request_that_takes_longer_than_any_may_stops_its_domain() -> None:
     bench = Bench()
     bench.execute(is_stable=False)
