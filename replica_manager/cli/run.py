@@ -3,6 +3,7 @@
 Every member process loads this module, so it imports as little as possible. `tests/test_trusted_base.py` checks that.
 """
 
+import gc
 import os
 from pathlib import Path
 
@@ -111,6 +112,9 @@ def run_server_command(
     from replica_manager.server.main import run_server
 
     preload_hypervisor(config)
+    # Full collections would traverse all loaded modules, and young ones every open request several times.
+    gc.freeze()
+    gc.set_threshold(7_000, 3, 3)
     imported = None if import_file is None else ImportedState(import_file, digest)
     return event_loop.run(
         run_server(

@@ -5,10 +5,7 @@ from typing import Protocol
 from replica_manager.core.admission.admission import Admission
 from replica_manager.core.admission.gate import GateSettings, IntakeGate
 from replica_manager.core.admission.large_requests import LargeRequests
-from replica_manager.core.cell.entries import (
-    CellEntry,
-    encode_entry,
-)
+from replica_manager.core.cell.entries import CellEntry, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.domain_answers import DomainAnswers
 from replica_manager.core.execution.feed import Feed
@@ -46,9 +43,7 @@ from replica_manager.core.voting.value_exchange import ValueExchange
 from replica_manager.core.voting.voter import Contradiction, Verdict, Voter
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import (
-    Position,
-)
+from replica_manager.protocol.peer_messages import Position
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import require_known
 

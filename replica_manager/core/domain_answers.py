@@ -99,29 +99,30 @@ class DomainAnswers:
         """Process frames from `domain`. Return the reason if it violated the protocol or reported a failure,
         else None.
         """
-        feed = self._feeds[domain]
+        feed, now_ms = self._feeds[domain], self._voter.now_ms
         try:
             for frame in frames:
-                if type(frame) is ReadDone and self._reads is not None:  # the common case
+                if type(frame) is ReadDone and self._reads is not None:
                     self._reads.on_done(feed, frame)
-                    if feed.working_since_ms != self._voter.now_ms:
-                        self._note_work(feed)
+                elif not isinstance(frame, Executed):
+                    self._take_other(feed, frame, output)
+                    continue
+                elif isinstance(feed, TentativeFeed):
+                    feed.on_answer(frame)  # the settling voter reads the answer from the feed
                 else:
-                    self._take_one(feed, frame, output)
+                    self._on_executed(feed, frame, output)
+                if feed.working_since_ms != now_ms:  # of answers that arrive together, only the first is measured
+                    self._on_worked(now_ms - feed.working_since_ms)
+                    feed.working_since_ms = now_ms
         except (FeedMisuse, StateOrderError) as misuse:
             return str(misuse)
         return None
 
-    def _take_one(self, feed: Feed, frame: FromWrapper, output: CoreOutput) -> None:
+    def _take_other(self, feed: Feed, frame: FromWrapper, output: CoreOutput) -> None:
         match frame:
-            case Executed() if isinstance(feed, TentativeFeed):
-                feed.on_answer(frame)  # the settling voter reads the answer from the feed
-                self._note_work(feed)
             case Rewound(cursor=cursor):
                 feed.on_rewound(cursor)
                 output.events.append(NamedEvent("domain_rewound", {"domain": feed.domain, "cursor": cursor}))
-            case Executed(sequence=sequence, reply=reply, update=update):
-                self._on_executed(feed, sequence, reply, update, output)
             case Applied(up_to=up_to):
                 count = feed.on_applied(up_to)
                 if feed.role is Role.PASSIVE or count:
@@ -143,15 +144,9 @@ class DomainAnswers:
             case WrapperHello() | Readable() | ReadDone():
                 raise FeedMisuse(UNREQUESTED.format(kind=type(frame).__name__))
 
-    def _note_work(self, feed: Feed) -> None:
-        now_ms = self._voter.now_ms
-        if feed.working_since_ms != now_ms:  # of answers that arrive together, only the first is measured
-            self._on_worked(now_ms - feed.working_since_ms)
-            feed.working_since_ms = now_ms
-
-    def _on_executed(self, feed: Feed, sequence: int, reply: bytes, update: bytes, output: CoreOutput) -> None:
+    def _on_executed(self, feed: Feed, answer: Executed, output: CoreOutput) -> None:
+        sequence, reply, update = answer
         feed.on_executed(sequence, has_update=bool(update))
-        self._note_work(feed)
         record = self._requests.get(sequence)
         if record is None:
             return  # the request is stable on every server and was dropped, so the vote is not needed

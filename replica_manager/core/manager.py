@@ -11,13 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from agreement.changes import Change, Entry
 from exec_wrapper.protocol.wire import FromWrapper, Pong, StateSet, WrapperHello
-from replica_manager.core.cell.entries import (
-    FRAGMENT_TAG,
-    NEWEST_TAG_OF_VERSION,
-    TAG_BYTE,
-    encode_entry,
-    is_known_to,
-)
+from replica_manager.core.cell.entries import FRAGMENT_TAG, NEWEST_TAG_OF_VERSION, TAG_BYTE, encode_entry, is_known_to
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.components import Components
 from replica_manager.core.execution.feed import Power, PowerAction
@@ -31,10 +25,7 @@ from replica_manager.core.settings import CoreSettings
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import (
-    ManagerMessage,
-    Part,
-)
+from replica_manager.protocol.peer_messages import ManagerMessage, Part
 from replica_manager.protocol.reasons import BOOT_FAILED
 from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.version import FRAGMENTS_SINCE

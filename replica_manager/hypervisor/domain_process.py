@@ -42,15 +42,20 @@ class ProcessUsage:
 NOTHING_USED: Final = ProcessUsage(0.0, 0, "")
 
 
+def stat_fields(pid: int) -> list[str]:
+    """Return the fields of `/proc/PID/stat` from `state` (field 3) on; none if the process does not exist."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # Polled in every refresh; `Path` is much slower.
+            # The command name is in parentheses and may contain any character.
+            return file.read(4096).rpartition(b")")[2].decode().split()
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+
+
 def process_usage(pid: int) -> ProcessUsage | None:
     """Return the resource usage of process `pid`, or None if it does not exist."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    if not (fields := stat_fields(pid)):
         return None
-    # The command name is in parentheses and may contain any character. The fields after it start with `state` (field
-    # 3).
-    fields = text.rpartition(")")[2].split()
     return ProcessUsage(
         cpu_seconds=(int(fields[11]) + int(fields[12])) / _TICKS_PER_S,
         memory_bytes=int(fields[21]) * _PAGE_BYTES,
@@ -74,11 +79,7 @@ def written_bytes(pid: int) -> int | None:
 
 def parent_of(pid: int) -> int | None:
     """Return the parent of process `pid`, or None if the process does not exist."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    return int(text.rpartition(")")[2].split()[1])
+    return int(fields[1]) if (fields := stat_fields(pid)) else None
 
 
 def namespace_pids(pid: int) -> list[int]:

@@ -24,6 +24,7 @@ from replica_manager.hypervisor.domain_process import (
     niceness_of,
     process_usage,
     set_niceness,
+    stat_fields,
 )
 from replica_manager.hypervisor.interface import (
     DomainEvent,
@@ -311,10 +312,10 @@ def _sandboxed(spec: DomainSpec) -> Iterable[str]:
 
 
 def _state_of(pid: int) -> DomainState:
-    usage = process_usage(pid)
-    if usage is None or usage.state == "Z":
+    fields = stat_fields(pid)
+    if not fields or fields[0] == "Z":
         return DomainState.STOPPED
-    return DomainState.SUSPENDED if usage.state == "T" else DomainState.RUNNING
+    return DomainState.SUSPENDED if fields[0] == "T" else DomainState.RUNNING
 
 
 def _never_less(usage: ProcessUsage, earlier: ProcessUsage) -> ProcessUsage:

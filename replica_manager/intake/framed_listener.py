@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import cast
 
+from exec_wrapper.protocol.wire import new_tuple
 from replica_manager.intake.arrival import Arrival, HeldBytes
 from replica_manager.intake.forwarding import IpAddress
 from replica_manager.intake.front_door import FrontDoor, peer_of
@@ -53,7 +54,7 @@ class FramedConnection(asyncio.Protocol):
         """Messages deferred to the next iteration of the event loop. Reading is paused until they are handled."""
         self._backlog = Backlog()
         self._began_ms = listener.now_ms()
-        self._has_sent_message = False
+        self._has_sent_message = self._was_partial = False
 
     # -- asyncio.Protocol --------------------------------------------------------------------------------------
 
@@ -96,7 +97,7 @@ class FramedConnection(asyncio.Protocol):
             return
         if error is not None:
             self.reject(str(error))
-        else:
+        elif self._was_partial or self._splitter.pending_bytes:
             self._note_arrival(is_new=bool(bodies))
 
     def _take_some(self, bodies: Sequence[bytes]) -> bool:
@@ -124,7 +125,8 @@ class FramedConnection(asyncio.Protocol):
 
     def _note_arrival(self, *, is_new: bool) -> None:
         pending_bytes = self._splitter.pending_bytes
-        self._arrival.note(is_partial=pending_bytes > 0, is_new=is_new, now_ms=self._listener.now_ms())
+        self._was_partial = pending_bytes > 0
+        self._arrival.note(is_partial=self._was_partial, is_new=is_new, now_ms=self._listener.now_ms())
         if not self._arrival.hold(pending_bytes, self._splitter.spooled_bytes):
             self.reject(self._listener.held.excess)
 
@@ -132,7 +134,7 @@ class FramedConnection(asyncio.Protocol):
         message = decode_to_server(body)
         self._has_sent_message = True
         if isinstance(message, Request):
-            self._port.submit(self, Submission(ClientId(bytes(message.client)), message.number, message.payload))
+            self._port.submit(self, new_tuple(Submission, (bytes(message.client), message.number, message.payload)))
         elif isinstance(message, OpenClient):
             self._port.open_client(self, message.token)
         else:
@@ -192,8 +194,10 @@ class FramedConnection(asyncio.Protocol):
         """Write the replies that were queued in this iteration of the event loop."""
         if self._transport is not None:
             self._writer.write_all(self._out)
-            self._backlog.look(self.unread_bytes, sum(map(len, self._out)), now_ms)
-            self._listener.unread.note(self)
+            # Usually the kernel takes everything. Earlier backlogs are measured again by `sweep` and at the limit.
+            if unread_bytes := self._writer.unsent_bytes:
+                self._backlog.look(unread_bytes, sum(map(len, self._out)), now_ms)
+                self._listener.unread.note(self)
         self._out.clear()
 
 

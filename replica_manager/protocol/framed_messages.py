@@ -93,7 +93,7 @@ def encode(message: ToServer | ToClient | ListServers | ServerList) -> bytes:
 
 def frame_parts(message: ToServer | ToClient | ServerList) -> list[bytes]:
     """Return the same as `encode` in consecutive parts; a large payload is one of them, and is not copied."""
-    if not isinstance(message, Request | Reply) or len(message.payload) <= LARGE_BYTES:
+    if not isinstance(message, (Reply, Request)) or len(message.payload) <= LARGE_BYTES:
         return [encode(message)]
     parts = encode_in_parts(message)
     return [sum(map(len, parts)).to_bytes(LENGTH_BYTES), *parts]

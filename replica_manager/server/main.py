@@ -12,9 +12,7 @@ from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.state_files.fitting import ImportedState
-from replica_manager.server.assembly import (
-    ServerAssembly,
-)
+from replica_manager.server.assembly import ServerAssembly
 from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.listeners import ProcessSockets
 from replica_manager.system.clock import OffsetClock, SystemClock

@@ -13,10 +13,7 @@ from typing import Any
 from agreement.changes import ServerLeft
 from agreement.errors import ProposalError
 from agreement.identifiers import MemberId
-from agreement.output import (
-    Delivery,
-    Event,
-)
+from agreement.output import Delivery, Event
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.execution.feed import PowerAction
@@ -26,9 +23,7 @@ from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.health import Health
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import (
-    PeerMessage,
-)
+from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.log import EventLog

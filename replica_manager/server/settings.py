@@ -116,6 +116,6 @@ def lower_timestamp(payload: bytes, now_us: int, max_clock_skew_us: int) -> byte
     The service's time never goes back. Without this, one server whose clock is a year ahead would freeze it for a year.
     """
     entry = decode_entry(payload)
-    if not isinstance(entry, Request | Fragment) or entry.timestamp_us <= now_us + max_clock_skew_us:
+    if not isinstance(entry, (Request, Fragment)) or entry.timestamp_us <= now_us + max_clock_skew_us:
         return payload
     return encode_entry(msgspec.structs.replace(entry, timestamp_us=now_us))

@@ -5,6 +5,7 @@ Source: SPARE §4.3.1; docs/protocol.md, L7: the client table.
 
 from collections import OrderedDict, deque
 
+from exec_wrapper.protocol.wire import new_tuple
 from replica_manager.core.admission.reply_cache import ReplyCache, Waiting
 from replica_manager.core.cell.effects import RequestRepeated
 from replica_manager.core.cell.entries import OpenClient, Request, decode_entry, encode_entry
@@ -119,7 +120,7 @@ class Admission:
         if former is not None:
             self.on_decided(output, submission.client, former.number, Outcome.SUPERSEDED)
         self._count(len(submission.payload), 1)
-        self._waiting[submission.client] = Waiting(sink, submission.number, submission.payload)
+        self._waiting[submission.client] = new_tuple(Waiting, (sink, submission.number, submission.payload))
 
     def _count(self, size: int, sign: int) -> None:
         if size > self.small_bytes_max:
@@ -194,7 +195,7 @@ class Admission:
             del self._waiting[client]
             self._count(len(waiting.payload), -1)
             self.answered += 1
-            output.replies.append(ClientReply(waiting.sink, client, number, outcome, reply))
+            output.replies.append(new_tuple(ClientReply, (waiting.sink, client, number, outcome, reply)))
 
     def on_repeated(
         self, output: CoreOutput, effect: RequestRepeated, first: RequestRecord | None, *, has_others: bool

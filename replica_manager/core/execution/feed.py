@@ -22,7 +22,7 @@ Source: docs/protocol.md, L1: one feed per domain.
 import enum
 from hashlib import sha256
 
-from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Read, Sync, TakeState, ToWrapper
+from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Read, Sync, TakeState, ToWrapper, new_tuple
 from replica_manager.core.execution.feed_progress import FeedProgress, FeedSettings, Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
@@ -125,24 +125,21 @@ class Feed(FeedProgress):
             return self._send_reads(out)
         if self.is_sync_due and self._maybe_sync(out):
             return True
-        if self._maybe_take_state(out):
+        if self.points and self._maybe_take_state(out):
             return True
         if self.applying_up_to:
             return False
-        if self.cursor > requests.last and self.cursor > buffer.prefix:
-            return False
-        record = requests.get(self.cursor)
         # A command needs no frame. Even an empty batch of updates would wait for all lanes, and end the run of reads.
-        is_command = record is None and requests.first <= self.cursor <= requests.last
-        if self.cursor <= buffer.prefix and not self.is_replaying and not is_command:
+        if self.cursor <= buffer.prefix and not self.is_replaying and not requests.is_command(self.cursor):
             return self._apply(buffer, out)
         if self.cursor > requests.last or len(self.executing) >= EXECUTES_IN_FLIGHT_MAX:
             return False
+        record = requests.get(self.cursor)
         if record is None or record.is_skipped:
             self.cursor += 1
             self._note_confirmed()
             return True
-        if record.is_held or record.is_frozen or self._waits_for_survivor(record):
+        if record.is_held or record.is_frozen or (record.deadly_at and self._waits_for_survivor(record)):
             return False
         return self._execute(record, out)
 
@@ -172,10 +169,10 @@ class Feed(FeedProgress):
             return False
         if self.answers.usual_bytes and not self.answers.has_room(len(self.executing)):
             return False
-        out.append(Execute(self.previous, record.sequence, record.timestamp_us, record.seed, record.payload))
-        self.previous = record.sequence
-        self.cursor = record.sequence + 1
-        self.executing.append(record.sequence)
+        sequence = record.sequence
+        out.append(new_tuple(Execute, (self.previous, sequence, record.timestamp_us, record.seed, record.payload)))
+        self.previous, self.cursor = sequence, sequence + 1
+        self.executing.append(sequence)
         self._executing_bytes.append(record.payload_bytes)
         self._bytes_in_flight += record.payload_bytes
         return True

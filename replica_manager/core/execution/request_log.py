@@ -8,6 +8,7 @@ Source: docs/protocol.md, L12: what may be dropped.
 
 from collections import deque
 from collections.abc import Iterator
+from typing import Never
 
 import msgspec
 
@@ -20,6 +21,8 @@ RECORD_BYTES = 1_000
 """Estimated memory of a request's record and votes, excluding its payload and value."""
 NEVER = 1 << 63
 """Higher than any sequence number."""
+_EMPTY: frozenset[Never] = frozenset()
+"""Shared by all records: each call of `frozenset` would allocate 216 bytes that the garbage collector tracks."""
 
 
 class RequestRecord:
@@ -77,11 +80,11 @@ class RequestRecord:
         """When its votes diverged or timed out; None if neither has happened."""
         self.deadly_at = 0
         """Position at which the cell learned that a domain crashed while executing it; 0 if none has."""
-        self.dead_on: frozenset[int] = frozenset()
+        self.dead_on: frozenset[int] = _EMPTY
         """Servers on which it may have crashed a domain."""
         self.crashes_tolerated = 0
         """`f'` at the time of the first such crash."""
-        self.scouts: frozenset[DomainId] = frozenset()
+        self.scouts: frozenset[DomainId] = _EMPTY
         """Newly activated domains that may execute it, because no other domain is left to show whether it causes a
         crash.
         """
@@ -133,8 +136,8 @@ class _Explained(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def of(cls, record: RequestRecord) -> "_Explained":
         """Summarize a record."""
         stable, votes = record.stable_digest, record.votes
-        agreeing = tuple(domain for domain, digest in votes.items() if digest == stable)
-        others = {} if len(agreeing) == len(votes) else {d: vote for d, vote in votes.items() if vote != stable}
+        others = {domain: vote for domain, vote in votes.items() if vote != stable}
+        agreeing = tuple([domain for domain in votes if domain not in others] if others else votes)
         return cls(
             record.sequence, record.client, record.number, record.timestamp_us, record.payload_bytes,
             stable, record.is_contested, record.is_skipped, agreeing, others,
@@ -159,8 +162,12 @@ _decoder = msgspec.msgpack.Decoder(_Explained)
 class RequestLog:
     """Records by sequence number, without gaps from `first` to `last`. For a command it stores only the name."""
 
+    last = 0
+    """The highest sequence number; `first - 1` if the log is empty."""
+
     def __init__(self) -> None:
-        self._records: deque[RequestRecord | CommandName] = deque()
+        self._records: dict[int, RequestRecord] = {}
+        self._commands: dict[int, CommandName] = {}
         self.first = 1
         self.kept_count = 0
         """Number of complete requests whose payload and value are still retained."""
@@ -177,11 +184,6 @@ class RequestLog:
         self._packing = bytearray()
 
     @property
-    def last(self) -> int:
-        """The highest sequence number; `first - 1` if the log is empty."""
-        return self.first + len(self._records) - 1
-
-    @property
     def first_explained(self) -> int:
         """The lowest sequence number that `explain` still knows."""
         return self.first - len(self._dropped)
@@ -189,13 +191,19 @@ class RequestLog:
     def append(self, sequence: int, record: RequestRecord | CommandName) -> None:
         """Add the next sequence number: a request, or the name of a command."""
         assert sequence == self.last + 1, f"sequence number {sequence} does not follow {self.last}"
-        self._records.append(record)
+        self.last = sequence
+        if isinstance(record, RequestRecord):
+            self._records[sequence] = record
+        else:
+            self._commands[sequence] = record
 
     def get(self, sequence: int) -> RequestRecord | None:
         """Return the record; None for a command, or for a sequence number that is dropped or not yet delivered."""
-        index = sequence - self.first
-        found = self._records[index] if 0 <= index < len(self._records) else None
-        return found if isinstance(found, RequestRecord) else None
+        return self._records.get(sequence)
+
+    def is_command(self, sequence: int) -> bool:
+        """Whether the log holds a command at this sequence number."""
+        return sequence in self._commands
 
     def records(self, first: int) -> Iterator[RequestRecord]:
         """Yield the records of the requests from `first` on, in ascending order."""
@@ -242,10 +250,10 @@ class RequestLog:
 
     def drop_through(self, sequence: int) -> None:
         """Drop all sequence numbers up to and including `sequence`, and keep a summary of each for `explain`."""
-        while self._records and self.first <= sequence:
-            record = self._records.popleft()
-            self.first += 1
-            self._dropped.append(self._pack(record) if isinstance(record, RequestRecord) else record)
+        for number in range(self.first, min(sequence, self.last) + 1):
+            record = self._records.pop(number, None)
+            self._dropped.append(self._commands.pop(number) if record is None else self._pack(record))
+            self.first = number + 1
 
     def _pack(self, record: RequestRecord) -> bytes:
         self._forget_bytes(record)
@@ -260,25 +268,23 @@ class RequestLog:
         keep thousands of replies in memory.
         """
         for number in range(max(self._light_through + 1, self.first), min(sequence, self.last) + 1):
-            record = self._records[number - self.first]
-            if isinstance(record, RequestRecord):
+            if (record := self._records.get(number)) is not None:
                 self._forget_bytes(record)
         self._light_through = max(self._light_through, min(sequence, self.last))
 
     def restart_at(self, first: int) -> None:
         """Drop everything, and continue at sequence number `first`."""
         self.thaw_all()
-        self._records.clear()
+        self._records, self._commands = {}, {}
         self._dropped.clear()
         self.kept_count = self.kept_bytes = 0
         self.first = first
-        self._light_through = first - 1
+        self.last = self._light_through = first - 1
 
     def explain(self, sequence: int) -> RequestRecord | CommandName | None:
         """Return the record or command at `sequence`, even if it was dropped recently; None if it is unknown."""
         if sequence >= self.first:
-            index = sequence - self.first
-            return self._records[index] if index < len(self._records) else None
+            return self._records.get(sequence) or self._commands.get(sequence)
         index = sequence - self.first_explained
         if index < 0:
             return None

@@ -39,13 +39,7 @@ from replica_manager.core.cell.effects import (
     StateWanted,
     VersionRaisedTo,
 )
-from replica_manager.core.cell.entries import (
-    FRAGMENT_TAG,
-    TAG_BYTE,
-    RecoveryAborted,
-    command_name,
-    is_offer,
-)
+from replica_manager.core.cell.entries import FRAGMENT_TAG, TAG_BYTE, RecoveryAborted, command_name, is_offer
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import CHECKPOINT, RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.apply import apply
@@ -81,24 +75,23 @@ class EntryHandler:
         """Apply the next entry. An accepted request goes to the request log; other effects go to `_on_effect`."""
         core = self._core
         effects = apply(core.cell, sequence, agreed)
-        match agreed:
-            case Entry(payload=payload) if payload[TAG_BYTE] == FRAGMENT_TAG:
-                core.fragmenting.on_delivered(agreed.server, payload, is_complete=core.cell.assembled is not None)
-                core.fragmenting.retry()
-                agreed = core.cell.assembled or agreed
+        # No `match` on this path: class patterns are several times slower than `isinstance`.
+        if isinstance(agreed, Entry) and agreed.payload[TAG_BYTE] == FRAGMENT_TAG:
+            core.fragmenting.on_delivered(agreed.server, agreed.payload, is_complete=core.cell.assembled is not None)
+            core.fragmenting.retry()
+            agreed = core.cell.assembled or agreed
         record = None
-        match effects:
-            case (RequestAccepted(client, number, timestamp_us, seed, payload),):
-                record = RequestRecord(sequence, client, number, timestamp_us, seed, payload)
-                core.requests.append(sequence, record)
-            case _:
-                core.requests.append(sequence, command_name(agreed))
-                if isinstance(agreed, Entry):
-                    core.membership.on_ordered(agreed.payload)
-                for effect in effects:
-                    self._on_effect(sequence, effect, agreed, now_ms)
-                    if isinstance(effect, _DISTURBANCES):
-                        core.reads.order_all()
+        if len(effects) == 1 and isinstance(effects[0], RequestAccepted):
+            record = RequestRecord(sequence, *effects[0])
+            core.requests.append(sequence, record)
+        else:
+            core.requests.append(sequence, command_name(agreed))
+            if isinstance(agreed, Entry):
+                core.membership.on_ordered(agreed.payload)
+            for effect in effects:
+                self._on_effect(sequence, effect, agreed, now_ms)
+                if isinstance(effect, _DISTURBANCES):
+                    core.reads.order_all()
         if core.read_execution.early:
             core.read_execution.on_delivered()
         core.needs_pump = True

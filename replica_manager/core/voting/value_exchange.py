@@ -82,7 +82,7 @@ class ValueExchange:
         """Send a complete request's value to the servers without an active domain, if this server is the one to
         push.
         """
-        if not self._cell.mode.is_voting:
+        if not self._without_domain or not self._cell.mode.is_voting:
             return  # without voting, a server that has no domain answers no client, and catches up from a snapshot
         receivers = self._without_domain - {self._server}
         if not receivers or record.stable_digest is None or self._server != min(self._voters(record), default=None):

@@ -94,12 +94,12 @@ class Voter:
 
     def on_delivered(self, sequence: int) -> None:
         """Handle a delivered entry: count votes that arrived early, or move the prefix past a non-request entry."""
-        for domain, digest in self._early.pop(sequence, {}).items():
-            self._early_count -= 1
-            self.record_vote(domain, sequence, digest)
-        notice = self._early_notices.pop(sequence, None)
-        if notice is not None:
-            self.record_notice(sequence, notice)
+        if sequence in self._early:
+            for domain, digest in self._early.pop(sequence).items():
+                self._early_count -= 1
+                self.record_vote(domain, sequence, digest)
+        if sequence in self._early_notices:
+            self.record_notice(sequence, self._early_notices.pop(sequence))
         if self._requests.get(sequence) is None:
             self.advance_prefix()
 
@@ -172,7 +172,7 @@ class Voter:
     def _note_lag(self, domain: DomainId, record: RequestRecord) -> None:
         # A domain that was activated for this request is late because of the stall. Counting its delay would double the
         # stall timeout with every stall.
-        known = self._cell.domains.get(domain)
+        known = self._cell.table.records.get(domain)
         if known is not None and known.role is Role.ACTIVE and known.since < record.sequence:
             self._on_lag(domain, self.now_ms - record.first_vote_ms)
 
@@ -185,9 +185,8 @@ class Voter:
 
     def _agree(self, votes: dict[DomainId, bytes], digest: bytes) -> bool:
         """Whether all votes count and are for `digest`. This common case needs no full count: no vote is against."""
-        is_counted = self._cell.is_counted
         for domain, other in votes.items():  # noqa: SIM110 - runs for every vote, and a generator is slower
-            if other != digest or not is_counted(domain):
+            if other != digest or not self._cell.is_counted(domain):
                 return False
         return True
 

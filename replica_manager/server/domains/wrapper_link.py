@@ -257,8 +257,9 @@ class _StreamLink:
 
     def send(self, message: ToWrapper) -> None:
         """See `WrapperLink`."""
-        for part in frame_parts(message):
-            self.send_frames(part)
+        if self._connection is not None:
+            for part in frame_parts(message):
+                self._connection.send_frames(part)
 
     def send_frames(self, frames: bytes) -> None:
         """See `WrapperLink`."""

@@ -13,6 +13,7 @@ from typing import assert_never
 import msgspec
 
 from agreement.changes import Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
+from exec_wrapper.protocol.wire import new_tuple
 from replica_manager.core.cell.effects import (
     ClientIssued,
     Effect,
@@ -231,7 +232,7 @@ def _apply_request(cell: CellState, sequence: int, request: Request) -> Effect:
         timestamp_us = max(request.timestamp_us + cell.clock_offset_us, cell.last_timestamp_us + 1)
         cell.last_timestamp_us = timestamp_us
         seed = sha256(request.random + _SEQUENCE.pack(sequence)).digest()
-        return RequestAccepted(client, request.number, timestamp_us, seed, request.payload)
+        return new_tuple(RequestAccepted, (client, request.number, timestamp_us, seed, request.payload))
     if verdict.repeats_sequence:
         return RequestRepeated(client, request.number, verdict.repeats_sequence)
     outcome = Outcome.UNKNOWN_CLIENT if verdict.is_unknown else Outcome.SUPERSEDED
