@@ -17,6 +17,7 @@ from tests.simulation.cell.domain_checkers import check_kept_without_proof
 from tests.simulation.cell.history import Operation
 from tests.simulation.cell.images import check_alone
 from tests.simulation.cell.options import draw_pinned_options, draw_without_reads, quiet
+from tests.simulation.cell.pinned import with_empty_batches
 from tests.simulation.cell.rest import unrest
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.run import Run, draw_options, run_seed
@@ -77,7 +78,7 @@ def test_a_log_that_is_cut_for_its_bytes_brings_everybody_back(seed: int) -> Non
     """Servers cut theirs at different entries, wherever two thousand bytes are full."""
     options = replace(draw_pinned_options(seed), log_bytes_max=2_000, checkpoint_entries=1_000_000)
     assert options.power_losses > 0
-    run = Run(seed, options)
+    run = Run(seed, options, with_empty_batches)
     run.go()
     assert run.history.events["log_compacted"] > 0
 
@@ -107,7 +108,7 @@ def test_a_roll_out_that_begins_after_the_clients_are_done_gets_the_requests_tha
 
 def test_a_domain_that_still_boots_is_destroyed_when_its_roll_out_is_halted() -> None:
     """In this seed s2.g3 never answers, and the next roll-out boots another unproven image 0.15 s after the halt."""
-    run = Run(99004185, draw_without_reads(99004185))
+    run = Run(99004185, draw_without_reads(99004185), with_empty_batches)
     run.go()
     assert run.history.faulty[DomainId("s2.g3")] == "NeverHello"
     assert run.history.events["roll_out_halted"] >= 2
@@ -115,13 +116,13 @@ def test_a_domain_that_still_boots_is_destroyed_when_its_roll_out_is_halted() ->
 
 def test_a_joining_server_retires_no_domain_on_the_evidence_of_an_old_log_position() -> None:
     """In this seed server 2 replays the entry that began s2.g4, which became passive in the next entry."""
-    run = Run(102000496, draw_without_reads(102000496))
+    run = Run(102000496, draw_without_reads(102000496), with_empty_batches)
     run.go()
     assert run.live[0].core.cell.domains[DomainId("s2.g4")].reason == "server 2 left"
 
 
 def quiet_run(seed: int = 0) -> Run:
-    run = Run(seed, draw_pinned_options(seed))
+    run = Run(seed, draw_pinned_options(seed), with_empty_batches)
     run.go()
     return run
 

@@ -24,6 +24,7 @@ from tests.simulation.cell.options import (
     quiet,
     with_common_cause,
 )
+from tests.simulation.cell.pinned import with_empty_batches
 from tests.simulation.cell.run import Run
 
 pytestmark = pytest.mark.slow
@@ -50,7 +51,7 @@ def disks(run: Run) -> set[str]:
 @pytest.mark.parametrize("cause", COMMON_CAUSES)
 def test_the_cell_goes_on_without_an_operator(cause: str) -> None:
     """A short log, so that it would be cut above the disks if nothing held it."""
-    run = Run(3, replace(with_common_cause(quiet(1), cause), checkpoint_entries=20))
+    run = Run(1, replace(with_common_cause(quiet(1), cause), checkpoint_entries=20))
     run.go()
     events = run.history.events
     assert events[cause] == 1
@@ -209,7 +210,7 @@ def test_a_server_without_domains_leaves_soon_if_the_others_can_answer_only_then
 
 def test_a_server_keeps_its_disks_in_the_cell_while_a_common_cause_spreads() -> None:
     """In this seed one server has crashed, and a silent domain is among the two that end last."""
-    run = Run(105300139, draw_without_reads(105300139))
+    run = Run(105300139, draw_without_reads(105300139), with_empty_batches)
     run.go()
     assert run.history.events["cell_reboots"] > 0
     assert run.history.events["server_leaves"] == 0
@@ -224,6 +225,6 @@ def test_a_server_keeps_its_disks_in_the_cell_while_a_common_cause_spreads() -> 
     ],
 )
 def test_rare_interleavings_pass_all_checkers(seed: int) -> None:
-    run = Run(seed, draw_without_reads(seed))
+    run = Run(seed, draw_without_reads(seed), with_empty_batches)
     run.go()
     assert all(client.is_done for client in run.clients)

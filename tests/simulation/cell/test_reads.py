@@ -154,6 +154,7 @@ class ReadCanary:
     rule: str
     options: Options
     condition: Callable[[SimulatedServer], None] = lambda _server: None
+    seed: int = 1
 
 
 def in_origin(planted: type[ReadOrigin]) -> Plant:
@@ -171,6 +172,7 @@ CANARIES = {
         for_every_feed(ReadsTentativeState),
         "^reads see their position|^linearizable reads",
         busy(is_best_effort=True, nondeterministic_shares=(1.0,), reads=ReadOptions(keys=1, prefixes=(b"get ",))),
+        seed=3,
     ),
     "skips-after-one-crash": ReadCanary(in_origin(SkipsAfterOneCrash), "^only deadly", busy(), faulty(DiesOfRead)),
     "waits-for-ever": ReadCanary(in_origin(WaitsForEver), "^rest: .* wait", busy(), first_read_vote_is_lost),
@@ -185,11 +187,11 @@ CANARIES = {
 def test_a_rule_that_is_taken_out_is_missed(name):
     canary = CANARIES[name]
     with pytest.raises(RuleBroken, match=canary.rule):
-        Run(1, canary.options, lambda server: (canary.condition(server), canary.mistake(server))).go()
+        Run(canary.seed, canary.options, lambda server: (canary.condition(server), canary.mistake(server))).go()
 
 
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CANARIES)
 def test_the_same_run_passes_with_the_rule(name):
-    Run(1, CANARIES[name].options, CANARIES[name].condition).go()
+    Run(CANARIES[name].seed, CANARIES[name].options, CANARIES[name].condition).go()
