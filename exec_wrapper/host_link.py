@@ -18,7 +18,7 @@ from exec_wrapper.service_adapter import ServiceAdapter
 from exec_wrapper.session import Session
 from exec_wrapper.state_stream import PartReader, StateStream, ThreadStream
 
-COLLECT_S = 0.0002
+COLLECT_S = 0.001
 """How long responses are batched before they are sent in one write."""
 SLOW_STEP_S = 0.001
 STEPS_ALONE = 1000
