@@ -1,0 +1,123 @@
+"""Fetches the slots that this server has missed. Any peer's claim starts a fetch; only a proof delivers a slot.
+
+Source: Berger, Reiser and Bessani, "Making Reads in BFT State Machine Replication Fast, Linearizable, and Live" (2021),
+for why every correct server must be able to learn each decision.
+"""
+
+from agreement.pbft.context import Context
+from agreement.pbft.messages import FETCHED_SLOTS_MAX, AgreementState, Fetch, Fetched
+from agreement.pbft.pending import Pending
+from agreement.pbft.slots import Slots
+from agreement.pbft.voting import Voting
+
+PASSIVE_PATIENCE_FACTOR = 5
+"""A passive server believes a single peer's claim after this many first view timeouts. `f + 1` reports of execution may
+never come, because an active server may lack the state, and may need the passive one to get it.
+"""
+
+
+class CatchingUp:
+    """Asks one peer at a time for the next slot."""
+
+    def __init__(self, context: Context, slots: Slots, pending: Pending, voting: Voting) -> None:
+        self._context, self._slots, self._pending, self._voting = context, slots, pending, voting
+        self._asked: dict[int, Fetch] = {}
+        """The unanswered request to each peer. An answer is welcome even after the next peer has been asked."""
+        self._peer = context.own
+        self._next_ms = 0
+        self._reset()
+
+    def _reset(self) -> None:
+        self._slot = self._context.delivered_slot
+        self._claimed_ms: int | None = None
+        """Since when there is a sign of a slot after `_slot`."""
+        self._executed_ms: int | None = None
+        """Since when a correct server is known to have executed it."""
+        self._tried: set[int] = set()
+        self._lacking: set[int] = set()
+        """The peers that say that they cannot supply it."""
+
+    def on_timer(self) -> None:
+        """Fetch if delivery is stuck."""
+        context, settings = self._context, self._context.settings
+        if self._slot != context.delivered_slot:
+            self._reset()
+        slot, now_ms, statuses = self._slot, context.now_ms, context.statuses
+        is_decided = slot < context.stable_slot or self._has_later_decision()
+        if not is_decided and not any(status.delivered_slot > slot for status in statuses.values()):
+            return
+        if self._claimed_ms is None:
+            self._claimed_ms = now_ms
+        executors = [server for server, status in statuses.items() if status.executed_slot > slot]
+        if self._executed_ms is None and (is_decided or context.membership.is_weak_certificate(executors)):
+            self._executed_ms = now_ms
+        if not context.is_passive:
+            is_stuck = now_ms - self._claimed_ms >= settings.heartbeat_ms
+        elif self._executed_ms is not None:
+            is_stuck = now_ms - self._executed_ms >= settings.stall_ms
+        else:
+            is_stuck = now_ms - self._claimed_ms >= PASSIVE_PATIENCE_FACTOR * settings.election_ms
+        if is_stuck and now_ms >= self._next_ms:
+            self._ask_next()
+
+    def _has_later_decision(self) -> bool:
+        context = self._context
+        is_in_epoch = context.history.ledger.membership.epoch == context.epoch
+        return is_in_epoch and any(slot.decided is not None for slot in self._slots.above(self._slot))
+
+    def _ask_next(self) -> None:
+        context = self._context
+        if not context.peers:
+            return
+        self._peer = next((peer for peer in context.peers if peer > self._peer), context.peers[0])
+        # Skipping costs a state transfer. Timeouts alone do not justify it: this server may be the one that is cut off.
+        is_hopeless = self._tried.issuperset(context.peers) and context.membership.is_quorum(
+            {context.own, *self._lacking}
+        )
+        if not is_hopeless or self._slot >= context.stable_slot:
+            self._ask()
+        elif context.stable is None:
+            self._skip_to(context.epochs.handovers[-1].state)
+        else:
+            self._ask(Fetch(context.stable_slot, wants_state=True))
+
+    def _ask(self, fetch: Fetch | None = None) -> None:
+        context, decision = self._context, self._voting.next_decision
+        fetch = fetch or Fetch(context.delivered_slot + 1, b"" if decision is None else decision.digest)
+        self._asked[self._peer], self._next_ms = fetch, context.now_ms + context.settings.stall_ms
+        self._tried.add(self._peer)
+        context.outbox.send([self._peer], fetch)
+
+    def on_fetched(self, sender: int, answer: Fetched) -> None:
+        """Use the answer to a request, and ask for more while that helps."""
+        context, fetch = self._context, self._asked.get(sender)
+        if fetch is None or fetch.slot != answer.slot:
+            return
+        del self._asked[sender]
+        before = context.delivered_slot
+        for decided in answer.decisions:
+            self._voting.on_decided(sender, decided)
+        if answer.batch is not None:
+            self._voting.on_batch(answer.slot, answer.batch)
+        is_certified = answer.state and context.stable and answer.state.digest == context.stable.digest
+        if fetch.wants_state and answer.state is not None and is_certified:
+            self._skip_to(answer.state)
+        if context.delivered_slot == before:
+            if not fetch.wants_state and fetch.slot == self._slot + 1:
+                self._lacking.add(sender)
+            if sender == self._peer:
+                self._next_ms = context.now_ms + context.settings.heartbeat_ms // 2
+            return
+        self._reset()
+        self._next_ms = context.now_ms
+        if context.delivered_slot - before >= FETCHED_SLOTS_MAX:
+            self._peer = sender
+            self._ask()
+        elif context.delivered_slot < context.stable_slot or self._has_later_decision():
+            self._ask_next()  # a faulty peer could supply one slot at a time
+
+    def _skip_to(self, state: AgreementState) -> None:
+        if state.slot > self._context.delivered_slot:
+            self._context.history.skip_to(state)
+            self._pending.drop_obsolete()
+            self._voting.deliver()

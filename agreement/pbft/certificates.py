@@ -1,0 +1,99 @@
+"""Makes and checks signatures and certificates. Each signature is verified only once."""
+
+import struct
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from agreement.pbft.membership import OPERATOR, Membership, client_name_of
+from agreement.pbft.messages import Certificate, Kind, Reconfigure, Request
+
+VERIFIED_MAX = 8192
+"""The size of each of the cache's two generations. The votes of a whole window fit, which speeds up a view change."""
+_POSITION = struct.Struct(">BQQQ")
+
+
+class Signer(Protocol):
+    """A signature scheme, and the private keys of one process. Keys are named by their public half."""
+
+    def can_sign(self, key: bytes) -> bool:
+        """Return whether this process may use the key. A server may only if its log has every vote made with it."""
+        ...
+
+    def sign(self, key: bytes, data: bytes) -> bytes:
+        """Sign with a key for which `can_sign` is true."""
+        ...
+
+    def verify(self, key: bytes, data: bytes, signature: bytes) -> bool:
+        """Return whether the signature is valid. Any bytes may be passed."""
+        ...
+
+
+def statement(membership: Membership, kind: int, view: int, slot: int, digest: bytes) -> bytes:
+    """Return the bytes that a server signs. They are valid for one cell, epoch and kind of message."""
+    return membership.cell_id + _POSITION.pack(kind, membership.epoch, view, slot) + digest
+
+
+def lasting_statement(membership: Membership, kind: int, digest: bytes) -> bytes:
+    """Return the bytes to sign for something that stays valid in later epochs, such as a request."""
+    return membership.cell_id + _POSITION.pack(kind, 0, 0, 0) + digest
+
+
+class Signatures:
+    """A `Signer` with a cache of the signatures that are known to be valid."""
+
+    def __init__(self, signer: Signer) -> None:
+        self.signer = signer
+        self._recent: set[tuple[bytes, bytes, bytes]] = set()
+        self._older: set[tuple[bytes, bytes, bytes]] = set()
+
+    def sign(self, key: bytes, data: bytes) -> bytes:
+        """Sign with one of this process's keys."""
+        signature = self.signer.sign(key, data)
+        self._remember((key, data, signature))
+        return signature
+
+    def verify(self, key: bytes | None, data: bytes, signature: bytes) -> bool:
+        """Return whether there is a key, and the signature is valid for it."""
+        if key is None:
+            return False
+        signed = (key, data, signature)
+        if signed in self._recent or signed in self._older:
+            return True
+        if not self.signer.verify(key, data, signature):
+            return False
+        self._remember(signed)
+        return True
+
+    def _remember(self, signed: tuple[bytes, bytes, bytes]) -> None:
+        if len(self._recent) >= VERIFIED_MAX:
+            self._older, self._recent = self._recent, set()
+        self._recent.add(signed)
+
+    def is_certified(self, membership: Membership, kind: Kind, certificate: Certificate) -> bool:
+        """Return whether a quorum of distinct servers of this membership has signed the vote."""
+        signatures = dict(certificate.signatures)
+        if len(signatures) != len(certificate.signatures) or not membership.is_quorum(signatures):
+            return False
+        data = statement(membership, kind, certificate.view, certificate.slot, certificate.digest)
+        return all(self.verify(membership.server_keys.get(server), data, one) for server, one in signatures.items())
+
+    def signed_request(self, membership: Membership, request: Request) -> Request:
+        """Return the request with its client's signature."""
+        data = lasting_statement(membership, Kind.REQUEST, request.digest)
+        return replace(request, signature=self.sign(membership.client_keys[request.client], data))
+
+    def objection_to(self, membership: Membership, request: Request) -> str:
+        """Return why a request must not be ordered, or an empty string. This never depends on the service."""
+        key, limit = membership.client_keys.get(request.client), membership.rules.request_bytes_max
+        if key is None:
+            return f"the membership of epoch {membership.epoch} has no such client"
+        if request.size > limit:
+            return f"the request has {request.size} bytes; the limit is {limit}"
+        if request.command is not None and request.client != OPERATOR:
+            is_server = request.client in map(client_name_of, membership.weights)
+            if not is_server or isinstance(request.command, Reconfigure):
+                return "the client may not give this command"
+        if not self.verify(key, lasting_statement(membership, Kind.REQUEST, request.digest), request.signature):
+            return "the signature of the request is invalid"
+        return ""

@@ -1,0 +1,184 @@
+"""Who belongs to a cell in one epoch, and which sets of servers may be believed."""
+
+from collections.abc import Collection, Iterable
+from functools import cached_property
+from hashlib import sha256
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+SERVERS_MAX = 16
+CLIENTS_MAX = 64
+SESSIONS_PER_CLIENT = 4
+SESSIONS_MAX = (SERVERS_MAX + CLIENTS_MAX + 1) * SESSIONS_PER_CLIENT
+CHECKPOINT_SLOTS_MAX = 250
+"""With this interval and `SERVERS_MAX` servers, a `NewView` still fits into a frame of 16 MiB."""
+RETIRED_KEYS_MAX = 4096
+NAME_LENGTH_MAX = 64
+OPERATOR = "operator"
+"""The client name of the operator."""
+
+Number = Annotated[int, Meta(ge=0, le=2**62)]
+ServerNumber = Annotated[int, Meta(ge=0, le=255)]
+Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
+PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
+Name = Annotated[str, Meta(min_length=1, max_length=NAME_LENGTH_MAX)]
+
+
+class Value(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The base of everything that is sent, stored or signed. The order of the fields is the format."""
+
+
+def digest_of(value: object) -> bytes:
+    """Return the SHA-256 of a value's msgpack encoding, which is unique: integers and lengths take the fewest bytes."""
+    return sha256(msgspec.msgpack.encode(value)).digest()
+
+
+def client_name_of(server: int) -> str:
+    """Return the name under which a server submits its own requests."""
+    return f"s{server}"
+
+
+class Server(Value, frozen=True):
+    """One server. With weight 0, it follows the log and never leads."""
+
+    id: ServerNumber
+    key: PublicKey
+    weight: Annotated[int, Meta(ge=0, le=1000)] = 1
+
+
+class Client(Value, frozen=True):
+    """One process that may submit operations."""
+
+    name: Name
+    key: PublicKey
+
+
+class Rules(Value, frozen=True):
+    """The settings on which all servers must agree, because they decide validity or execution."""
+
+    checkpoint_slots: Annotated[int, Meta(ge=2, le=CHECKPOINT_SLOTS_MAX)]
+    """The interval `K` between checkpoints. The window is twice as long."""
+    request_bytes_max: Number
+    """A batch holds at most twice as much."""
+    max_clock_skew_ms: Number
+    has_passive_servers: bool
+    application: Annotated[bytes, Meta(max_length=4096)] = b""
+    """The application's own settings, which agreement does not read."""
+
+
+class Membership(Value, frozen=True, dict=True):
+    """The keys, weights and rules of one epoch.
+
+    Let `N` be the sum of all weights, and `F` that of the `f` largest. A quorum weighs more than `(N + F) / 2`. Two
+    quorums therefore share more than `F`, which includes a correct server.
+    """
+
+    epoch: Number
+    origin: Digest
+    """Random bytes in epoch 0, and the cell id afterwards."""
+    f: Annotated[int, Meta(ge=0, le=SERVERS_MAX)]
+    servers: Annotated[tuple[Server, ...], Meta(max_length=SERVERS_MAX)]
+    """In ascending order of id."""
+    clients: Annotated[tuple[Client, ...], Meta(max_length=CLIENTS_MAX)]
+    operator: PublicKey
+    rules: Rules
+    retired: Annotated[tuple[PublicKey, ...], Meta(max_length=RETIRED_KEYS_MAX)] = ()
+    """The keys that earlier epochs had and this one lacks, sorted. They never return."""
+
+    @cached_property
+    def cell_id(self) -> bytes:
+        """The digest of the membership of epoch 0. Every signature covers it."""
+        return self.origin if self.epoch else digest_of(self)
+
+    @cached_property
+    def weights(self) -> dict[int, int]:
+        """The weight of every server, by id."""
+        return {server.id: server.weight for server in self.servers}
+
+    @cached_property
+    def server_keys(self) -> dict[int, bytes]:
+        """The key of every server, by id."""
+        return {server.id: server.key for server in self.servers}
+
+    @cached_property
+    def client_keys(self) -> dict[str, bytes]:
+        """The key of everyone who may submit requests, by name: the clients, the servers and the operator."""
+        keys = {client_name_of(server.id): server.key for server in self.servers}
+        return keys | {client.name: client.key for client in self.clients} | {OPERATOR: self.operator}
+
+    @cached_property
+    def quorum_weight(self) -> int:
+        """The least weight of a quorum."""
+        weights = sorted(self.weights.values(), reverse=True)
+        return (sum(weights) + sum(weights[: self.f])) // 2 + 1
+
+    @property
+    def weak_count(self) -> int:
+        """The number of servers in a weak certificate, which includes a correct one."""
+        return self.f + 1
+
+    @property
+    def faults_for_liveness(self) -> int:
+        """How many servers may be silent, whichever they are, while the others still form a quorum."""
+        weights = sorted(self.weights.values(), reverse=True)
+        return sum(sum(weights[count:]) >= self.quorum_weight for count in range(1, len(weights)))
+
+    def is_quorum(self, servers: Collection[int]) -> bool:
+        """Return whether these distinct servers form a quorum. Unknown servers weigh nothing."""
+        weights = self.weights
+        return sum([weights.get(server, 0) for server in servers]) >= self.quorum_weight
+
+    def is_weak_certificate(self, servers: Iterable[int]) -> bool:
+        """Return whether at least one of these servers must be correct."""
+        return len(self.weights.keys() & servers) >= self.weak_count
+
+    @cached_property
+    def _leaders(self) -> list[int]:
+        return [server.id for server in self.servers if server.weight]
+
+    def leader(self, view: int) -> int:
+        """Return the leader of a view."""
+        return self._leaders[view % len(self._leaders)]
+
+    def allows_passive(self, passive: tuple[int, ...], leader: int) -> bool:
+        """Return whether a batch may skip these servers: the others must form a quorum that includes the leader."""
+        if not passive:
+            return True
+        is_well_formed = list(passive) == sorted(self.weights.keys() & passive) and leader not in passive
+        return self.rules.has_passive_servers and is_well_formed and self.is_quorum(self.weights.keys() - passive)
+
+    def objection(self) -> str:
+        """Return why no cell can have this membership, or an empty string."""
+        ids = [server.id for server in self.servers]
+        keys = [*(one.key for one in self.servers), *(one.key for one in self.clients), self.operator, *self.retired]
+        if ids != sorted(set(ids)):
+            return "the server ids are not unique and ascending"
+        if len(self._leaders) <= self.f:
+            return f"f = {self.f} needs more than {self.f} servers with a weight above 0"
+        if len(self.client_keys) != len(ids) + len(self.clients) + 1:
+            return "a client has the name of another client, a server or the operator"
+        if len(set(keys)) != len(keys):
+            return "a key is used twice, or was retired in an earlier epoch"
+        return ""
+
+    def successor(self, **changes: object) -> "Membership":
+        """Return the membership of the next epoch, with these fields changed and the replaced keys retired."""
+        changed = replace(self, **changes)
+        retired = {*self.retired, *(set(self.client_keys.values()) - set(changed.client_keys.values()))}
+        return replace(changed, epoch=self.epoch + 1, origin=self.cell_id, retired=tuple(sorted(retired)))
+
+    def objection_to(self, successor: "Membership") -> str:
+        """Return why `successor` cannot follow this membership, or an empty string."""
+        if successor.epoch != self.epoch + 1:
+            return f"the next epoch is {self.epoch + 1}, not {successor.epoch}"
+        if successor.origin != self.cell_id:
+            return "the membership belongs to another cell"
+        if len(self.weights.keys() ^ successor.weights.keys()) > 1:
+            return "only one server can be added or removed at a time"
+        expected = self.successor(servers=successor.servers, clients=successor.clients, operator=successor.operator)
+        if successor.retired != expected.retired:
+            return "the list of retired keys is wrong"
+        return successor.objection()

@@ -1,0 +1,114 @@
+"""The output of a replica. The caller passes `writes` to the storage, sends `sends`, and handles `events` in order.
+
+Messages that depend on a write are not in the same output. They follow after `Replica.on_persisted`.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from agreement.pbft.membership import Membership
+from agreement.pbft.messages import AgreementState, Message, Vote
+from agreement.pbft.state import Delivery
+from agreement.storage import Write
+
+
+@dataclass(frozen=True, slots=True)
+class SlotsSkipped:
+    """No server supplies the missing slots. Delivery continues after `state`; the service needs a state transfer."""
+
+    state: AgreementState
+
+
+@dataclass(frozen=True, slots=True)
+class ViewBegan:
+    """A view after the first of its epoch has begun."""
+
+    view: int
+    leader: int
+
+
+@dataclass(frozen=True, slots=True)
+class EpochBegan:
+    """Votes and links are judged by this membership from now on. Delivery may still be in an earlier epoch."""
+
+    membership: Membership
+
+
+@dataclass(frozen=True, slots=True)
+class Misbehaved:
+    """A server sent a message that no correct server sends. The caller closes its link for a while."""
+
+    server: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Equivocated:
+    """A server has signed two conflicting votes. Anyone can verify them. Reported once per server and view."""
+
+    server: int
+    first: Vote
+    second: Vote
+
+
+Event = Delivery | SlotsSkipped | ViewBegan | EpochBegan | Misbehaved | Equivocated
+
+
+@dataclass(slots=True)
+class Output:
+    """Everything that a replica has produced since its previous output."""
+
+    writes: list[Write] = field(default_factory=list)
+    """One atomic batch."""
+    token: int | None = None
+    """Pass this to `on_persisted` once `writes` is durable. Confirming a token confirms all lower ones."""
+    sends: list[tuple[int, Message]] = field(default_factory=list)
+    events: list[Event] = field(default_factory=list)
+
+
+class Outbox:
+    """Collects the output, and postpones actions until the writes before them are durable."""
+
+    def __init__(self) -> None:
+        self._output = Output()
+        self._waiting: deque[tuple[int, Callable[[], None]]] = deque()
+        self._token = self._persisted = 0
+
+    def write(self, *writes: Write) -> None:
+        """Add to the next atomic batch."""
+        self._output.writes += writes
+
+    def send(self, servers: Iterable[int], message: Message) -> None:
+        """Send a message that promises nothing."""
+        self._output.sends += [(server, message) for server in servers]
+
+    def send_when_durable(self, servers: list[int], message: Message) -> None:
+        """Send a message once all writes so far are durable."""
+        self.when_durable(lambda: self.send(servers, message))
+
+    def report(self, event: Event) -> None:
+        """Add an event."""
+        self._output.events.append(event)
+
+    def when_durable(self, action: Callable[[], None]) -> None:
+        """Call `action` once all writes so far are durable, which may be at once."""
+        token = self._token + bool(self._output.writes)
+        if token <= self._persisted and not self._waiting:
+            action()
+        else:
+            self._waiting.append((token, action))
+
+    def on_persisted(self, token: int) -> None:
+        """Run the actions that have waited for the writes up to `token`."""
+        assert token <= self._token, f"token {token} was never issued"
+        self._persisted = max(self._persisted, token)
+        while self._waiting and self._waiting[0][0] <= self._persisted:
+            self._waiting.popleft()[1]()
+
+    def take(self) -> Output:
+        """Return and clear the output."""
+        output, self._output = self._output, Output()
+        if output.writes:
+            output.token = self._token = self._token + 1
+        return output

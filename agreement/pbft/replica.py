@@ -1,0 +1,279 @@
+"""One server's part in Byzantine agreement: the interface of this package."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import assert_never
+
+from agreement.errors import StorageError
+from agreement.pbft import records
+from agreement.pbft.catching_up import CatchingUp
+from agreement.pbft.certificates import Signatures
+from agreement.pbft.checkpoints import Checkpoints
+from agreement.pbft.context import Context, Settings
+from agreement.pbft.epochs import Epochs
+from agreement.pbft.history import History
+from agreement.pbft.membership import Membership
+from agreement.pbft.messages import (
+    AgreementState,
+    Checkpoint,
+    Commit,
+    Decided,
+    Fetch,
+    Fetched,
+    Forward,
+    Handover,
+    Head,
+    Message,
+    NewView,
+    Prepare,
+    PrePrepare,
+    Request,
+    Stable,
+    Status,
+    ViewChange,
+)
+from agreement.pbft.output import EpochBegan, Outbox, Output
+from agreement.pbft.pending import Pending
+from agreement.pbft.roles import Roles
+from agreement.pbft.slots import Slots
+from agreement.pbft.supplying import Supplying
+from agreement.pbft.views import Views
+from agreement.pbft.voting import Voting
+
+_OfOneEpoch = Forward | Prepare | Commit | Checkpoint | PrePrepare | Stable | ViewChange | NewView
+
+
+class Replica:
+    """Orders requests together with the other servers. Inputs are method calls; `take_output` returns the work.
+
+    The first output after a restart delivers the stored slots again, from `context.history.base` on.
+    """
+
+    def __init__(
+        self,
+        own: int,
+        first: Membership,
+        signatures: Signatures,
+        settings: Settings,
+        stored: Iterable[tuple[bytes, bytes]],
+        *,
+        wall_us: Callable[[], int],
+        random: Callable[[], bytes],
+        now_ms: int,
+    ) -> None:
+        """Start a server, or restart it from its log.
+
+        Args:
+            own: the server's id. It need not be a member yet.
+            first: the membership of epoch 0.
+            signatures: the server's keys. It follows without voting unless it may sign with its key of the epoch.
+            settings: timeouts and limits.
+            stored: the records from `records.PREFIX` to `records.PREFIX_END`, in ascending order.
+            wall_us: returns the time in microseconds since 1970-01-01 UTC.
+            random: returns 16 random bytes.
+            now_ms: monotonic time, as in all other methods.
+
+        Raises:
+            StorageError: the log is damaged, or belongs to another server or cell.
+        """
+        log, outbox, epochs = records.read(stored), Outbox(), Epochs(first, signatures)
+        if log.position is not None and (log.position.cell_id, log.position.server) != (first.cell_id, own):
+            raise StorageError(f"the agreement log belongs to server {log.position.server} or to another cell")
+        if not all(map(epochs.accept, log.handovers)):
+            raise StorageError(f"the agreement log has no valid handover from epoch {epochs.membership.epoch}")
+        history = History(log.base or AgreementState(first), outbox)
+        self.context = context = Context(own, settings, signatures, epochs, history, outbox, wall_us)
+        """The replica's position, for the caller to read."""
+        context.now_ms = self._tick_ms = self._heartbeat_ms = now_ms
+        self._repeated: set[int] = set()
+        """The peers whose heartbeat has been answered since this server's last one."""
+        self._slots, self._pending, self._roles = Slots(context), Pending(context), Roles(context)
+        self._voting = Voting(context, self._slots, self._pending, self._roles, random)
+        self._checkpoints = Checkpoints(context, self._slots)
+        self._views = Views(context, self._slots, self._pending, self._roles, self._voting, self._checkpoints)
+        self._slots.on_leader_equivocated = self._views.suspect_leader
+        self._checkpoints.on_stable = self._on_stable
+        self._restore(log)
+        self._catching_up = CatchingUp(context, self._slots, self._pending, self._voting)
+        self._supplying = Supplying(context, self._slots)
+
+    def _restore(self, log: records.Stored) -> None:
+        context, position = self.context, log.position
+        if position is None:
+            context.save_position()
+            context.outbox.write(records.put(records.STATE, 0, context.history.base))
+            return
+        context.view, context.wanted_view, context.stable = position.view, position.wanted_view, position.stable
+        if position.stable is not None:
+            context.stable_slot = position.stable.slot
+        context.history.replay(log)
+        self._views.restore(log.new_view)
+        self._voting.restore(log)
+
+    # -- from the application --------------------------------------------------------------------------------------
+
+    def submit(self, request: Request, now_ms: int) -> str:
+        """Have a request ordered. Return why it is invalid, or an empty string. An old request is ignored."""
+        self.context.now_ms = now_ms
+        return self._pending.add(request)
+
+    def adopt(self, slot: int, head: Head, body: bytes) -> bool:
+        """Deliver a slot that `f + 1` servers have executed, and log `body` with it. Return False unless it is next."""
+        context = self.context
+        if slot != context.delivered_slot + 1 or context.history.ledger.membership.epoch > context.epoch:
+            return False
+        self._voting.adopt(head, body)
+        self._maybe_end_epoch()
+        return True
+
+    def on_executed(self, slot: int, outcome: bytes = b"") -> None:
+        """Note that this server has the service state at a delivered slot, and could rebuild it from disk and log.
+
+        Call it with `outcome` at every checkpoint, and with slot 0 when the state is lost.
+        """
+        assert slot <= self.context.delivered_slot, f"slot {slot} is not delivered"
+        self._checkpoints.on_executed(slot, outcome)
+
+    def compact(self, slot: int) -> None:
+        """Allow the log to be cut up to `slot`, because the service will never need those slots again."""
+        context, settings = self.context, self.context.settings
+        context.history.cut(min(slot, context.stable_slot), settings.history_bytes, settings.history_slots)
+
+    @property
+    def pending(self) -> list[Request]:
+        """The requests that wait for delivery, oldest first."""
+        return self._pending.requests
+
+    @property
+    def statuses(self) -> Mapping[int, Status]:
+        """What each peer has last claimed about itself."""
+        return self.context.statuses
+
+    # -- from the network, the disk and the clock ------------------------------------------------------------------
+
+    def receive(self, sender: int, message: Message, now_ms: int) -> None:
+        """Handle a message. Except for `Handover`, the link must prove that `sender` has its key of this epoch."""
+        context = self.context
+        context.now_ms = now_ms
+        if isinstance(message, Handover):
+            self._on_handover(sender, message)
+        elif sender not in context.peers:
+            return
+        elif isinstance(message, Status):
+            self._on_status(sender, message)
+        elif isinstance(message, Decided):
+            self._voting.on_decided(sender, message)
+        elif isinstance(message, Fetch):
+            self._supplying.on_fetch(sender, message)
+        elif isinstance(message, Fetched):
+            self._catching_up.on_fetched(sender, message)
+        elif message.epoch == context.epoch:
+            self._dispatch(sender, message)
+        self._maybe_end_epoch()
+
+    def _dispatch(self, sender: int, message: _OfOneEpoch) -> None:
+        match message:
+            case Prepare():
+                self._voting.on_prepare(sender, message)
+            case Commit():
+                self._voting.on_commit(sender, message)
+            case PrePrepare():
+                self._voting.on_pre_prepare(sender, message)
+            case Forward():
+                if objection := self._pending.add(message.request):
+                    self.context.blame(sender, f"it forwarded an invalid request: {objection}")
+            case Checkpoint():
+                self._checkpoints.on_checkpoint(sender, message)
+            case Stable():
+                self._checkpoints.on_certificate(sender, message)
+            case ViewChange():
+                self._views.on_view_change(sender, message)
+            case NewView():
+                self._views.on_new_view(sender, message)
+            case _:
+                assert_never(message)
+
+    def on_timer(self, now_ms: int) -> None:
+        """Run periodic work. Call this at least twice per heartbeat interval."""
+        context, heartbeat_ms = self.context, self.context.settings.heartbeat_ms
+        # If this process was paused, the leader is not to blame for the delay.
+        passed_ms, self._tick_ms, context.now_ms = min(now_ms - self._tick_ms, 2 * heartbeat_ms), now_ms, now_ms
+        self._views.on_timer(passed_ms)
+        self._pending.on_timer()
+        self._voting.on_timer()
+        self._catching_up.on_timer()
+        self._maybe_end_epoch()
+        if now_ms >= self._heartbeat_ms:
+            self._heartbeat_ms = now_ms + heartbeat_ms
+            self._repeated.clear()
+            self._supplying.on_heartbeat()
+            context.outbox.send(context.peers, context.status)
+
+    def on_persisted(self, token: int, now_ms: int) -> None:
+        """Note that the writes of the output with this token, and of all earlier ones, are durable."""
+        self.context.now_ms = now_ms
+        self.context.outbox.on_persisted(token)
+
+    def take_output(self) -> Output:
+        """Return all pending work. Calling this once for many inputs makes batches and writes larger."""
+        self._maybe_end_epoch()
+        self._voting.maybe_propose()
+        return self.context.outbox.take()
+
+    def _on_status(self, sender: int, status: Status) -> None:
+        context, earlier = self.context, self.context.statuses.get(sender)
+        context.statuses[sender], context.heard_ms[sender] = status, context.now_ms
+        if status.wanted_view > context.view:
+            self._views.on_status()
+        if sender in self._repeated or earlier is None or status.epoch > context.epoch:
+            return
+        self._repeated.add(sender)
+        if status.epoch < context.epoch:
+            context.outbox.send([sender], context.epochs.handovers[status.epoch])
+            return
+        # Anything that the peer has lacked for two heartbeats in a row is not merely in transit.
+        if status.stable_slot == earlier.stable_slot:
+            self._checkpoints.repeat_for(sender, status.stable_slot)
+        if (status.view, status.has_begun) == (earlier.view, earlier.has_begun):
+            self._views.repeat_for(sender, status)
+        if (status.view, status.has_begun) == (context.view, True):
+            self._voting.repeat_for(sender, max(status.delivered_slot, status.stable_slot))
+
+    def _on_stable(self) -> None:
+        self._views.on_stable()
+        self._voting.on_window_moved()
+
+    # -- epochs ----------------------------------------------------------------------------------------------------
+
+    def _maybe_end_epoch(self) -> None:
+        context, ledger = self.context, self.context.history.ledger
+        if ledger.membership.epoch > context.epoch and context.stable and context.stable_slot == ledger.slot:
+            is_accepted = context.epochs.accept(Handover(context.stable, context.history.states[ledger.slot]))
+            assert is_accepted, f"the agreement state at slot {ledger.slot} differs from the certified one"
+            self._begin_epoch()
+
+    def _on_handover(self, sender: int, handover: Handover) -> None:
+        epochs = self.context.epochs
+        if not epochs.is_next(handover):
+            return
+        if epochs.accept(handover):
+            self._begin_epoch()
+        else:
+            self.context.blame(sender, f"its handover from epoch {self.context.epoch} is invalid")
+
+    def _begin_epoch(self) -> None:
+        """Void the slots above the handover, and start to vote in view 0. Pending requests stay pending."""
+        context, outbox = self.context, self.context.outbox
+        handover, former_peers = context.epochs.handovers[-1], context.peers
+        outbox.write(records.put(records.HANDOVER, context.epoch, handover))
+        outbox.write(*map(records.delete, (records.NEW_VIEW, records.ACCEPTANCE, records.PREPARED)))
+        outbox.write(records.delete(records.BATCH, first=handover.state.slot + 1))
+        context.begin_epoch()
+        context.save_position()
+        outbox.report(EpochBegan(context.membership))
+        outbox.send(sorted({*former_peers, *context.peers}), handover)
+        self._slots.known.clear()
+        self._roles.on_epoch()
+        self._views.begin_epoch()
+        self._voting.begin_view({})
+        self._pending.drop_obsolete()
+        self._pending.on_new_leader()

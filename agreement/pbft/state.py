@@ -1,0 +1,93 @@
+"""Delivery: turns decided batches into numbered operations. The result depends on the heads alone."""
+
+from hashlib import sha256
+from typing import NamedTuple
+
+from agreement.pbft.membership import Membership
+from agreement.pbft.messages import AgreementState, Batch, Head, Reconfigure, Request, SessionId, Summary
+
+
+class Accepted(NamedTuple):
+    """A request that takes effect. Its operations have consecutive sequence numbers and times."""
+
+    summary: Summary
+    request: Request | None
+    """None if only the head of the batch is known."""
+    sequence: int
+    """Of the first operation. A command has no operations; this is then the next sequence number."""
+    time_us: int
+    """Of the first operation; each further one is a microsecond later."""
+    refusal: str = ""
+    """Why a `Reconfigure` has no effect."""
+
+
+class Delivery(NamedTuple):
+    """The next slot. Requests that repeat or precede their session's last one are omitted from `accepted`."""
+
+    slot: int
+    head: Head
+    accepted: tuple[Accepted, ...]
+    sequence: int
+    """The last sequence number up to and including this slot."""
+    is_checkpoint: bool
+    membership: Membership
+    """The membership that decided this slot."""
+    body: bytes | None
+    """What the application passed to `Replica.adopt`; None if the slot was delivered with its batch."""
+
+
+class Ledger:
+    """The mutable form of `AgreementState`."""
+
+    def __init__(self, state: AgreementState) -> None:
+        self.membership, self.epoch_slot, self.slot = state.membership, state.epoch_slot, state.slot
+        self.chain, self.sequence, self.time_us = state.chain, state.sequence, state.time_us
+        self.sessions: dict[SessionId, tuple[int, bytes]] = {
+            (client, session): (number, digest) for client, session, number, digest in state.sessions
+        }
+        """The number and digest of every session's last request. Nothing is evicted while a client's key is valid."""
+
+    def snapshot(self) -> AgreementState:
+        """Return the current state."""
+        sessions = tuple((*session, *last) for session, last in sorted(self.sessions.items()))
+        return AgreementState(
+            self.membership, self.epoch_slot, self.slot, self.chain, self.sequence, self.time_us, sessions
+        )
+
+    def is_new(self, request: Request | Summary) -> bool:
+        """Return whether the request is numbered above its session's last one."""
+        last = self.sessions.get((request.client, request.session))
+        return last is None or request.number > last[0]
+
+    def deliver(self, head: Head, batch: Batch | None, body: bytes | None) -> Delivery:
+        """Advance by one slot."""
+        membership, accepted = self.membership, []
+        self.slot += 1
+        self.chain = sha256(self.chain + head.digest).digest()
+        for index, summary in enumerate(head.requests):
+            if self.is_new(summary):
+                accepted.append(self._accept(summary, None if batch is None else batch.requests[index], head.time_us))
+        if self.membership is not membership:
+            # A stolen key may have used up the numbers of its sessions. Its requests can never be ordered again.
+            old, new = membership.client_keys, self.membership.client_keys
+            self.sessions = {one: last for one, last in self.sessions.items() if old.get(one[0]) == new.get(one[0])}
+        is_checkpoint = (self.slot - self.epoch_slot) % membership.rules.checkpoint_slots == 0
+        return Delivery(self.slot, head, tuple(accepted), self.sequence, is_checkpoint, membership, body)
+
+    def _accept(self, summary: Summary, request: Request | None, time_us: int) -> Accepted:
+        self.sessions[summary.client, summary.session] = (summary.number, summary.digest)
+        accepted = Accepted(summary, request, self.sequence + 1, max(time_us, self.time_us + 1))
+        if isinstance(summary.command, Reconfigure):
+            return accepted._replace(refusal=self._reconfigure(summary.command.membership))
+        if summary.command is None and summary.operation_count:
+            self.sequence += summary.operation_count
+            self.time_us = accepted.time_us + summary.operation_count - 1
+        return accepted
+
+    def _reconfigure(self, successor: Membership) -> str:
+        if self.epoch_slot == self.slot:
+            return "another reconfiguration in the same batch has ended the epoch"
+        refusal = self.membership.objection_to(successor)
+        if not refusal:
+            self.membership, self.epoch_slot = successor, self.slot
+        return refusal

@@ -1,0 +1,237 @@
+"""The view change: replaces a leader that does not get pending requests delivered.
+
+Wanting a view and entering it are separate. A server that merely wants the next view goes on voting, so one that times
+out alone does not weaken the current view. It enters the view, and stops voting, only when a quorum wants it.
+
+Safety: a slot was decided only if a quorum had its prepared certificate on disk. Every later `NewView` has the
+`ViewChange` of a correct server from that quorum, with this certificate, a later one for the same batch, or a
+checkpoint beyond the slot. `bindings` then leaves the new leader no other choice.
+
+Source: Castro and Liskov, §4.5; Sousa, §3.5.4.
+"""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from agreement.pbft import records
+from agreement.pbft.checkpoints import Checkpoints
+from agreement.pbft.context import Context
+from agreement.pbft.messages import EMPTY_BATCH, Certificate, Kind, NewView, Status, ViewChange
+from agreement.pbft.output import ViewBegan
+from agreement.pbft.pending import Pending
+from agreement.pbft.roles import Roles
+from agreement.pbft.slots import Slots
+from agreement.pbft.voting import Voting
+
+TIMEOUT_FACTOR_MAX = 64
+
+
+def bindings(changes: Iterable[ViewChange], first_slot: int) -> tuple[Certificate | None, dict[int, bytes]]:
+    """Return the highest checkpoint in these messages, and the digest to which each slot above it is bound."""
+    checkpoint: Certificate | None = None
+    highest: dict[int, Certificate] = {}
+    for change in changes:
+        if change.checkpoint is not None and (checkpoint is None or change.checkpoint.slot > checkpoint.slot):
+            checkpoint = change.checkpoint
+        for certificate in change.prepared:
+            if certificate.slot not in highest or certificate.view > highest[certificate.slot].view:
+                highest[certificate.slot] = certificate
+    slots = range(first_slot if checkpoint is None else checkpoint.slot + 1, max(highest, default=0) + 1)
+    return checkpoint, {slot: highest[slot].digest if slot in highest else EMPTY_BATCH.digest for slot in slots}
+
+
+class Views:
+    """The view timer, and the messages that end one view and begin the next."""
+
+    def __init__(
+        self, context: Context, slots: Slots, pending: Pending, roles: Roles, voting: Voting, checkpoints: Checkpoints
+    ) -> None:
+        self._context, self._slots, self._pending = context, slots, pending
+        self._roles, self._voting, self._checkpoints = roles, voting, checkpoints
+        self._has_expired = False
+        """Whether the timer has expired since the last stable checkpoint."""
+        self.begin_epoch()
+
+    def begin_epoch(self) -> None:
+        """Forget the messages of the previous epoch."""
+        self._new_view: NewView | None = None
+        self._changes: dict[int, ViewChange] = {}
+        """Each server's message for the highest view that this server would lead; unverified."""
+        self._entered_ms = self._context.timer_ms
+
+    def restore(self, new_view: NewView | None) -> None:
+        """Continue in the stored view."""
+        context = self._context
+        context.has_begun = context.view == (0 if new_view is None else new_view.view)
+        if context.has_begun and new_view is not None:
+            self._new_view = new_view
+            self._bind(new_view)
+            self._roles.on_disturbance(context.delivered_slot)
+
+    # -- wanting a view --------------------------------------------------------------------------------------------
+
+    def on_timer(self, passed_ms: int) -> None:
+        """Advance the timer, and want the next view when it expires."""
+        context = self._context
+        if context.has_begun:
+            # No leader can help at the limit. The timer is not reset, or a leader that fills the window could censor.
+            is_waiting = context.delivered_slot >= context.limit or context.delivered_slot < context.stable_slot
+            if is_waiting or context.is_passive:
+                return
+        context.timer_ms += passed_ms
+        since_ms = self._pending.oldest_ms if context.has_begun else self._entered_ms
+        if since_ms is not None and context.timer_ms - since_ms >= context.timeout_ms:
+            self.suspect_leader()
+        self._maybe_lead()
+
+    def suspect_leader(self) -> None:
+        """Want the next view."""
+        self._has_expired = True
+        if self._context.is_voter:
+            self._want(self._context.view + 1)
+            self.on_status()
+
+    def on_stable(self) -> None:
+        """Halve the timeout if the last checkpoint interval has passed without an expiry."""
+        context = self._context
+        if not self._has_expired:
+            context.timeout_ms = max(context.settings.election_ms, context.timeout_ms // 2)
+        self._has_expired = False
+
+    def _want(self, view: int) -> None:
+        context = self._context
+        if view > context.wanted_view:
+            context.wanted_view = view
+            context.save_position()
+            context.outbox.send(context.peers, context.status)
+
+    def on_status(self) -> None:
+        """Want a view that a correct server wants, and enter one that a quorum wants."""
+        context, membership = self._context, self._context.membership
+        wanted = {
+            server: status.wanted_view
+            for server, status in context.statuses.items()
+            if status.epoch == context.epoch and status.wanted_view > context.view
+        }
+        if len(wanted) >= membership.weak_count:
+            self._want(sorted(wanted.values())[-membership.weak_count])
+        wanted[context.own] = context.wanted_view
+        for view in sorted({view for view in wanted.values() if view > context.view}, reverse=True):
+            if membership.is_quorum([server for server, one in wanted.items() if one >= view]):
+                self._enter(view)
+                self._send_view_change()
+                self._maybe_lead()
+                return
+
+    # -- entering it -----------------------------------------------------------------------------------------------
+
+    def _enter(self, view: int) -> None:
+        context = self._context
+        context.view, context.has_begun, context.is_passive = view, False, False
+        context.wanted_view = max(context.wanted_view, view)
+        context.timeout_ms = min(2 * context.timeout_ms, TIMEOUT_FACTOR_MAX * context.settings.election_ms)
+        context.save_position()
+        self._new_view, self._entered_ms = None, context.timer_ms
+
+    def _view_change(self) -> ViewChange:
+        context = self._context
+        prepared = tuple(slot.prepared for slot in self._slots.above(0) if slot.prepared is not None)
+        change = ViewChange(context.epoch, context.view, context.own, context.stable, prepared, b"")
+        return replace(change, signature=context.sign(Kind.VIEW_CHANGE, change.view, 0, change.digest))
+
+    def _send_view_change(self) -> None:
+        context = self._context
+        if context.is_voter and context.leader != context.own:
+            context.outbox.send_when_durable([context.leader], self._view_change())
+
+    def on_view_change(self, sender: int, change: ViewChange) -> None:
+        """Collect a message for a view that this server would lead."""
+        context, earlier = self._context, self._changes.get(sender)
+        is_new = change.view >= context.view and (earlier is None or change.view > earlier.view)
+        if is_new and change.server == sender and context.membership.leader(change.view) == context.own:
+            self._changes[sender] = change
+            self._maybe_lead()
+
+    def _maybe_lead(self) -> None:
+        context, membership = self._context, self._context.membership
+        if context.has_begun or context.leader != context.own or not context.is_voter:
+            return
+        offered = [change for change in self._changes.values() if change.view == context.view]
+        if not membership.is_quorum([context.own, *(change.server for change in offered)]):
+            return
+        chosen = {context.own: self._view_change()}
+        for change in offered:
+            if membership.is_quorum(chosen):
+                break
+            if self._is_valid(change, context.view):
+                chosen[change.server] = change
+            else:
+                del self._changes[change.server]
+                context.blame(change.server, f"its ViewChange for view {change.view} is invalid")
+        if membership.is_quorum(chosen):
+            message = NewView(context.epoch, context.view, tuple(chosen.values()), b"")
+            self._begin(replace(message, signature=context.sign(Kind.NEW_VIEW, message.view, 0, message.digest)))
+
+    def _is_valid(self, change: ViewChange, view: int) -> bool:
+        context, checkpoint = self._context, change.checkpoint
+        stable_slot = context.epochs.first_slot - 1 if checkpoint is None else checkpoint.slot
+        window = range(stable_slot + 1, stable_slot + 2 * context.membership.rules.checkpoint_slots + 1)
+        return (
+            (change.epoch, change.view) == (context.epoch, view)
+            and all(one.view < view and one.slot in window for one in change.prepared)
+            and context.is_signed(change.server, Kind.VIEW_CHANGE, view, 0, change.digest, change.signature)
+            and (checkpoint is None or context.is_certified(Kind.CHECKPOINT, checkpoint))
+            and all(context.is_certified(Kind.PREPARE, one) for one in change.prepared)
+        )
+
+    # -- beginning it ----------------------------------------------------------------------------------------------
+
+    def on_new_view(self, sender: int, message: NewView) -> None:
+        """Begin the current view or a higher one. Any peer may pass the message on."""
+        context, view = self._context, message.view
+        if view < context.view or (view == context.view and context.has_begun):
+            return
+        is_valid = (
+            context.membership.is_quorum({change.server for change in message.changes})
+            and context.is_signed(
+                context.membership.leader(view), Kind.NEW_VIEW, view, 0, message.digest, message.signature
+            )
+            and all(self._is_valid(change, view) for change in message.changes)
+        )
+        if not is_valid:
+            context.blame(sender, f"its NewView for view {view} is invalid")
+            return
+        if view > context.view:
+            self._enter(view)
+        self._begin(message)
+
+    def _begin(self, message: NewView) -> None:
+        context = self._context
+        checkpoint, bound = self._bind(message)
+        if checkpoint is not None:
+            self._checkpoints.make_stable(checkpoint)
+        self._new_view, context.has_begun = message, True
+        context.outbox.write(records.put(records.NEW_VIEW, 0, message))
+        if context.leader == context.own:
+            context.outbox.send_when_durable(context.peers, message)
+        context.outbox.report(ViewBegan(context.view, context.leader))
+        self._roles.on_disturbance(max(context.bound_slot, context.delivered_slot))
+        self._voting.begin_view(bound)
+        self._pending.on_new_leader()
+
+    def _bind(self, message: NewView) -> tuple[Certificate | None, dict[int, bytes]]:
+        first_slot = self._context.epochs.first_slot
+        checkpoint, bound = bindings(message.changes, first_slot)
+        self._context.bound_slot = max(bound, default=first_slot - 1 if checkpoint is None else checkpoint.slot)
+        return checkpoint, bound
+
+    def repeat_for(self, server: int, status: Status) -> None:
+        """Send a peer of the same epoch the message that it needs to begin this server's view."""
+        context = self._context
+        if (status.view, status.has_begun) >= (context.view, True):
+            return
+        if self._new_view is not None:
+            context.outbox.send_when_durable([server], self._new_view)
+        elif not context.has_begun and server == context.leader:
+            self._send_view_change()

@@ -1,0 +1,301 @@
+"""The normal case: proposing, the two rounds of votes, and delivery in slot order.
+
+Every vote is on this server's disk before anyone counts it, this server included. A restarted server therefore never
+contradicts itself, and a decided slot is prepared on the disks of a quorum.
+
+Source: Castro and Liskov, §4.3.
+"""
+
+from collections.abc import Callable, Mapping
+
+from agreement.pbft import records
+from agreement.pbft.context import Context
+from agreement.pbft.messages import Batch, Certificate, Commit, Decided, Head, Kind, Message, Prepare, PrePrepare
+from agreement.pbft.pending import Pending
+from agreement.pbft.records import Acceptance, Stored
+from agreement.pbft.roles import Roles
+from agreement.pbft.slots import Slot, Slots
+
+OPEN_SLOTS_MAX = 2
+"""Requests that arrive while this many slots are open form the next batch. The leader never waits to fill one."""
+HELD_BYTES_MAX = 32 * 1024 * 1024
+
+
+class Voting:
+    """This server's votes in the current view."""
+
+    def __init__(
+        self, context: Context, slots: Slots, pending: Pending, roles: Roles, random: Callable[[], bytes]
+    ) -> None:
+        self._context, self._slots, self._pending, self._roles, self._random = context, slots, pending, roles, random
+        self._proposed_slot = 0
+        self._open: list[Slot] = []
+        """The leader's proposals in this view that may be undecided."""
+
+    def restore(self, stored: Stored) -> None:
+        """Load the votes of an earlier process. Peers ask for them through their heartbeats."""
+        context = self._context
+        for number in sorted({*stored.acceptances, *stored.prepared, *stored.batches}):
+            if (slot := self._slots.get(number)) is None:
+                continue
+            slot.batches, slot.involves_all, slot.opened_ms = stored.batches.get(number, {}), True, context.now_ms
+            slot.accepted, slot.prepared = stored.acceptances.get(number), stored.prepared.get(number)
+            if slot.accepted is not None and slot.accepted.view == context.view:
+                self._proposed_slot = context.voted_slot = number
+                if context.is_voter:
+                    self._sign_prepare(slot, slot.accepted.digest)
+            if slot.prepared is not None and slot.prepared.view == context.view and context.is_voter:
+                self._commit(slot, slot.prepared.digest)
+
+    def begin_view(self, bound: Mapping[int, bytes]) -> None:
+        """Vote for the batches to which a new view binds its slots, even if they are decided or unknown here."""
+        context = self._context
+        self._proposed_slot, self._open = 0, []
+        for slot in self._slots.above(0):
+            slot.held, slot.involves_all = None, slot.number in bound
+            slot.repeat_ms.clear()
+        for number, digest in bound.items():
+            if (found := self._slots.get(number)) is not None and number <= context.limit:
+                found.involves_all = True
+                self._accept(found, digest, None)
+
+    # -- the leader ------------------------------------------------------------------------------------------------
+
+    def maybe_propose(self) -> None:
+        """Propose the pending requests, if this server leads and has room."""
+        context = self._context
+        if context.leader != context.own or not context.has_begun or not context.is_voter:
+            return
+        done = max(context.stable_slot, context.delivered_slot)
+        self._open = [slot for slot in self._open if slot.decided is None and slot.number > done]
+        while len(self._open) < OPEN_SLOTS_MAX:
+            number = max(self._proposed_slot, context.bound_slot, done) + 1
+            if number > context.limit or not (requests := self._pending.take()):
+                return
+            slot = self._slots.get(number)
+            assert slot is not None, "the slot is in the window"
+            batch = Batch(context.wall_us(), self._random(), self._roles.passive_set(number), requests)
+            self._proposed_slot = number
+            self._open.append(slot)
+            self._accept(slot, batch.digest, batch)
+
+    # -- backups ---------------------------------------------------------------------------------------------------
+
+    def on_pre_prepare(self, sender: int, message: PrePrepare) -> None:
+        """Accept the leader's first valid proposal for a slot."""
+        context, batch = self._context, message.batch
+        is_current = sender == context.leader and message.view == context.view and context.has_begun
+        if not is_current or message.slot <= context.bound_slot or (slot := self._slots.get(message.slot)) is None:
+            return
+        if message.slot > context.limit:
+            held_bytes = sum(one.held.batch.size for one in self._slots.known.values() if one.held)
+            if slot.held is None and held_bytes + batch.size <= HELD_BYTES_MAX:
+                slot.held = message
+            return
+        vote = Prepare(message.epoch, message.view, message.slot, batch.digest, message.signature)
+        if (slot.accepted is None or slot.accepted.view < message.view) and self._is_timely(batch):
+            if objection := self._objection_to(vote, batch):
+                context.blame(sender, f"its proposal for slot {message.slot} is invalid: {objection}")
+                return
+            self._slots.add(slot.prepares, sender, vote)
+            self._accept(slot, batch.digest, batch)
+        else:
+            self.on_prepare(sender, vote)
+
+    def _is_timely(self, batch: Batch) -> bool:
+        context = self._context
+        ahead_ms, skew_ms = (batch.time_us - context.wall_us()) / 1000, context.membership.rules.max_clock_skew_ms
+        return -(skew_ms + context.timeout_ms) <= ahead_ms <= skew_ms
+
+    def _objection_to(self, vote: Prepare, batch: Batch) -> str:
+        context, membership = self._context, self._context.membership
+        if batch.size > 2 * membership.rules.request_bytes_max:
+            return "the batch is too large"
+        if len({(request.client, request.session) for request in batch.requests}) < len(batch.requests):
+            return "a session has two requests"
+        if not membership.allows_passive(batch.passive, context.leader):
+            return "the passive set is not allowed"
+        if not context.is_signed(context.leader, Kind.PREPARE, vote.view, vote.slot, vote.digest, vote.signature):
+            return "the signature does not match"
+        objections = (context.signatures.objection_to(membership, request) for request in batch.requests)
+        return next(filter(None, objections), "")
+
+    def on_window_moved(self) -> None:
+        """Handle the messages that were beyond the limit."""
+        for slot in self._slots.above(0):
+            if slot.number <= self._context.limit:
+                held, slot.held = slot.held, None
+                if held is not None:
+                    self.on_pre_prepare(self._context.leader, held)
+                for digest in dict.fromkeys(vote.digest for vote in slot.prepares.values()):
+                    self._maybe_commit(slot, digest)
+
+    # -- votes -----------------------------------------------------------------------------------------------------
+
+    def _accept(self, slot: Slot, digest: bytes, batch: Batch | None) -> None:
+        context = self._context
+        if batch is not None:
+            self._keep(slot, batch)
+            slot.involves_all = context.own in batch.passive
+        slot.accepted, slot.opened_ms = Acceptance(context.view, digest), context.now_ms
+        context.outbox.write(records.put(records.ACCEPTANCE, slot.number, slot.accepted))
+        context.voted_slot, context.is_passive = max(context.voted_slot, slot.number), False
+        if context.is_voter:
+            self._sign_prepare(slot, digest)
+            context.outbox.send_when_durable(self._audience(slot), self._first_vote(slot))
+            self._maybe_commit(slot, digest)
+        self.deliver()
+
+    def _keep(self, slot: Slot, batch: Batch) -> None:
+        if batch.digest not in slot.batches:
+            slot.batches[batch.digest] = batch
+            self._context.outbox.write(records.put(records.BATCH, slot.number, batch, batch.digest))
+
+    def _sign_prepare(self, slot: Slot, digest: bytes) -> None:
+        context = self._context
+        signature = context.sign(Kind.PREPARE, context.view, slot.number, digest)
+        slot.prepares[context.own] = Prepare(context.epoch, context.view, slot.number, digest, signature)
+
+    def _first_vote(self, slot: Slot) -> Prepare | PrePrepare:
+        context, vote = self._context, slot.prepares[self._context.own]
+        assert isinstance(vote, Prepare)
+        if context.leader != context.own or slot.number <= context.bound_slot:
+            return vote
+        return PrePrepare(vote.epoch, vote.view, vote.slot, slot.batches[vote.digest], vote.signature)
+
+    def _passive_of(self, slot: Slot) -> tuple[int, ...]:
+        batch = None if slot.accepted is None or slot.involves_all else slot.batches.get(slot.accepted.digest)
+        return () if batch is None else batch.passive
+
+    def _audience(self, slot: Slot) -> list[int]:
+        passive = self._passive_of(slot)
+        return [server for server in self._context.peers if server not in passive]
+
+    def on_prepare(self, sender: int, vote: Prepare) -> None:
+        """Count a vote of the first round."""
+        slot = self._slots.get(vote.slot)
+        if slot is not None and self._slots.add(slot.prepares, sender, vote):
+            self._maybe_commit(slot, vote.digest)
+
+    def _maybe_commit(self, slot: Slot, digest: bytes) -> None:
+        context = self._context
+        is_prepared = slot.prepared is not None and slot.prepared.view == context.view
+        if is_prepared or not context.has_begun or slot.number > context.limit:
+            return
+        certificate = self._slots.certificate(slot.prepares, context.view, slot.number, digest)
+        if certificate is not None and context.is_voter:
+            slot.prepared = certificate
+            context.voted_slot, context.is_passive = max(context.voted_slot, slot.number), False
+            context.outbox.write(records.put(records.PREPARED, slot.number, certificate))
+            context.outbox.send_when_durable(self._audience(slot), self._commit(slot, digest))
+
+    def _commit(self, slot: Slot, digest: bytes) -> Commit:
+        context = self._context
+        signature = context.sign(Kind.COMMIT, context.view, slot.number, digest)
+        vote = Commit(context.epoch, context.view, slot.number, digest, signature)
+        context.outbox.when_durable(lambda: self.on_commit(context.own, vote))
+        return vote
+
+    def on_commit(self, sender: int, vote: Commit) -> None:
+        """Count a vote of the second round. A certificate of any view decides the slot."""
+        slot = self._slots.get(vote.slot) if vote.epoch == self._context.epoch else None
+        if slot is not None and self._slots.add(slot.commits, sender, vote) and slot.decided is None:
+            slot.decided = self._slots.certificate(slot.commits, vote.view, vote.slot, vote.digest)
+            if slot.decided is not None:
+                self.deliver()
+
+    # -- repetition ------------------------------------------------------------------------------------------------
+
+    def on_timer(self) -> None:
+        """Switch: involve the passive servers in the slots that have been open for too long."""
+        context = self._context
+        for slot in self._undelivered():
+            if slot.decided is None and context.now_ms - slot.opened_ms >= context.settings.stall_ms:
+                passive, slot.involves_all = self._passive_of(slot), True
+                late = [one for one in context.peers if one not in passive and one not in slot.commits]
+                silent = [one for one in late if one not in slot.prepares]
+                self._roles.on_stall(slot.number, silent or late)
+                self._repeat(slot, list(passive))
+
+    def repeat_for(self, server: int, delivered_slot: int) -> None:
+        """Send a peer this server's messages for the slots that neither has delivered, with doubling pauses."""
+        now_ms, settings = self._context.now_ms, self._context.settings
+        for slot in self._undelivered():
+            is_due = now_ms >= slot.repeat_ms.get(server, slot.opened_ms + settings.heartbeat_ms)
+            if is_due and slot.number > delivered_slot and server not in self._passive_of(slot):
+                slot.repeat_ms[server] = now_ms + min(now_ms - slot.opened_ms, self._context.timeout_ms // 4)
+                self._repeat(slot, [server])
+
+    def _undelivered(self) -> list[Slot]:
+        """Return the undelivered slots on which this server has voted in the current view."""
+        context = self._context
+        return [slot for slot in self._slots.above(context.delivered_slot) if self._own_votes(slot)]
+
+    def _own_votes(self, slot: Slot) -> list[Message]:
+        own, view = self._context.own, self._context.view
+        prepare, commit = slot.prepares.get(own), slot.commits.get(own)
+        votes: list[Message] = [self._first_vote(slot)] if prepare is not None and prepare.view == view else []
+        return [*votes, commit] if isinstance(commit, Commit) and commit.view == view else votes
+
+    def _repeat(self, slot: Slot, servers: list[int]) -> None:
+        for message in self._own_votes(slot):
+            self._context.outbox.send_when_durable(servers, message)
+
+    # -- delivery --------------------------------------------------------------------------------------------------
+
+    @property
+    def next_decision(self) -> Certificate | None:
+        """The certificate of the next slot to deliver, if it is decided."""
+        ledger = self._context.history.ledger
+        slot = self._slots.known.get(ledger.slot + 1)
+        # Once delivery has ended the epoch, the later slots of that epoch are void.
+        return slot.decided if slot is not None and ledger.membership.epoch == self._context.epoch else None
+
+    def deliver(self) -> None:
+        """Deliver the decided slots whose predecessors are delivered and whose batch is known."""
+        while (certificate := self.next_decision) is not None:
+            slot = self._slots.known[certificate.slot]
+            if (batch := slot.batch(certificate.digest)) is None:
+                return
+            decided = Decided(self._context.epoch, certificate, batch)
+            self._context.history.append(decided, is_batch_stored=certificate.digest in slot.batches)
+            self._on_delivered(batch.head)
+
+    def _on_delivered(self, head: Head) -> None:
+        context = self._context
+        self._pending.on_delivered(head)
+        if context.delivered_slot > context.voted_slot:
+            context.is_passive = context.own in head.passive
+
+    def adopt(self, head: Head, body: bytes) -> None:
+        """Deliver the next slot on the application's authority."""
+        self._context.history.adopt(head, body)
+        self._on_delivered(head)
+        self.deliver()
+
+    def on_decided(self, sender: int, decided: Decided) -> None:
+        """Learn a decision from its proof: that of the next slot in any epoch, or a later one in the window."""
+        context, certificate, ledger = self._context, decided.certificate, self._context.history.ledger
+        is_next = (decided.epoch, certificate.slot) == (ledger.membership.epoch, ledger.slot + 1)
+        is_later = decided.epoch == context.epoch and certificate.slot > ledger.slot
+        slot = self._slots.get(certificate.slot) if is_later else None
+        if not is_next and slot is None:
+            return
+        membership = ledger.membership if is_next else context.membership
+        is_valid = context.signatures.is_certified(membership, Kind.COMMIT, certificate)
+        if not is_valid or decided.batch.digest != certificate.digest:
+            context.blame(sender, f"its proof of slot {certificate.slot} is invalid")
+        elif slot is not None:
+            slot.decided = certificate
+            self.on_batch(slot.number, decided.batch)
+        else:
+            context.history.append(decided, is_batch_stored=False)
+            self._on_delivered(decided.batch.head)
+            self.deliver()
+
+    def on_batch(self, number: int, batch: Batch) -> None:
+        """Take a batch from any source, if it is the one that was decided for the slot."""
+        slot = self._slots.known.get(number)
+        if slot is not None and slot.decided is not None and slot.decided.digest == batch.digest:
+            self._keep(slot, batch)
+            self.deliver()

@@ -1,0 +1,9 @@
+"""The modes `pbft` and `rebft`, in which a whole server may lie: the pure core of a server, and what clients share.
+
+In:     signed requests, messages from authenticated servers, frames from the local domain, timer ticks.
+Out:    writes, messages, frames, replies and hypervisor actions, as one output at a time.
+Owns:   execution of the slots that `agreement.pbft` delivers, replies, updates for passive servers, state transfer.
+Never:  believes a single other server; is loaded by a cell with `mode = "spare"`.
+
+`replica_manager.server.byzantine` is the shell, and `replica_manager.client.voting_client` the client.
+"""
