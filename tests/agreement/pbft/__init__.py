@@ -1,0 +1,1 @@
+"""Tests of Byzantine agreement, on replicas that run in lockstep."""
