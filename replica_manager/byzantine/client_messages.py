@@ -5,7 +5,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from agreement.pbft.membership import Digest, Number, Value
-from agreement.pbft.messages import OPERATIONS_MAX, Handover, Request
+from agreement.pbft.messages import OPERATIONS_MAX, Handover, Request, Summary
 from replica_manager.protocol.requests import Outcome
 
 
@@ -15,6 +15,17 @@ class Submit(Value, frozen=True, tag=140):
     request: Request
     is_repetition: bool = False
     """Whether the client wants whole replies from this server, even if it is not the replier."""
+
+
+class Recall(Value, frozen=True, tag=143):
+    """Asks again for the results of a delivered request. The answer is the one that a repeated `Submit` would get.
+
+    A server that has not delivered the request yet does not answer. The summary must name the link's client.
+    """
+
+    summary: Summary
+    bodies: Annotated[tuple[Annotated[int, Meta(ge=0, lt=OPERATIONS_MAX)], ...], Meta(max_length=OPERATIONS_MAX)]
+    """The operations for which the client wants whole replies. It gets the digests of the others."""
 
 
 class Result(Value, frozen=True):
@@ -49,5 +60,5 @@ class Superseded(Value, frozen=True, tag=142):
     """The session's last number."""
 
 
-ToServer = Submit | Handover
+ToServer = Submit | Recall | Handover
 ToClient = Reply | Superseded | Handover

@@ -1,0 +1,430 @@
+"""The decisions of a client that believes no single server. Pure: time is an argument, and the output is a list.
+
+Waiting operations share one signed request, which goes to the leader, and to all servers if it stalls. Once `f + 1`
+servers have confirmed its delivery, no later request can supersede it. Its session is then free again, and the request
+itself is never sent again, however slowly it executes: a small `Recall` asks for the results that are missing.
+
+A result needs equal digests from `f + 1` servers, and a body with that digest from any server. So do the view and the
+number of a superseded session. A request is never signed anew, because only an identical one is executed at most once.
+
+Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Recovery", §4.2 and §6.1.
+"""
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import NamedTuple
+
+from agreement.pbft.certificates import Signatures
+from agreement.pbft.epochs import Epochs
+from agreement.pbft.membership import SESSIONS_PER_CLIENT, Membership
+from agreement.pbft.messages import OPERATIONS_MAX, Command, Handover, Reconfigure, Request, Summary
+from replica_manager.byzantine.client_messages import Recall, Reply, Result, Submit, Superseded, ToClient, ToServer
+from replica_manager.protocol.requests import Outcome
+
+NEVER = float("inf")
+_EMPTY_DIGEST = sha256().digest()
+_MIB = 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class VotingSettings:
+    """The timeouts and limits of a voting client."""
+
+    deadline_ms: int = 30_000
+    """An operation gets an outcome at the latest this long after it was submitted."""
+    stall_ms: int = 250
+    """The first pause before a request is repeated. It doubles up to `pause_ms_max`."""
+    pause_ms_max: int = 2_000
+    ms_per_mib: int = 500
+    """Each pause is this much longer per full MiB of an undelivered request, since a repetition sends all of it."""
+    body_ms: int = 10
+    """How long at least the replier's body may lag behind the digests before the other servers are asked for it."""
+    last_chance_ms: int = 2_000
+    """How long the remaining servers may take once the answers so far suggest that a reply is lost or disputed."""
+    open_requests_max: int = 4096
+    open_bytes_max: int = 128 * _MIB
+    """The limits on operations without an outcome. Further ones get `UNAVAILABLE` immediately."""
+    unverified_bytes_max: int = 32 * _MIB
+    """Per server, the bodies that are kept while they await their digests. A single body may be larger."""
+    is_delivery_final: bool = True
+    """Whether a delivered operation is certain to be executed. Under best-effort determinism it may become void."""
+
+
+class Send(NamedTuple):
+    """Send a message over the link to a server. It may be dropped."""
+
+    server: int
+    message: ToServer
+
+
+class Decided(NamedTuple):
+    """The outcome of an operation or a command. There is exactly one per token."""
+
+    token: int
+    outcome: Outcome
+    reply: bytes
+
+
+class Noted(NamedTuple):
+    """An event about a server, for logging."""
+
+    kind: str
+    """`outvoted`, `silent`, or `misbehaved`, after which the caller closes the link for a while."""
+    server: int
+    detail: str
+
+
+Action = Send | Decided | Noted | Handover
+"""A `Handover` has been verified, and the caller stores it. Links with replaced keys count as lost: close them."""
+
+
+@dataclass(slots=True)
+class _Operation:
+    token: int
+    payloads: tuple[bytes, ...]
+    """One payload, or the attachments of `command`. Empty once they are in a request."""
+    command: Reconfigure | Command | None
+    size: int
+    deadline_ms: float
+    votes: dict[int, tuple[Outcome, bytes]] = field(default_factory=dict)
+    lost: set[int] = field(default_factory=set)
+    """The servers that say that they no longer have the result."""
+    agreed: tuple[Outcome, bytes] | None = None
+    body: tuple[bytes, bytes] | None = None
+    """The replier's reply and its digest, while `agreed` is unknown."""
+    is_fetched: bool = False
+
+
+@dataclass(slots=True)
+class _Flight:
+    """A request with operations that have no outcome yet."""
+
+    request: Request | None
+    """None once it is delivered. Until then it occupies its session."""
+    summary: Summary
+    replier: int
+    operations: dict[int, _Operation]
+    sent_ms: float
+    pause_ms: float
+    repeat_ms: float
+    deadline_ms: float
+    """No operation has an earlier deadline."""
+    fetch_ms: float = NEVER
+    confirmed: set[int] = field(default_factory=set)
+    superseded: dict[int, int] = field(default_factory=dict)
+
+
+class VotingCore:
+    """One client of a Byzantine cell. Inputs are method calls; `take_output` returns the work."""
+
+    def __init__(
+        self, name: str, epochs: Epochs, signatures: Signatures, settings: VotingSettings, wall_us: Callable[[], int]
+    ) -> None:
+        """Create the client `name`. `wall_us` returns the time in microseconds, from which requests are numbered."""
+        self.name, self.epochs, self._signatures, self._settings = name, epochs, signatures, settings
+        self._wall_us = wall_us
+        self.connected: set[int] = set()
+        self.open_count = self.repeated = 0
+        """The number of operations without an outcome, and that of repetitions so far."""
+        self.unverified_bytes: Counter[int] = Counter()
+        self._open_bytes = 0
+        self._queue: deque[_Operation] = deque()
+        self._flights: dict[bytes, _Flight] = {}
+        self._numbers = [0] * SESSIONS_PER_CLIENT
+        self._free = deque(range(SESSIONS_PER_CLIENT))
+        # Two short-lived processes with one key, such as the operator's, then rarely supersede each other.
+        self._free.rotate(wall_us() % SESSIONS_PER_CLIENT)
+        self._views: dict[int, int] = {}
+        self._replier: int | None = None
+        self._output: list[Action] = []
+
+    @property
+    def membership(self) -> Membership:
+        """The newest membership that is known."""
+        return self.epochs.membership
+
+    @property
+    def leader(self) -> int:
+        """The leader of the highest view that `f + 1` servers have named."""
+        return self.membership.leader(self._vouched(self._views.values()))
+
+    @property
+    def next_timer_ms(self) -> float:
+        """When `on_timer` is next due, as of the last `take_output`. `NEVER` if the client is idle."""
+        due_ms = [min(one.repeat_ms, one.fetch_ms, one.deadline_ms) for one in self._flights.values()]
+        return min([*due_ms, self._queue[0].deadline_ms if self._queue else NEVER])
+
+    def _vouched(self, claims: Iterable[int]) -> int:
+        """Return the highest number that a correct server has reached, given one claim per server."""
+        highest = sorted(claims, reverse=True)[self.membership.f :]
+        return highest[0] if highest else 0
+
+    # -- from the application --------------------------------------------------------------------------------------
+
+    def submit(self, token: int, payload: bytes, now_ms: float) -> None:
+        """Have an operation executed at most once. A `Decided` with `token` follows."""
+        self._enqueue(token, (payload,), None, now_ms)
+
+    def submit_command(
+        self, token: int, command: Reconfigure | Command, attachments: tuple[bytes, ...], now_ms: float
+    ) -> None:
+        """Have a command of the operator ordered, in a request of its own. A `Decided` with `token` follows."""
+        self._enqueue(token, attachments, command, now_ms)
+
+    def _enqueue(
+        self, token: int, payloads: tuple[bytes, ...], command: Reconfigure | Command | None, now_ms: float
+    ) -> None:
+        settings, size = self._settings, sum(map(len, payloads))
+        if size > self.membership.rules.request_bytes_max or len(payloads) > OPERATIONS_MAX:
+            self._output.append(Decided(token, Outcome.TOO_LARGE, b""))
+        elif self.open_count >= settings.open_requests_max or self._open_bytes + size > settings.open_bytes_max:
+            self._output.append(Decided(token, Outcome.UNAVAILABLE, b""))
+        else:
+            self.open_count, self._open_bytes = self.open_count + 1, self._open_bytes + size
+            self._queue.append(_Operation(token, payloads, command, size, now_ms + settings.deadline_ms))
+
+    def take_output(self, now_ms: float) -> list[Action]:
+        """Return all pending work. Calling this once for many inputs makes the requests larger."""
+        while self._queue and self._free and self._can_send():
+            self._launch(now_ms)
+        output, self._output = self._output, []
+        return output
+
+    def _can_send(self) -> bool:
+        """Operations that no `f + 1` servers could answer stay in the queue, so that they are surely not executed."""
+        key = self.membership.client_keys.get(self.name)
+        is_member = key is not None and self._signatures.signer.can_sign(key)
+        return is_member and self.membership.is_weak_certificate(self.connected)
+
+    def _take_operations(self) -> list[_Operation]:
+        queue, taken = self._queue, [self._queue.popleft()]
+        room = self.membership.rules.request_bytes_max - taken[0].size
+        while queue and len(taken) < OPERATIONS_MAX and queue[0].size <= room:
+            if taken[0].command is not None or queue[0].command is not None:
+                break
+            room -= queue[0].size
+            taken.append(queue.popleft())
+        return taken
+
+    def _launch(self, now_ms: float) -> None:
+        operations, session, leader = self._take_operations(), self._free.popleft(), self.leader
+        number = self._numbers[session] = max(self._numbers[session] + 1, self._wall_us())
+        replier = next(one for one in (self._replier, leader, *sorted(self.connected)) if one in self.connected)
+        assert replier is not None
+        payloads = tuple([bytes(payload) for one in operations for payload in one.payloads])
+        unsigned = Request(self.name, session, number, replier, payloads, operations[0].command)
+        request = self._signatures.signed_request(self.membership, unsigned)
+        for operation in operations:
+            operation.payloads = ()
+        pause_ms = self._settings.stall_ms
+        self._flights[unsigned.digest] = _Flight(
+            request,
+            unsigned.summary,
+            replier,
+            dict(enumerate(operations)),
+            sent_ms=now_ms,
+            pause_ms=pause_ms,
+            repeat_ms=now_ms + pause_ms + self._transfer_ms(request),
+            deadline_ms=operations[0].deadline_ms,
+        )
+        self._send([leader] if leader in self.connected else self.connected, Submit(request))
+
+    def _transfer_ms(self, request: Request | None) -> int:
+        return 0 if request is None else request.size // _MIB * self._settings.ms_per_mib
+
+    def _send(self, servers: Iterable[int], message: ToServer) -> None:
+        self._output += [Send(server, message) for server in sorted(servers)]
+
+    # -- links and time --------------------------------------------------------------------------------------------
+
+    def on_connected(self, server: int, now_ms: float) -> None:
+        """Note a link on which `server` has proved its key of the current membership, and catch up with it."""
+        if server in self.membership.weights:
+            self.connected.add(server)
+            for flight in self._flights.values():
+                self._repeat(flight, {server})
+
+    def on_lost(self, server: int, now_ms: float) -> None:
+        """Note that a link has closed. Requests that depend on this server turn to the others at once."""
+        if server not in self.connected:
+            return
+        self.connected.remove(server)
+        for flight in self._flights.values():
+            if flight.request is not None and server == self.leader and flight.pause_ms == self._settings.stall_ms:
+                flight.repeat_ms = now_ms
+            if flight.replier == server and flight.fetch_ms != NEVER:
+                flight.fetch_ms = now_ms
+
+    def on_timer(self, now_ms: float) -> None:
+        """Repeat requests, fetch bodies and enforce deadlines. It may be called at any time."""
+        while self._queue and self._queue[0].deadline_ms <= now_ms:
+            self._decide(self._queue.popleft(), Outcome.UNAVAILABLE)
+        for flight in list(self._flights.values()):
+            if flight.deadline_ms <= now_ms:
+                self._expire(flight, now_ms)
+            if flight.operations and flight.fetch_ms <= now_ms:
+                self._fetch(flight)
+            if flight.operations and flight.repeat_ms <= now_ms:
+                self.repeated += 1
+                self._repeat(flight, self.connected)
+                flight.pause_ms = min(2 * flight.pause_ms, self._settings.pause_ms_max)
+                flight.repeat_ms = now_ms + flight.pause_ms + self._transfer_ms(flight.request)
+
+    def _repeat(self, flight: _Flight, servers: set[int]) -> None:
+        if flight.request is not None:
+            self._send(servers - flight.confirmed, Submit(flight.request))
+        else:
+            self._send(servers, Recall(flight.summary, _missing_bodies(flight)))
+
+    def _fetch(self, flight: _Flight) -> None:
+        """Ask all servers for the bodies that the replier owes, and choose the next server that voted as replier."""
+        flight.fetch_ms = NEVER
+        if not (missing := tuple([one for one in _missing_bodies(flight) if not flight.operations[one].is_fetched])):
+            return
+        for index in missing:
+            flight.operations[index].is_fetched = True
+        self._send(self.connected, Recall(flight.summary, missing))
+        operation = flight.operations[missing[0]]
+        voters = [one for one, vote in operation.votes.items() if vote == operation.agreed and one != flight.replier]
+        if voters and self._replier in (None, flight.replier):
+            self._replier = min(voters, key=lambda one: (one < flight.replier, one))
+            self._output.append(Noted("silent", flight.replier, f"server {self._replier} now sends the replies"))
+
+    def _expire(self, flight: _Flight, now_ms: float) -> None:
+        is_executed = flight.request is None and self._settings.is_delivery_final
+        for index, operation in list(flight.operations.items()):
+            if operation.deadline_ms > now_ms:
+                continue
+            answered = [server for server, (outcome, _) in operation.votes.items() if outcome == Outcome.ANSWERED]
+            if operation.agreed is not None:
+                outcome = Outcome.REPLY_LOST if operation.agreed[0] == Outcome.ANSWERED else operation.agreed[0]
+            elif self.membership.is_weak_certificate(answered):
+                outcome = Outcome.DISPUTED if self.membership.is_quorum(answered) else Outcome.REPLY_LOST
+            else:
+                outcome = Outcome.REPLY_LOST if is_executed else Outcome.UNDECIDED
+            self._finish(flight, index, outcome)
+        flight.deadline_ms = min([one.deadline_ms for one in flight.operations.values()], default=NEVER)
+
+    # -- from the servers ------------------------------------------------------------------------------------------
+
+    def receive(self, server: int, message: ToClient, now_ms: float) -> None:
+        """Handle a message. A `Handover` proves itself; anything else counts only after `on_connected`."""
+        if isinstance(message, Handover):
+            self._on_handover(server, message)
+        elif server not in self.connected:
+            return
+        elif isinstance(message, Reply):
+            self._views[server] = message.view
+            if (flight := self._flights.get(message.request)) is not None:
+                self._on_reply(server, flight, message, now_ms)
+        elif (flight := self._flights.get(message.request)) is not None:
+            self._on_superseded(server, flight, message, now_ms)
+
+    def _on_reply(self, server: int, flight: _Flight, reply: Reply, now_ms: float) -> None:
+        flight.confirmed.add(server)
+        if len(flight.confirmed) > self.membership.f:
+            self._release_session(flight)
+        for index, result in enumerate(reply.results, reply.first):
+            if (operation := flight.operations.get(index)) is None:
+                continue
+            if result.outcome in (Outcome.REPLY_LOST, Outcome.UNDECIDED):
+                operation.lost.add(server)
+            elif not self._count(server, flight, operation, result):
+                self._output.append(Noted("misbehaved", server, "a reply does not match its own digest"))
+                return
+            self._conclude(flight, index, now_ms)
+
+    def _count(self, server: int, flight: _Flight, operation: _Operation, result: Result) -> bool:
+        """Count a vote, and keep its body if that may be needed. Return False if the body contradicts the vote."""
+        vote = operation.votes[server] = (result.outcome, result.digest)
+        if operation.agreed is None and list(operation.votes.values()).count(vote) > self.membership.f:
+            operation.agreed = vote
+        if result.reply is None:
+            return True
+        held = self.unverified_bytes[server]
+        has_room = not held or held + len(result.reply) <= self._settings.unverified_bytes_max
+        is_awaited = operation.agreed is None and operation.body is None and server == flight.replier and has_room
+        if is_awaited or vote == operation.agreed:
+            if sha256(result.reply).digest() != result.digest:
+                return False
+            self._set_body(flight, operation, (result.reply, result.digest))
+        return True
+
+    def _set_body(self, flight: _Flight, operation: _Operation, body: tuple[bytes, bytes] | None) -> None:
+        former, operation.body = operation.body, body
+        self.unverified_bytes[flight.replier] += (len(body[0]) if body else 0) - (len(former[0]) if former else 0)
+
+    def _conclude(self, flight: _Flight, index: int, now_ms: float) -> None:
+        """Decide an operation if possible. Otherwise plan to fetch its body, or shorten a hopeless wait."""
+        operation, settings, agreed = flight.operations[index], self._settings, flight.operations[index].agreed
+        if agreed is not None:
+            body, digest = operation.body or (b"", _EMPTY_DIGEST)
+            if agreed[1] in (digest, _EMPTY_DIGEST):
+                self._finish(flight, index, agreed[0], body if agreed[1] == digest else b"")
+                return
+            if flight.fetch_ms == NEVER and not operation.is_fetched:
+                flight.fetch_ms = now_ms + min(max(now_ms - flight.sent_ms, settings.body_ms), settings.stall_ms)
+            is_replier_out = flight.replier in operation.votes or flight.replier in operation.lost
+            if not operation.is_fetched and (is_replier_out or flight.replier not in self.connected):
+                flight.fetch_ms = now_ms
+        elif len(operation.votes) + len(operation.lost) <= self.membership.f:
+            return
+        is_split = agreed is None and self.membership.is_quorum(operation.votes.keys() | operation.lost)
+        if is_split or len(operation.lost) > self.membership.f:
+            operation.deadline_ms = min(operation.deadline_ms, now_ms + settings.last_chance_ms)
+            flight.deadline_ms = min(flight.deadline_ms, operation.deadline_ms)
+
+    def _on_superseded(self, server: int, flight: _Flight, message: Superseded, now_ms: float) -> None:
+        """Continue above the session's number. This request may have been executed before it was superseded."""
+        flight.superseded[server], session = message.number, flight.summary.session
+        self._numbers[session] = max(self._numbers[session], self._vouched(flight.superseded.values()))
+        for index, operation in list(flight.operations.items()):
+            operation.lost.add(server)
+            self._conclude(flight, index, now_ms)
+
+    def _on_handover(self, server: int, handover: Handover) -> None:
+        former = self.membership.server_keys
+        if not self.epochs.is_next(handover):
+            return
+        if not self.epochs.accept(handover):
+            self._output.append(Noted("misbehaved", server, "its handover is not certified"))
+            return
+        self._output.append(handover)
+        self._views.clear()
+        # The new membership's `f` does not cover the keys that it has retired, so forget what they have said.
+        for retired in [one for one, key in former.items() if self.membership.server_keys.get(one) != key]:
+            self.connected.discard(retired)
+            for flight in self._flights.values():
+                flight.confirmed.discard(retired)
+                flight.superseded.pop(retired, None)
+                for operation in flight.operations.values():
+                    operation.votes.pop(retired, None)
+                    operation.lost.discard(retired)
+
+    # -- outcomes --------------------------------------------------------------------------------------------------
+
+    def _release_session(self, flight: _Flight) -> None:
+        if flight.request is not None:
+            flight.request = None
+            self._free.append(flight.summary.session)
+
+    def _finish(self, flight: _Flight, index: int, outcome: Outcome, reply: bytes = b"") -> None:
+        operation = flight.operations.pop(index)
+        self._set_body(flight, operation, None)
+        for server, vote in operation.votes.items():
+            if operation.agreed not in (None, vote):
+                self._output.append(Noted("outvoted", server, "its reply differs from that of f + 1 servers"))
+        self._decide(operation, outcome, reply)
+        if not flight.operations:
+            self._release_session(flight)
+            del self._flights[flight.summary.digest]
+
+    def _decide(self, operation: _Operation, outcome: Outcome, reply: bytes = b"") -> None:
+        self.open_count, self._open_bytes = self.open_count - 1, self._open_bytes - operation.size
+        self._output.append(Decided(operation.token, outcome, reply))
+
+
+def _missing_bodies(flight: _Flight) -> tuple[int, ...]:
+    return tuple([index for index, operation in flight.operations.items() if operation.agreed is not None])
