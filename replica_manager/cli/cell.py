@@ -36,16 +36,25 @@ def check(settings: Settings, output: str) -> int:
     """
     findings = _findings(settings.path)
     errors = sum(finding.severity == "error" for finding in findings)
-    diversity = None if errors else diversity_of(settings.load())
+    config = None if errors else settings.load()
+    diversity = None if config is None else diversity_of(config)
+    tolerance = None
+    if config is not None and config.cell.is_byzantine:
+        from replica_manager.config.byzantine_rules import tolerance_of
+
+        tolerance = tolerance_of(config)
     if output == "json":
         fields = ("severity", "line", "path", "message", "suggestion")
         rows = [{field: getattr(finding, field) for field in fields} for finding in findings]
         scored = None if diversity is None else diversity_document(diversity)
-        print_json({"file": str(settings.path), "ok": errors == 0, "findings": rows, "diversity": scored})
+        document = {"file": str(settings.path), "ok": errors == 0, "findings": rows, "diversity": scored}
+        print_json(document if tolerance is None else document | {"tolerance": tolerance._asdict()})
     else:
         for finding in findings:
             click.echo(finding.render(str(settings.path)))
         click.echo(f"{settings.path}: {_summary(errors, len(findings) - errors)}", err=True)
+        if tolerance is not None:
+            click.echo(tolerance.text)
         if diversity is not None:
             print_diversity(diversity)
     return ExitCode.USAGE if errors else ExitCode.OK

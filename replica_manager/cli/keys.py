@@ -36,12 +36,19 @@ def _directory(config: "Config") -> Path:
 @config_option
 @click.pass_obj
 def init(settings: Settings) -> int:
-    """Create the certificate authorities and the first admin, if missing."""
+    """Create the certificate authorities and the first admin, if missing.
+
+    With `pbft` and `rebft`, also create the first membership and the missing signing keys.
+    """
     from replica_manager.admin.pki.cell_keys import ensure_authorities
 
     config = settings.load()
     made = ensure_authorities(config, _directory(config))
     click.echo(f"authority of cell {config.cell.name} {'created' if made else 'already exists'}: {_directory(config)}")
+    if config.cell.is_byzantine:
+        from replica_manager.admin.pki.signing_keys import ensure_membership
+
+        click.echo(f"cell id {ensure_membership(config, _directory(config)).cell_id.hex()}")
     return ExitCode.OK
 
 

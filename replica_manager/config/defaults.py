@@ -72,10 +72,16 @@ def _image_directory(config: Config, directory: Path) -> str:
     return beside
 
 
+def server_count(cell: CellSection) -> int:
+    """Return how many servers the cell has."""
+    return cell.servers if cell.servers and cell.is_byzantine else mode_of(cell.mode, cell.f).server_count
+
+
 def _complete_cell(cell: CellSection, directory: Path) -> CellSection:
+    witnesses = 0 if cell.is_byzantine else server_count(cell) - 1
     return msgspec.structs.replace(
         cell,
-        witnesses=mode_of(cell.mode, cell.f).server_count - 1 if cell.witnesses is None else cell.witnesses,
+        witnesses=witnesses if cell.witnesses is None else cell.witnesses,
         state_dir=_absolute(cell.state_dir, directory),
         runtime_dir=_absolute(cell.runtime_dir or _default_runtime_dir(cell.name), directory),
     )
@@ -91,7 +97,7 @@ def _complete_command(command: list[str], directory: Path) -> list[str]:
 def _servers(config: Config) -> list[ServerSection]:
     if config.server or config.cell.kind != "one-machine":
         return list(config.server)
-    return [ServerSection(id=number) for number in range(mode_of(config.cell.mode, config.cell.f).server_count)]
+    return [ServerSection(id=number) for number in range(server_count(config.cell))]
 
 
 def _witnesses(config: Config, cell: CellSection) -> list[WitnessSection]:

@@ -17,6 +17,8 @@ OPERATORS = "operators"
 """The directory with one file per operator, below the key directory."""
 REVOKED = "revoked"
 """The directory with one revocation certificate per revoked key, named `<key id>.pem`."""
+MEMBERSHIP = "membership.json"
+"""The first membership of a cell with `pbft` or `rebft`; see `signing_files`."""
 MEMBER_SERVER_NAME = "member"
 """The TLS server name with which a client of the management port announces a member's certificate."""
 

@@ -74,6 +74,10 @@ def examine(path: Path) -> tuple[Config, Report]:
     check_paths(config, report)
     config = complete(with_image_defaults(config, path, report), path)
     config = _derive_weight(derive_sizes(config, report), report)
+    if config.cell.is_byzantine or config.cell.servers or report.is_given(("byzantine",)):
+        from replica_manager.config.byzantine_rules import check_byzantine  # other cells do not load it
+
+        check_byzantine(config, report)
     for rule in (check_values, check_unused, check_request_size, check_http, check_members):
         rule(config, report)
     return config, report

@@ -36,7 +36,7 @@ def check_members(config: Config, report: Report) -> None:
 def _check_server_count(config: Config, report: Report) -> None:
     mode = mode_of(config.cell.mode, config.cell.f)
     wanted = mode.server_count
-    if len(config.server) != wanted and not report.is_partial:
+    if len(config.server) != wanted and not report.is_partial and not config.cell.is_byzantine:
         hint = "a one-machine cell may omit all [[server]] sections" if config.cell.kind == "one-machine" else ""
         report.error(
             ("server",),
@@ -78,7 +78,7 @@ def _check_ids(config: Config, report: Report) -> None:
             path: KeyPath = (section, index, "id")
             if member.id in seen:
                 report.error(path, f"id {member.id} is used twice", uses=((section, seen[member.id], "id"),))
-            elif member.id >= len(members):
+            elif member.id >= len(members) and not config.cell.is_byzantine:  # there, a server can be removed
                 highest = len(members) - 1
                 report.error(path, f"id {member.id}: {section} ids must be 0 to {highest} without gaps")
             seen.setdefault(member.id, index)

@@ -9,7 +9,13 @@ from typing import Literal
 
 import msgspec
 
-from replica_manager.config.tuning import LimitsSection, RecoverySection, TimeoutsSection, UpdatesSection
+from replica_manager.config.tuning import (
+    ByzantineSection,
+    LimitsSection,
+    RecoverySection,
+    TimeoutsSection,
+    UpdatesSection,
+)
 from replica_manager.config.value_types import (
     ApprovalPublicKey,
     CellName,
@@ -25,6 +31,7 @@ from replica_manager.config.value_types import (
     Milliseconds,
     ProbePath,
     ProtocolVersion,
+    ServerCount,
     Share,
     Span,
     Vcpus,
@@ -53,8 +60,8 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     f: Faults = 1
     """Number of simultaneous faults to tolerate. The cell has `f + 1` servers, or `2f + 1` with `mode = "appbft"`."""
     mode: ModeName = "spare"
-    """Replication mode; `crash` and `appbft` are baselines for measurements, not for production. Neither `mode` nor `f`
-    can change once the cell has served."""
+    """Replication mode. `pbft` and `rebft` also tolerate servers that lie; `crash` and `appbft` are baselines for
+    measurements. Except in `pbft` and `rebft`, neither `mode` nor `f` can change once the cell has served."""
     witnesses: int | None = None
     """Number of witnesses: by default one fewer than servers (`f`, or `2f` with `mode = "appbft"`), which keeps
     agreement safe under any network fault. The only other value is 0, which treats a silent server as crashed and
@@ -102,6 +109,13 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """What happens to a request that crashes more domains than the cell tolerates. `resolve`: the cell skips it if no
     client can have received a reply, and otherwise retries with backoff; `wait`: it stays held until
     `spare resolve`."""
+    servers: ServerCount = 0
+    """Number of servers with `pbft` and `rebft`. 0 means `3f + 1`, the fewest that keep serving with `f` faults."""
+
+    @property
+    def is_byzantine(self) -> bool:
+        """Whether the mode is one in which a whole server may lie."""
+        return self.mode in ("pbft", "rebft")
 
 
 class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
@@ -342,3 +356,5 @@ class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Whether drills are allowed."""
     backup: BackupSection = BackupSection()
     """Where and when backups are written."""
+    byzantine: ByzantineSection = ByzantineSection()
+    """Settings of the modes `pbft` and `rebft`."""

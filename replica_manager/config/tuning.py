@@ -4,11 +4,13 @@ import msgspec
 
 from replica_manager.config.value_types import (
     Bytes,
+    CheckpointSlots,
     Count,
     CrashMilliseconds,
     FrameBytes,
     Milliseconds,
     Span,
+    Weight,
 )
 
 
@@ -123,3 +125,19 @@ class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     unanswered_ms: Milliseconds = 5_000
     """A server reports `not_serving` when requests wait this long and none is answered, until the next reply. Set it
     above the service's slowest normal request."""
+
+
+class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[byzantine]`: settings of `mode = "pbft"` and `mode = "rebft"`."""
+
+    weights: list[Weight] = []
+    """Voting weight of each server, in the order of their ids; by default 1. A server with weight 0 only follows."""
+    checkpoint_slots: CheckpointSlots = 100
+    """Slots between two checkpoints. Agreement runs at most twice as far ahead of the last stable one."""
+    calm_slots: Count = 1000
+    """With `rebft`: slots without a stall after which servers become passive again."""
+    clients: list[str] = ["proxy"]
+    """Names of the processes that may submit requests, at most 64. Each has its own key."""
+    proxy_address: str = ""
+    """For one-machine cells: the `address:port` of the proxy that `spare cell up` starts as the first client. The
+    default is the first `publish` address, or else 10.77.0.200:7700 with namespaces and 127.0.0.1:7500 on loopback."""

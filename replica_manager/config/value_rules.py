@@ -68,7 +68,7 @@ def _check_determinism(config: Config, report: Report) -> None:
             report.warning(
                 interval, 'has no effect without determinism = "best-effort"', "remove this key", uses=(path,)
             )
-    elif config.cell.mode != "spare":
+    elif mode_of(config.cell.mode, config.cell.f).is_baseline:
         report.error(path, '"best-effort" needs mode = "spare"', 'set determinism = "strict"', uses=(MODE,))
     elif config.cell.speak_at_most < FIRST_VERSION_OF_SETTLEMENT:
         message = f'determinism = "best-effort" needs protocol version {FIRST_VERSION_OF_SETTLEMENT}'
@@ -169,7 +169,7 @@ def _check_network(config: Config, report: Report) -> None:
 
 
 def _check_fencing(config: Config, report: Report) -> None:
-    if config.cell.witnesses != 0:
+    if config.cell.witnesses != 0 or config.cell.is_byzantine:
         return
     if config.cell.fencing == "none":
         report.warning(

@@ -18,6 +18,9 @@ CellName = Annotated[
 ExtraActive = Annotated[int, Meta(ge=0, le=16)]
 Faults = Annotated[int, Meta(ge=1, le=16)]
 """Limited because every server keeps a connection to every other one."""
+ServerCount = Annotated[int, Meta(ge=0, le=16)]
+Weight = Annotated[int, Meta(ge=0, le=1000)]
+CheckpointSlots = Annotated[int, Meta(ge=2, le=250)]
 MemberId = Annotated[int, Meta(ge=0, le=255)]
 Milliseconds = Annotated[int, Meta(ge=1, le=86_400_000)]
 """At most one day. A larger value is probably in the wrong unit."""

@@ -11,6 +11,8 @@
 A `Mode` is created once from the configuration. Other code asks for the property that it depends on (`is_voting`,
 `has_passive_replicas`, ...) and never compares mode names.
 
+In `pbft` and `rebft` a whole server may lie. They have their own core, `replica_manager.byzantine`.
+
 Source: SPARE §4.11.1.
 """
 
@@ -19,7 +21,7 @@ from typing import Literal, assert_never
 
 from replica_manager.protocol.roles import Role, stability_threshold
 
-ModeName = Literal["spare", "crash", "appbft"]
+ModeName = Literal["spare", "crash", "appbft", "pbft", "rebft"]
 Determinism = Literal["strict", "best-effort"]
 BASELINES: tuple[ModeName, ...] = ("crash", "appbft")
 
@@ -86,5 +88,7 @@ def mode_of(name: ModeName, f: int, determinism: Determinism = "strict") -> Mode
             return Mode(name, f, f + 1, (Role.ACTIVE,), is_voting=False, fixed_threshold=1)
         case "appbft":
             return Mode(name, f, 2 * f + 1, (Role.ACTIVE,), is_voting=True, fixed_threshold=f + 1)
+        case "pbft" | "rebft":
+            return Mode(name, f, 3 * f + 1, (Role.ACTIVE,), is_voting=True, fixed_threshold=f + 1)
         case _:
             assert_never(name)

@@ -8,9 +8,9 @@ from pathlib import Path
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import members_of
 from replica_manager.admin.pki import keys, operators
-from replica_manager.admin.pki.certificates import key_id_of
+from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, key_id_of
 from replica_manager.admin.pki.pem_files import load_certificate
-from replica_manager.config.key_files import OPERATORS_AUTHORITY, REVOKED, member_files, member_name
+from replica_manager.config.key_files import MEMBERSHIP, OPERATORS_AUTHORITY, REVOKED, member_files, member_name
 from replica_manager.config.member_addresses import management_addresses, member_hosts
 from replica_manager.config.schema import Config
 
@@ -54,15 +54,22 @@ def replace_member_key(config: Config, directory: Path, member: MemberId) -> Non
 
 
 def host_files(directory: Path, member: MemberId) -> list[Path]:
-    """Return the files below `directory` that the host of `member` needs. Servers renew, so they get the authority."""
+    """Return the files below `directory` that the host of `member` needs.
+
+    Servers renew, so they get the authority's key. In a cell with a membership, a server may lie, and could use that
+    key to pose as any other. It gets the membership instead. Its signing keys are not listed: it replaces them itself.
+    """
     own = member_files(directory, member)
-    renewal = [directory / "authority.key"] if member.is_server else []
-    revocations = sorted(directory.glob(f"{REVOKED}/*.pem"))
-    return [own.authority, directory / OPERATORS_AUTHORITY, own.key, own.certificate, *renewal, *revocations]
+    of_server = directory / (MEMBERSHIP if (directory / MEMBERSHIP).exists() else "authority.key")
+    further = [*([of_server] if member.is_server else []), *sorted(directory.glob(f"{REVOKED}/*.pem"))]
+    return [own.authority, directory / OPERATORS_AUTHORITY, own.key, own.certificate, *further]
 
 
 def _issue(config: Config, directory: Path, member: MemberId, *, always: bool) -> bool:
-    return keys.issue(directory, config.cell.name, member, addresses=member_hosts(config, member), always=always)
+    # Servers that may lie do not get the authority's key, so they cannot renew. Their signing keys identify them.
+    days = AUTHORITY_DAYS if config.cell.is_byzantine else keys.MEMBER_DAYS
+    addresses = member_hosts(config, member)
+    return keys.issue(directory, config.cell.name, member, addresses=addresses, days=days, always=always)
 
 
 def _user_name() -> str:

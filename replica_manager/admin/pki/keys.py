@@ -121,7 +121,7 @@ def issue(
         KeysError: the authority is missing or belongs to another cell, or a file cannot be written.
     """
     now = now or utc_now()
-    authority_key, authority = _load_authority(directory, cell)
+    authority_key, authority = load_authority(directory, cell)
     files = member_files(directory, member)
     names = subject_names(cell, member, addresses)
     kept = None if always else _present_key(files)
@@ -147,7 +147,7 @@ def renew(
     """
     now = now or utc_now()
     # Fail if there is no authority. Otherwise `init` would create one that no member trusts.
-    _load_authority(directory, cell)
+    load_authority(directory, cell)
     init(directory, cell, now)
     renewed = []
     for path in sorted(directory.glob("*.crt")):
@@ -173,7 +173,7 @@ def recertify(
     Raises:
         KeysError: the authority is missing, or did not issue `present` to this member.
     """
-    authority_key, authority = _load_authority(directory, cell)
+    authority_key, authority = load_authority(directory, cell)
     key, name = present.public_key(), member_name(member)
     try:
         present.verify_directly_issued_by(authority)
@@ -224,7 +224,8 @@ def _is_good(
     return has_names and certificate.public_key() == load_key(files.key).public_key() and not is_due(certificate, now)
 
 
-def _load_authority(directory: Path, cell: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+def load_authority(directory: Path, cell: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+    """Return the key and certificate of the members' authority. Raises `KeysError` if either is missing."""
     refuse_borrowed(directory)
     path = directory / "authority.crt"
     if not path.exists():

@@ -187,7 +187,7 @@ def test_a_good_certificate_of_the_wrong_member_is_refused(tmp_path: Path, membe
 def test_a_member_of_another_cell_with_the_same_authority_key_is_refused(tmp_path: Path) -> None:
     """Whoever reuses an authority for two cells still cannot mix their members."""
     directory = make_keys(tmp_path / "keys")
-    key, authority = keys._load_authority(directory, "shop")
+    key, authority = keys.load_authority(directory, "shop")
     other = keys.ec.generate_private_key(keys.ec.SECP256R1())
     names = keys.subject_names("bank", S1, ())
     certificate = keys.member_certificate(S1, other, names, key, authority, pem_files.utc_now(), 1)

@@ -1,0 +1,59 @@
+"""Ed25519 signatures: the `Signer` of real servers and clients.
+
+Source: RFC 8032.
+"""
+
+from collections.abc import Iterable
+from functools import lru_cache
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+
+_load_public_key = lru_cache(maxsize=256)(Ed25519PublicKey.from_public_bytes)
+
+
+def public_key_of(secret: bytes) -> bytes:
+    """Return the public half of a private key. Any 32 random bytes are a private key."""
+    return Ed25519PrivateKey.from_private_bytes(secret).public_key().public_bytes_raw()
+
+
+class Ed25519Signer:
+    """The private keys of one process. Without any, it only verifies."""
+
+    def __init__(self, secrets: Iterable[bytes] = ()) -> None:
+        self._private: dict[bytes, Ed25519PrivateKey] = {}
+        self.barred: set[bytes] = set()
+        """Keys that may have made votes which the log lacks. They still prove links, but must not vote."""
+        for secret in secrets:
+            self.add(secret)
+
+    @property
+    def keys(self) -> set[bytes]:
+        """The public halves of all private keys, including the barred ones."""
+        return set(self._private)
+
+    def add(self, secret: bytes) -> bytes:
+        """Add a private key, and return its public half."""
+        key = public_key_of(secret)
+        self._private[key] = Ed25519PrivateKey.from_private_bytes(secret)
+        return key
+
+    def remove(self, key: bytes) -> None:
+        """Forget a private key."""
+        self._private.pop(key, None)
+
+    def can_sign(self, key: bytes) -> bool:
+        """See `Signer`."""
+        return key in self._private and key not in self.barred
+
+    def sign(self, key: bytes, data: bytes) -> bytes:
+        """Sign with one of `keys`."""
+        return self._private[key].sign(data)
+
+    def verify(self, key: bytes, data: bytes, signature: bytes) -> bool:
+        """See `Signer`."""
+        try:
+            _load_public_key(key).verify(signature, data)
+        except (InvalidSignature, ValueError):
+            return False
+        return True

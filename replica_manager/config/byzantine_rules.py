@@ -1,0 +1,169 @@
+"""Validation rules and derived settings of the modes `pbft` and `rebft`. Does no I/O."""
+
+import re
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from agreement.pbft.membership import CLIENTS_MAX, OPERATOR, SERVERS_MAX, Membership, Rules, Server
+from replica_manager.config.address_plan import CLIENT_PORT, CLIENTS_HOST, PUBLIC_NETWORK
+from replica_manager.config.defaults import server_count
+from replica_manager.config.findings import Report
+from replica_manager.config.member_addresses import framed_address, public_address
+from replica_manager.config.positions import KeyPath
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import Address, parse_address
+
+REQUEST_BYTES_LIMIT = 7 * 1024 * 1024
+"""A batch holds twice as much, and must fit into a frame of 16 MiB."""
+LOOPBACK_PROXY_PORT = 7500
+CLIENT_NAME = re.compile(rf"(?!s[0-9]+\Z|{OPERATOR}\Z)[a-z][a-z0-9-]{{0,31}}")
+"""A client's name is also that of its key directory."""
+
+MODE: KeyPath = ("cell", "mode")
+F: KeyPath = ("cell", "f")
+SERVERS: KeyPath = ("cell", "servers")
+WEIGHTS: KeyPath = ("byzantine", "weights")
+PROXY: KeyPath = ("byzantine", "proxy_address")
+UNUSED_KEYS: Mapping[str, str] = {
+    "cell": "speak_at_most max_protocol_version extra_active repair held_requests",
+    "service": "record unordered_reads",
+    "drills": "enabled probe_path",
+    "updates": "buffer_disk_bytes_max",
+    "recovery": "updates resilient_every proving_votes",
+    "limits": "lag_requests_max lag_bytes_max client_table_entries_max open_requests_max own_entries_max",
+    "timeouts": "lag_ms fence_ms fence_delay_ms stall_max_ms progress_ms",
+}
+"""The keys that only the other modes read, by section."""
+
+
+class Tolerance(NamedTuple):
+    """How many faulty servers a configuration tolerates, whichever they are."""
+
+    safety: int
+    """Up to this many, no client gets a wrong reply."""
+    liveness: int
+    """Up to this many, the cell keeps serving."""
+    quorum_weight: int
+    total_weight: int
+
+    @property
+    def text(self) -> str:
+        """The line that `spare cell check` prints."""
+        return (
+            f"faulty servers tolerated: {self.safety} for safety, {self.liveness} for liveness "
+            f"(a quorum weighs {self.quorum_weight} of {self.total_weight})"
+        )
+
+
+def weights_of(config: Config) -> dict[int, int]:
+    """Return the weight of every server in the file, by ascending id."""
+    ids = sorted(server.id for server in config.server)
+    return dict(zip(ids, config.byzantine.weights or [1] * len(ids), strict=True))
+
+
+def tolerance_of(config: Config) -> Tolerance:
+    """Return what the servers and weights in the file tolerate."""
+    f, weights = config.cell.f, weights_of(config)
+    servers = tuple(Server(server, b"", weight) for server, weight in weights.items())
+    membership = Membership(0, b"", f, servers, (), b"", Rules(0, 0, 0, has_passive_servers=False))
+    return Tolerance(f, min(f, membership.faults_for_liveness), membership.quorum_weight, sum(weights.values()))
+
+
+def client_port(config: Config, server_id: int) -> Address:
+    """Return the address at which a server accepts voting clients. Servers open no HTTP port in these modes."""
+    return framed_address(config, server_id) or public_address(config, server_id)
+
+
+def proxy_address(config: Config) -> tuple[Address, bool]:
+    """Return where the proxy of a one-machine cell listens, and whether that is inside the clients' namespace."""
+    published = [server.publish for server in config.server if server.publish]
+    if given := config.byzantine.proxy_address or next(iter(published), ""):
+        return parse_address(given), False
+    if config.cell.network == "namespaces":
+        return Address(f"{PUBLIC_NETWORK}.{CLIENTS_HOST}", CLIENT_PORT), True
+    return Address("127.0.0.1", LOOPBACK_PROXY_PORT), False
+
+
+def check_byzantine(config: Config, report: Report) -> None:
+    """Report settings that contradict the mode, or that it does not read."""
+    if not config.cell.is_byzantine:
+        for path in filter(report.is_given, (SERVERS, ("byzantine",))):
+            report.error(path, 'applies only to mode = "pbft" and mode = "rebft"', "remove it", uses=(MODE,))
+        return
+    _refuse_witnesses(config, report)
+    _check_servers(config, report)
+    _check_clients(config, report)
+    _check_proxy(config, report)
+    _check_unused(config, report)
+
+
+def _refuse_witnesses(config: Config, report: Report) -> None:
+    """Witnesses and fencing both act on one server's claim that another has crashed."""
+    given: dict[KeyPath, bool] = {
+        ("cell", "witnesses"): bool(config.cell.witnesses),
+        ("witness",): bool(config.witness) and not config.cell.witnesses,
+        ("cell", "fencing"): report.is_given(("cell", "fencing")),
+    }
+    for path in filter(given.get, given):
+        message = f'a cell with mode = "{config.cell.mode}" has neither witnesses nor fencing'
+        report.error(path, message, "remove it", uses=(MODE,))
+        report.taint(path)
+
+
+def _check_servers(config: Config, report: Report) -> None:
+    f, wanted, found, weights = config.cell.f, server_count(config.cell), len(config.server), config.byzantine.weights
+    uses = (MODE, F, SERVERS, WEIGHTS)
+    if wanted > SERVERS_MAX:
+        report.error(F, f"f = {f} needs {wanted} servers; a cell has at most {SERVERS_MAX}", uses=uses)
+    elif found != wanted:
+        if not report.is_partial:
+            message = f"the cell needs {wanted} [[server]] sections, found {found}"
+            report.error(("server",), message, "the number is 3f + 1 unless [cell] sets `servers`", uses=uses)
+    elif weights and len(weights) != found:
+        report.error(WEIGHTS, f"{len(weights)} weights for {found} servers", "give one weight per server", uses=uses)
+    elif sum(map(bool, weights or [1] * found)) <= f:
+        message = f"f = {f} needs more than {f} servers with a weight above 0"
+        report.error(WEIGHTS if weights else SERVERS, message, uses=uses)
+    elif (tolerance := tolerance_of(config)).liveness < f:
+        message = f"the cell stays correct with {f} faulty servers, but {tolerance.liveness + 1} can stop it"
+        hint = f"use at least {3 * f + 1} servers with equal weights"
+        report.warning(WEIGHTS if weights else SERVERS, message, hint, uses=uses)
+
+
+def _check_clients(config: Config, report: Report) -> None:
+    path, clients = ("byzantine", "clients"), config.byzantine.clients
+    if not 0 < len(clients) <= CLIENTS_MAX:
+        report.error(path, f"a cell has 1 to {CLIENTS_MAX} clients, found {len(clients)}")
+        return
+    for index, name in enumerate(clients):
+        if not CLIENT_NAME.fullmatch(name):
+            hint = f"use up to 32 of a-z, 0-9 and hyphens, starting with a letter; `{OPERATOR}` and `sN` are reserved"
+            report.error(path, f"{name[:40]!r} is not a valid name for a client", hint)
+        elif name in clients[:index]:
+            report.error(path, f"the client `{name}` is listed twice", "each process needs its own name and key")
+
+
+def _check_proxy(config: Config, report: Report) -> None:
+    given = config.byzantine.proxy_address
+    if given and config.cell.kind == "hosts":
+        report.warning(PROXY, "unused: on hosts, run `spare proxy` near the clients", uses=(("cell", "kind"),))
+    elif given:
+        try:
+            parse_address(given)
+        except ValueError as error:
+            report.error(PROXY, str(error), "write the address as `host:port`")
+    published = [index for index, server in enumerate(config.server) if server.publish]
+    for index in published if given else published[1:]:
+        message = "unused: clients connect to the proxy, which has one address"
+        report.warning(("server", index, "publish"), message, "see proxy_address in [byzantine]", uses=(MODE,))
+
+
+def _check_unused(config: Config, report: Report) -> None:
+    unused: list[KeyPath] = [(section, key) for section, keys in UNUSED_KEYS.items() for key in keys.split()]
+    if config.cell.mode == "pbft":
+        unused += [("byzantine", "calm_slots"), ("cell", "passive_mode")]
+    for path in filter(report.is_given, unused):
+        report.warning(path, f'has no effect with mode = "{config.cell.mode}"', "remove this key", uses=(MODE,))
+    if config.limits.request_bytes_max > REQUEST_BYTES_LIMIT:
+        message = f'requests above {REQUEST_BYTES_LIMIT} bytes are refused with mode = "{config.cell.mode}"'
+        report.warning(("limits", "request_bytes_max"), message, uses=(MODE,))

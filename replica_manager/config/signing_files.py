@@ -1,0 +1,111 @@
+"""The files that the modes `pbft` and `rebft` add to a key directory.
+
+| File | Content | Who has it |
+| --- | --- | --- |
+| `membership.json` | the membership of epoch 0, whose digest is the cell id; public | everyone |
+| `signing/NAME/HEX.key` | the 32 bytes of an Ed25519 private key; `HEX` is the public key | only `NAME` |
+| `signing/NAME/tls.pem` | a client's TLS key and certificate; a server uses `server-N.crt` | only `NAME` |
+| `signing/sN/bootstrapped` | marks the server's first key as used | that server |
+
+`NAME` is a client's name, `operator`, or `sN` for server `N`. Everyone also needs `authority.crt`.
+"""
+
+import os
+from pathlib import Path
+
+import msgspec
+
+from agreement.pbft.membership import Membership
+from replica_manager.config.key_files import MEMBERSHIP
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
+
+SECRET_BYTES = 32
+
+
+class SigningFileError(ControlError):
+    """Raised when a membership or a signing key is missing, damaged or not writable. The operator must fix that."""
+
+
+def party_directory(directory: Path, name: str) -> Path:
+    """Return the directory with the secrets of one server or client, below the key directory."""
+    return directory / "signing" / name
+
+
+def client_certificate(directory: Path, name: str) -> Path:
+    """Return the file with the TLS key and certificate of a client."""
+    return party_directory(directory, name) / "tls.pem"
+
+
+def bootstrap_mark(directory: Path, name: str) -> Path:
+    """Return the marker that keeps a server from beginning a second log with its first key."""
+    return party_directory(directory, name) / "bootstrapped"
+
+
+def read_membership(directory: Path) -> Membership:
+    """Return the membership of epoch 0.
+
+    Raises:
+        SigningFileError: the file is missing or damaged.
+    """
+    file = directory / MEMBERSHIP
+    hint = "copy it from where the cell's keys were created; for a new cell, run `spare keys init`"
+    try:
+        membership = msgspec.json.decode(file.read_bytes(), type=Membership)
+    except OSError as error:
+        raise SigningFileError(f"the membership {file} cannot be read: {error.strerror}", hint) from error
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise SigningFileError(f"the membership {file} is damaged: {error}", hint) from error
+    if objection := "it is not that of epoch 0" if membership.epoch else membership.objection():
+        raise SigningFileError(f"the membership {file} is invalid: {objection}", hint)
+    return membership
+
+
+def write_membership(directory: Path, membership: Membership) -> None:
+    """Store the membership of epoch 0. Raises `SigningFileError` on failure."""
+    _write(directory / MEMBERSHIP, msgspec.json.encode(membership) + b"\n")
+
+
+def read_secrets(directory: Path, name: str) -> list[bytes]:
+    """Return the private keys of a server or client; there may be none.
+
+    Raises:
+        SigningFileError: a key is unreadable or damaged.
+    """
+    own = party_directory(directory, name)
+    try:
+        files = sorted(own / entry for entry in os.listdir(own) if entry.endswith(".key")) if own.exists() else []
+        secrets = {file: file.read_bytes() for file in files}
+    except OSError as error:
+        raise SigningFileError(f"{error.filename} cannot be read: {error.strerror}") from error
+    for file, secret in secrets.items():
+        if len(secret) != SECRET_BYTES:
+            raise SigningFileError(f"the signing key {file} is damaged", f"delete it, and give {name} a new key")
+    return list(secrets.values())
+
+
+def write_secret(directory: Path, name: str, key: bytes, secret: bytes) -> None:
+    """Store the private half of `key`. Raises `SigningFileError` on failure."""
+    _write(party_directory(directory, name) / f"{key.hex()}.key", secret)
+
+
+def erase_secret(directory: Path, name: str, key: bytes) -> None:
+    """Overwrite and delete the private half of `key`, if it is there. Raises `OSError` on failure."""
+    file = party_directory(directory, name) / f"{key.hex()}.key"
+    if file.exists():
+        with file.open("r+b") as opened:
+            remove_mark(file)
+            opened.write(bytes(SECRET_BYTES))
+            opened.flush()
+            os.fsync(opened.fileno())
+
+
+def _write(file: Path, content: bytes) -> None:
+    try:
+        for parent in reversed(file.parents):
+            if not parent.exists():
+                parent.mkdir(mode=0o700, exist_ok=True)
+                sync_directory(parent.parent)
+        replace_file(file, content)
+    except OSError as error:
+        raise SigningFileError(f"{file} cannot be written: {error.strerror}") from error
