@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from replica_manager.client.proxy import server as proxy_server
+from replica_manager.client.proxy import front
 from replica_manager.client.proxy.server import FailoverProxy, ProxySettings
 from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, Reply, ToServer, encode
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
@@ -74,5 +74,5 @@ def test_a_proxy_that_stops_gives_the_whole_reply_to_a_request_under_way() -> No
 
 def test_a_proxy_that_stops_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cell may stand still."""
-    monkeypatch.setattr(proxy_server, "DRAIN_S", 0.1)
+    monkeypatch.setattr(front, "DRAIN_S", 0.1)
     assert event_loop.run(stop_under_way(is_answered=False)) == b""

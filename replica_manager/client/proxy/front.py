@@ -1,0 +1,189 @@
+"""The side of `spare proxy` that faces its clients, whatever the cell's mode: listeners, shutdown and log output."""
+
+import asyncio
+import signal
+import socket
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import replace
+from typing import Any, Protocol
+
+from replica_manager.intake.dead_clients import drop_dead_clients
+from replica_manager.intake.front_door import FrontDoor
+from replica_manager.intake.http_listener import HttpListener
+from replica_manager.intake.port import IntakePort
+from replica_manager.intake.value_spool import ValueSpool
+from replica_manager.protocol.requests import Outcome
+from replica_manager.records.events.rate import EventRate
+from replica_manager.system.clock import monotonic_ms
+from replica_manager.system.file_limit import admit_connections
+from replica_manager.system.service_manager import ServiceManager
+from replica_manager.system.signals import end_signals
+
+SWEEP_INTERVAL_S = 5.0
+DRAIN_S = 10.0
+"""How long the proxy waits at shutdown for clients to get their last replies. A second signal ends the wait."""
+BACKLOG = 1024
+LINES_BURST = 20
+LINES_PER_SECOND = 1.0
+"""The rate limit per kind of log line, so that a flapping server does not flood the log."""
+TOLD = frozenset(("connected", "lost", "unreachable", "misbehaved", "silent", "outvoted"))
+
+
+class CountingPort(IntakePort, Protocol):
+    """An `IntakePort` that counts its requests."""
+
+    counts: dict[Outcome, int]
+    """The number of finished requests, by outcome."""
+
+    @property
+    def open_count(self) -> int:
+        """The number of pending requests."""
+        ...
+
+
+class Listener(Protocol):
+    """What the HTTP listener and the framed listener have in common."""
+
+    def connection(self) -> asyncio.Protocol:
+        """Return the protocol for a new connection."""
+        ...
+
+    def sweep(self) -> None:
+        """Abort the connections that have timed out."""
+        ...
+
+    def close(self) -> None:
+        """Abort all connections."""
+        ...
+
+
+class ProxyFront:
+    """The base of a proxy. A subclass creates its client of the cell, calls `_listen`, and later `_serve`."""
+
+    port: CountingPort
+
+    def __init__(self, door: FrontDoor, tell: Callable[[str], None]) -> None:
+        """`tell` receives log lines for the operator."""
+        self._log = tell
+        self._rate = EventRate(LINES_BURST, LINES_PER_SECOND)
+        self._unreachable: set[int] = set()
+        self._ended = asyncio.Event()
+        self._signals = 0
+        self._loop = asyncio.get_running_loop()
+        spool = ValueSpool(None, lambda reason: self._log_limited("spool", reason))
+        self._door = replace(door, new_buffer=spool.new_buffer)
+
+    def _listen(self, request_bytes_max: int, connections_max: int, listener_count: int = 1) -> None:
+        """Create the HTTP listener for `port`. Each of `listener_count` listeners gets the same connection limit."""
+        self._connections_max = admit_connections(connections_max * listener_count) // listener_count
+        if self._connections_max < connections_max:
+            self._log(
+                f"accepting at most {self._connections_max} of {connections_max} connections because of the "
+                "open file limit"
+            )
+        self.listener = HttpListener(
+            self.port, request_bytes_max, self._connections_max, self._on_rejected, monotonic_ms, self._door
+        )
+
+    async def _serve(self, sockets: Mapping[Listener, socket.socket], *work: Coroutine[Any, Any, None]) -> None:
+        """Serve on bound sockets and run `work` until a signal arrives, then finish the pending requests."""
+        for number in (signal.SIGINT, *end_signals()):
+            self._loop.add_signal_handler(number, self._on_signal)
+        tasks = [self._loop.create_task(one) for one in (self._sweep(*sockets), self._watch_certificate(), *work)]
+        try:
+            servers = []
+            for listener, listening in sockets.items():
+                drop_dead_clients(listening)
+                servers.append(await self._loop.create_server(listener.connection, sock=listening, backlog=BACKLOG))
+            self._log(status := f"listening {' and '.join(self._place(*one) for one in sockets.items())}")
+            with ServiceManager().reporting(lambda: status):
+                await self._ended.wait()
+            for server in servers:
+                server.close()
+            await self._drain()
+        finally:
+            for task in tasks:
+                task.cancel()
+            for listener in sockets:
+                listener.close()
+            self._log(self._summary())
+
+    def _place(self, listener: Listener, listening: socket.socket) -> str:
+        scheme = "HTTP" if self._door.certificate is None else "HTTPS"
+        host, port = listening.getsockname()[:2]
+        return f"for {scheme if listener is self.listener else 'framed clients'} on {_bracketed(host)}:{port}"
+
+    def stop(self) -> None:
+        """Make `serve` shut down."""
+        self._ended.set()
+
+    def _on_signal(self) -> None:
+        self._signals += 1
+        self._ended.set()
+
+    async def _drain(self) -> None:
+        """Stop accepting requests, and wait until clients have their replies, `DRAIN_S` passes or a second signal
+        arrives.
+        """
+        if self.port.open_count:
+            self._log(f"stopping; {self.port.open_count} requests are pending")
+        self.listener.finish()
+        deadline_s = self._loop.time() + DRAIN_S
+        while self._is_busy() and self._signals < 2 and self._loop.time() < deadline_s:
+            await asyncio.sleep(0.02)
+
+    def _is_busy(self) -> bool:
+        return bool(self.listener.connections)
+
+    async def _sweep(self, *listeners: Listener) -> None:
+        while True:
+            await asyncio.sleep(SWEEP_INTERVAL_S)
+            for listener in listeners:
+                listener.sweep()
+            self._log_suppressed()
+
+    async def _watch_certificate(self) -> None:
+        if (certificate := self.listener.door.certificate) is not None:
+            await certificate.watch(
+                lambda until: self._log(f"a new certificate is in use, valid until {until}"), self._log
+            )
+
+    # -- logging -----------------------------------------------------------------------------------------------
+
+    def _on_note(self, note: tuple[str, int, str]) -> None:
+        kind, server, detail = note
+        if kind == "connected":
+            self._unreachable.discard(server)
+        elif kind == "unreachable":
+            # Log an unreachable server once, not on every failed reconnection.
+            if server in self._unreachable:
+                return
+            self._unreachable.add(server)
+        if kind in TOLD:
+            self._log_limited(kind, f"server {server}: {kind}" + (f": {detail}" if detail else ""))
+
+    def _on_rejected(self, reason: str) -> None:
+        self._log_limited("rejected", f"a client was refused: {reason}")
+
+    def _log_limited(self, kind: str, line: str) -> None:
+        if self._rate.admits(kind, _now_us()):
+            self._log(line)
+
+    def _log_suppressed(self) -> None:
+        for kind, count in self._rate.take_suppressed(_now_us()):
+            self._log(f"{count} more log lines of the kind `{kind}` were suppressed")
+
+    def _summary(self) -> str:
+        counts = self.port.counts
+        others = [f"{count} {outcome.name.lower()}" for outcome, count in counts.items() if count and outcome]
+        outcomes = "; ".join([f"{counts[Outcome.ANSWERED]} requests answered", *others])
+        return f"stopped: {outcomes}"
+
+
+def _bracketed(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
+
+
+def _now_us() -> int:
+    return time.monotonic_ns() // 1000

@@ -1,0 +1,290 @@
+"""The voting client believes no single server. Of the four servers, 3 is usually the faulty one."""
+
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import Any, TypeVar
+
+import pytest
+from msgspec.structs import replace
+
+from agreement.pbft.certificates import Signatures, statement
+from agreement.pbft.epochs import Epochs
+from agreement.pbft.membership import OPERATOR, Membership, Server
+from agreement.pbft.messages import AgreementState, Certificate, Command, Handover, Kind, Request
+from replica_manager.byzantine.client_messages import Recall, Reply, Result, Submit, Superseded
+from replica_manager.client.voting_core import NEVER, Action, Decided, Noted, Send, VotingCore, VotingSettings
+from replica_manager.protocol.requests import Outcome
+from tests.agreement.pbft.fake_signer import FakeSigner, key_of, membership_of
+
+ActionT = TypeVar("ActionT")
+FIRST = membership_of()
+CLOCK_US = 1_000_000
+DEADLINE_MS = VotingSettings().deadline_ms
+
+
+def handover_to(successor: Membership, signers: Iterable[int] = (0, 1, 2)) -> Handover:
+    state = AgreementState(successor, epoch_slot=5, slot=5)
+    data = statement(FIRST, Kind.CHECKPOINT, 0, 5, state.digest)
+    signatures = tuple((one, FakeSigner(key_of(one)).sign(key_of(one), data)) for one in signers)
+    return Handover(Certificate(0, 5, state.digest, signatures), state)
+
+
+class Driver:
+    """A core with a clock. Collects everything that the core puts out."""
+
+    def __init__(self, name: str = "alice", connected: Iterable[int] = range(4), **settings: Any) -> None:
+        signatures = Signatures(FakeSigner(key_of(name)))
+        epochs = Epochs(FIRST, signatures)
+        self.core = VotingCore(name, epochs, signatures, VotingSettings(**settings), lambda: CLOCK_US)
+        self.now_ms, self.tokens = 0.0, 0
+        self.output: list[Action] = []
+        for server in connected:
+            self.core.on_connected(server, 0)
+
+    def take(self, kind: type[ActionT]) -> list[ActionT]:
+        self.output += self.core.take_output(self.now_ms)
+        taken = [one for one in self.output if isinstance(one, kind)]
+        self.output = [one for one in self.output if not isinstance(one, kind)]
+        return taken
+
+    def enqueue(self, *payloads: bytes) -> None:
+        for payload in payloads:
+            self.core.submit(self.tokens, payload, self.now_ms)
+            self.tokens += 1
+
+    def submit(self, *payloads: bytes) -> Request:
+        self.enqueue(*payloads)
+        ((_, message),) = self.take(Send)
+        assert isinstance(message, Submit)
+        return message.request
+
+    def wait(self, ms: float) -> None:
+        """Advance the clock, and call the timer only when the core asks for it."""
+        end_ms = self.now_ms + ms
+        while self.core.next_timer_ms <= end_ms:
+            self.now_ms = max(self.now_ms, self.core.next_timer_ms)
+            self.core.on_timer(self.now_ms)
+            self.output += self.core.take_output(self.now_ms)
+        self.now_ms = end_ms
+
+    def answer(self, servers: Iterable[int], request: Request, *results: Result, view: int = 0, first: int = 0) -> None:
+        for server in servers:
+            self.core.receive(server, Reply(view, request.digest, first, results), self.now_ms)
+
+    def outcomes(self) -> list[Outcome]:
+        return [decided.outcome for decided in self.take(Decided)]
+
+
+def whole(reply: bytes) -> Result:
+    return Result(Outcome.ANSWERED, sha256(reply).digest(), reply)
+
+
+def digest(reply: bytes = b"", outcome: Outcome = Outcome.ANSWERED) -> Result:
+    return Result(outcome, sha256(reply).digest())
+
+
+def test_waiting_operations_share_one_signed_request_and_are_answered_one_by_one() -> None:
+    client = Driver()
+    request = client.submit(b"a", b"b")
+    assert (request.operations, request.number) == ((b"a", b"b"), CLOCK_US)
+    assert not Signatures(FakeSigner()).objection_to(FIRST, request)
+    client.answer([0], request, whole(b"A"), whole(b"B"))
+    assert not client.take(Decided)
+    client.answer([1], request, digest(b"B"), first=1)
+    assert client.take(Decided) == [Decided(1, Outcome.ANSWERED, b"B")]
+    client.answer([2], request, digest(b"A"))
+    assert client.take(Decided) == [Decided(0, Outcome.ANSWERED, b"A")]
+    assert (client.core.open_count, client.core.next_timer_ms, +client.core.unverified_bytes) == (0, NEVER, {})
+
+
+@pytest.mark.parametrize("lie", [whole(b"wrong"), digest(b"", Outcome.UNAVAILABLE), digest(b"", Outcome.REPLY_LOST)])
+def test_one_server_is_not_believed_however_often_it_answers(lie: Result) -> None:
+    client = Driver()
+    request = client.submit(b"a")
+    client.answer([3, 3, 3, 9], request, lie)
+    client.wait(DEADLINE_MS - 1)
+    assert not client.take(Decided)
+    client.answer([0, 1], request, whole(b"right"))
+    assert client.take(Decided) == [Decided(0, Outcome.ANSWERED, b"right")]
+
+
+def test_a_wrong_body_is_fetched_at_once_and_the_replier_is_replaced() -> None:
+    client = Driver()
+    request = client.submit(b"a")
+    client.answer([0], request, whole(b"wrong"))
+    client.answer([1, 2], request, digest(b"right"))
+    client.wait(0)
+    assert client.take(Send) == [Send(server, Recall(request.summary, (0,))) for server in range(4)]
+    client.answer([2], request, whole(b"right"))
+    assert client.take(Decided) == [Decided(0, Outcome.ANSWERED, b"right")]
+    assert [(note.kind, note.server) for note in client.take(Noted)] == [("silent", 0), ("outvoted", 0)]
+    assert client.submit(b"b").replier == 1
+
+
+def test_a_body_that_contradicts_the_agreed_digest_is_refused() -> None:
+    client = Driver()
+    request = client.submit(b"a")
+    client.answer([1, 2], request, digest(b"right"))
+    client.answer([3], request, replace(digest(b"right"), reply=b"wrong"))
+    assert not client.take(Decided)
+    assert [(note.kind, note.server) for note in client.take(Noted)] == [("misbehaved", 3)]
+
+
+def test_the_body_of_a_silent_or_passive_replier_is_fetched_after_a_short_wait() -> None:
+    client = Driver()
+    request = client.submit(b"a", b"b")
+    client.answer([1, 2], request, digest(b""), digest(b"right"))
+    assert client.take(Decided) == [Decided(0, Outcome.ANSWERED, b"")]
+    client.wait(9)
+    assert not client.take(Send)
+    client.wait(1)
+    assert {send.message for send in client.take(Send)} == {Recall(request.summary, (1,))}
+
+
+def test_an_undelivered_request_goes_to_all_servers_with_doubling_pauses() -> None:
+    client = Driver()
+    request = client.submit(b"a")
+    for pause_ms in (250, 500, 1000, 2000, 2000):
+        client.wait(pause_ms - 1)
+        assert not client.take(Send)
+        client.wait(1)
+        assert client.take(Send) == [Send(server, Submit(request)) for server in range(4)]
+
+
+def test_a_slow_request_is_not_sent_again_and_frees_its_session_once_it_is_delivered() -> None:
+    client = Driver()
+    requests = [client.submit(b"slow") for _ in range(4)]
+    client.enqueue(b"next")
+    client.answer([3], requests[1])
+    assert not client.take(Send)
+    client.answer([0], requests[1])
+    following = client.submit()
+    assert (following.session, following.number) == (requests[1].session, CLOCK_US + 1)
+    client.wait(10_000)
+    messages = [send.message for send in client.take(Send)]
+    assert Submit(requests[1]) not in messages
+    assert 0 < messages.count(Recall(requests[1].summary, ())) <= 4 * 8
+
+
+def test_requests_go_to_the_leader_that_two_servers_name_or_to_all_if_it_is_lost() -> None:
+    client = Driver()
+    request = client.submit(b"a")
+    client.answer([3], request, view=7)
+    assert client.core.leader == 0
+    client.answer([2], request, view=1)
+    client.enqueue(b"b")
+    assert [send.server for send in client.take(Send)] == [1]
+    client.core.on_lost(1, 0)
+    client.wait(0)
+    assert [send.server for send in client.take(Send)] == [0, 2, 3]
+
+
+def test_a_new_link_is_sent_the_open_requests() -> None:
+    client = Driver(connected=[0, 1])
+    request = client.submit(b"a")
+    client.core.on_connected(2, 0)
+    assert client.take(Send) == [Send(2, Submit(request))]
+
+
+@pytest.mark.parametrize(
+    ("confirming", "is_final", "outcome"),
+    [([3], True, Outcome.UNDECIDED), ([0, 3], True, Outcome.REPLY_LOST), ([0, 3], False, Outcome.UNDECIDED)],
+)
+def test_at_the_deadline_only_a_confirmed_request_counts_as_executed(
+    confirming: list[int], is_final: bool, outcome: Outcome
+) -> None:
+    client = Driver(is_delivery_final=is_final)
+    client.answer(confirming, client.submit(b"a"))
+    client.wait(DEADLINE_MS)
+    assert client.outcomes() == [outcome]
+    assert len([client.submit(b"b") for _ in range(4)]) == 4
+
+
+def test_a_reply_is_lost_only_after_the_other_servers_have_had_their_chance() -> None:
+    client = Driver()
+    request = client.submit(b"a", b"b")
+    client.answer([2, 3], request, *[digest(b"", Outcome.REPLY_LOST)] * 2)
+    client.wait(1999)
+    client.answer([0, 1], request, whole(b"A"))
+    client.wait(1)
+    assert client.outcomes() == [Outcome.ANSWERED, Outcome.REPLY_LOST]
+
+
+def test_replies_that_all_differ_are_disputed() -> None:
+    client = Driver()
+    request = client.submit(b"a")
+    for server in range(3):
+        client.answer([server], request, whole(b"%d" % server))
+    client.wait(2000)
+    assert client.outcomes() == [Outcome.DISPUTED]
+
+
+@pytest.mark.parametrize("lie", [CLOCK_US, 2**62])
+def test_a_superseded_session_continues_above_the_number_of_a_correct_server(lie: int) -> None:
+    client = Driver()
+    request, *_ = [client.submit(b"a") for _ in range(4)]
+    for server, number in ((3, lie), (0, 5 * CLOCK_US), (1, 5 * CLOCK_US)):
+        client.core.receive(server, Superseded(request.digest, number), 0)
+    client.wait(2000)
+    assert client.outcomes() == [Outcome.UNDECIDED]
+    client.take(Send)
+    assert client.submit(b"b").number == 5 * CLOCK_US + 1
+
+
+def test_operations_that_were_never_sent_are_refused_as_not_executed() -> None:
+    client = Driver(connected=[0], open_requests_max=2, open_bytes_max=5000)
+    client.enqueue(bytes(4097), bytes(4096), bytes(4096), b"a", b"b")
+    assert [(one.token, one.outcome) for one in client.take(Decided)] == [
+        (0, Outcome.TOO_LARGE),
+        (2, Outcome.UNAVAILABLE),
+        (4, Outcome.UNAVAILABLE),
+    ]
+    client.wait(DEADLINE_MS)
+    assert (client.outcomes(), client.take(Send)) == ([Outcome.UNAVAILABLE] * 2, [])
+
+
+def test_requests_respect_the_limits_and_a_command_travels_alone() -> None:
+    client = Driver(OPERATOR)
+    client.enqueue(*[b"a"] * 257, bytes(4096))
+    client.core.submit_command(1000, Command(b"c"), (b"x", b"y"), 0)
+    requests = [send.message.request for send in client.take(Send) if isinstance(send.message, Submit)]
+    assert [(len(one.operations), one.command) for one in requests] == [
+        (256, None),
+        (1, None),
+        (1, None),
+        (2, Command(b"c")),
+    ]
+    client.answer([0, 1], requests[3], whole(b"done"))
+    assert client.take(Decided) == [Decided(1000, Outcome.ANSWERED, b"done")]
+
+
+def test_unverified_bodies_are_limited_and_fetched_again_when_needed() -> None:
+    client = Driver(unverified_bytes_max=2500)
+    request = client.submit(*[b"a"] * 100)
+    client.answer(range(1), request, *[whole(bytes(1000))] * 100)
+    assert client.core.unverified_bytes.total() == 2000
+    client.answer([1], request, *[digest(bytes(1000))] * 100)
+    client.wait(0)
+    assert client.take(Send)[0].message == Recall(request.summary, tuple(range(2, 100)))
+
+
+def test_a_certified_handover_is_followed_and_voids_the_votes_of_a_replaced_key() -> None:
+    client = Driver()
+    request = client.submit(b"a")
+    client.answer([3], request, whole(b"wrong"))
+    successor = FIRST.successor(servers=(*FIRST.servers[:3], Server(3, key_of(3, 1))))
+    client.core.receive(3, handover_to(successor, signers=(2, 3)), 0)
+    assert (client.core.membership, [note.kind for note in client.take(Noted)]) == (FIRST, ["misbehaved"])
+    client.core.receive(1, handover_to(successor), 0)
+    assert (client.core.membership, client.take(Handover)) == (successor, [handover_to(successor)])
+    client.answer([3, 0], request, whole(b"wrong"))
+    assert not client.take(Decided)
+
+
+def test_a_client_waits_for_the_handover_that_admits_it() -> None:
+    client = Driver("carol")
+    client.enqueue(b"a")
+    assert not client.take(Send)
+    carol = replace(FIRST.clients[0], name="carol", key=key_of("carol"))
+    client.core.receive(0, handover_to(FIRST.successor(clients=(carol,))), 0)
+    assert client.submit().client == "carol"
