@@ -179,6 +179,8 @@ class AgreementState(Value, frozen=True, dict=True):
     time_us: Number = 0
     sessions: Annotated[tuple[tuple[Name, SessionNumber, Number, Digest], ...], Meta(max_length=SESSIONS_MAX)] = ()
     """The number and digest of every session's last request, sorted."""
+    start_us: Number = 0
+    """The time of the first operation; 0 before it."""
 
     @cached_property
     def digest(self) -> bytes:

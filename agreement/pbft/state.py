@@ -42,6 +42,7 @@ class Ledger:
     def __init__(self, state: AgreementState) -> None:
         self.membership, self.epoch_slot, self.slot = state.membership, state.epoch_slot, state.slot
         self.chain, self.sequence, self.time_us = state.chain, state.sequence, state.time_us
+        self.start_us = state.start_us
         self.sessions: dict[SessionId, tuple[int, bytes]] = {
             (client, session): (number, digest) for client, session, number, digest in state.sessions
         }
@@ -51,7 +52,14 @@ class Ledger:
         """Return the current state."""
         sessions = tuple((*session, *last) for session, last in sorted(self.sessions.items()))
         return AgreementState(
-            self.membership, self.epoch_slot, self.slot, self.chain, self.sequence, self.time_us, sessions
+            self.membership,
+            self.epoch_slot,
+            self.slot,
+            self.chain,
+            self.sequence,
+            self.time_us,
+            sessions,
+            self.start_us,
         )
 
     def is_new(self, request: Request | Summary) -> bool:
@@ -80,6 +88,7 @@ class Ledger:
         if isinstance(summary.command, Reconfigure):
             return accepted._replace(refusal=self._reconfigure(summary.command.membership))
         if summary.command is None and summary.operation_count:
+            self.start_us = self.start_us or accepted.time_us
             self.sequence += summary.operation_count
             self.time_us = accepted.time_us + summary.operation_count - 1
         return accepted

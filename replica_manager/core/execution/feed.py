@@ -19,11 +19,11 @@ There are three special cases:
 Source: docs/protocol.md, L1: one feed per domain.
 """
 
-import enum
 from hashlib import sha256
 
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Read, Sync, TakeState, ToWrapper, new_tuple
-from replica_manager.core.execution.feed_progress import FeedProgress, FeedSettings, Power
+from replica_manager.core.execution.feed_progress import FeedProgress, FeedSettings
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.protocol.roles import Role
@@ -37,18 +37,6 @@ EXECUTE_BYTES_IN_FLIGHT_MAX = 8 * 1024 * 1024
 
 Otherwise large requests could fill the queue to a domain, which would look as if the domain had stopped reading.
 """
-
-
-class PowerAction(enum.Enum):
-    """An action that the server must request from the hypervisor."""
-
-    SUSPEND = "suspend"
-    RESUME = "resume"
-    DESTROY = "destroy"
-    SERVE = "serve"
-    """Give the domain the full CPU share."""
-    YIELD = "yield"
-    """Give the domain a low CPU share, so that it does not slow down those that serve clients."""
 
 
 class Feed(FeedProgress):

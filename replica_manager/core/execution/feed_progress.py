@@ -1,12 +1,12 @@
 """The bookkeeping of a feed: what a domain was sent, has answered and has synced. `feed` builds on it."""
 
-import enum
 from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.open_answers import OpenAnswers
+from replica_manager.core.execution.power import Power as Power
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Reads
@@ -20,17 +20,6 @@ from replica_manager.protocol.reasons import (
     WRONG_BATCH,
 )
 from replica_manager.protocol.roles import Role
-
-
-class Power(enum.Enum):
-    """Whether a domain is running or paused."""
-
-    STARTING = "starting"
-    RUNNING = "running"
-    SUSPENDING = "suspending"
-    SUSPENDED = "suspended"
-    RESUMING = "resuming"
-    GONE = "gone"
 
 
 @dataclass(frozen=True, slots=True)

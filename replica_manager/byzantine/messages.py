@@ -1,0 +1,120 @@
+"""What the cores of two servers send each other besides agreement, and the commands that they order.
+
+The tags are 120 to 129. None of these messages is signed: each is one server's claim, which its link authenticates.
+"""
+
+from functools import cached_property
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from agreement.pbft.membership import Digest, Number, Value, digest_of
+from agreement.pbft.messages import Command, Head, Message, Reconfigure
+from replica_manager.protocol.state_digest import PARTS_MAX
+
+DIGEST_BYTES = 32
+BODY_BYTES_MAX = 8 * 1024 * 1024
+"""A passive server executes a slot itself if the slot's results are larger."""
+
+
+class Body(Value, frozen=True):
+    """The results of all operations of one slot."""
+
+    marks: bytes
+    """For each operation, one byte with its `Outcome` and the digest of its reply."""
+    updates: tuple[tuple[Number, bytes], ...]
+    """The non-empty updates, by sequence number."""
+
+
+class Update(Value, frozen=True, tag=120):
+    """The sender has executed a slot. It goes to the slot's passive servers; one sender adds the head and the body."""
+
+    slot: Number
+    digest: Digest
+    head: Head | None = None
+    body: Annotated[bytes, Meta(max_length=BODY_BYTES_MAX)] = b""
+    """An encoded `Body`."""
+
+
+class StateWanted(Value, frozen=True, tag=121):
+    """A command: every server takes a snapshot at the end of this slot, and keeps it for the command's sender."""
+
+    state_format: Annotated[int, Meta(ge=0, lt=2**32)] = 0
+    """The preferred format. A donor that is not known to support it uses its newest one."""
+    keeps_parts: bool = True
+    """False if only the manifest is wanted."""
+
+    @property
+    def command(self) -> Command:
+        """The form that goes into a request."""
+        return Command(msgspec.msgpack.encode(self))
+
+    @classmethod
+    def of(cls, command: Command | Reconfigure | None) -> "StateWanted | None":
+        """Decode a command; None if it is anything else."""
+        try:
+            return msgspec.msgpack.decode(command.data, type=cls) if isinstance(command, Command) else None
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return None
+
+
+class Manifest(Value, frozen=True, dict=True):
+    """Describes a snapshot completely. Correct servers with equal states produce equal manifests."""
+
+    slot: Number
+    sequence: Number
+    """The last sequence number that the state includes. The wrapper's `point` is the next one."""
+    time_us: Number
+    """The service's time at that sequence number."""
+    state_format: Number
+    content_digest: Digest
+    parts: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES * PARTS_MAX)]
+    """The `part_digest` of every part, concatenated."""
+    extra: Annotated[bytes, Meta(max_length=1024 * 1024)] = b""
+    """What execution needs to continue after `slot`, besides the service's state."""
+
+    @cached_property
+    def digest(self) -> bytes:
+        """The digest that a `StateOffer` names."""
+        return digest_of(self)
+
+    @property
+    def part_digests(self) -> list[bytes]:
+        """The digests of the parts, in order."""
+        return [self.parts[start : start + DIGEST_BYTES] for start in range(0, len(self.parts), DIGEST_BYTES)]
+
+
+class StateOffer(Value, frozen=True, tag=122):
+    """The sender keeps a snapshot for the receiver."""
+
+    slot: Number
+    digest: Digest
+
+
+class FetchState(Value, frozen=True, tag=123):
+    """Asks for a part of an offered snapshot, or for its manifest if `index` is None."""
+
+    digest: Digest
+    index: Number | None = None
+
+
+class StateFetched(Value, frozen=True, tag=124):
+    """The answer to `FetchState`. With neither a manifest nor data, the sender no longer has the snapshot."""
+
+    digest: Digest
+    index: Number | None = None
+    manifest: Manifest | None = None
+    data: bytes | None = None
+
+
+class Stuck(Value, frozen=True, tag=125):
+    """The operation with this sequence number keeps stopping the sender's domain."""
+
+    sequence: Number
+    is_skipped: bool = False
+    """Whether the sender has skipped it."""
+
+
+PeerMessage = Message | Update | StateOffer | FetchState | StateFetched | Stuck
+"""Everything that one server sends another."""

@@ -1,0 +1,59 @@
+"""The settings of `ByzantineCore`: those on which all servers must agree, and the local ones."""
+
+from dataclasses import dataclass, field
+
+import msgspec
+
+from agreement.pbft.context import Settings as AgreementSettings
+from agreement.pbft.membership import Membership, Value
+
+
+class Application(Value, frozen=True):
+    """The settings that decide execution. They are `Rules.application` of epoch 0, and never change."""
+
+    is_http: bool = False
+    """Whether each operation must be exactly one HTTP request within the three limits below."""
+    is_best_effort: bool = False
+    clock_start_us: int = 0
+    """The service's time at the first operation; 0 for the agreed wall-clock time."""
+    frame_bytes_max: int = 16 * 1024 * 1024
+    state_part_bytes_max: int = 256 * 1024
+    """These two go into the wrapper's `Hello`. They decide which reply is too large, and where a snapshot is split."""
+    head_bytes_max: int = 32 * 1024
+    header_lines_max: int = 1000
+    target_bytes_max: int = 16 * 1024
+
+    def encode(self) -> bytes:
+        """Return the value for `Rules.application`."""
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def of(cls, membership: Membership) -> "Application":
+        """Return the settings in a membership; the defaults if it has none."""
+        data = membership.rules.application
+        return msgspec.msgpack.decode(data, type=cls) if data else cls()
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The local settings. Servers may differ in them. Most have the name of their configuration key."""
+
+    agreement: AgreementSettings = field(default_factory=AgreementSettings)
+    is_founder: bool = True
+    """Whether a clean domain has the state with which the cell began. It matters only while the log has no record of a
+    domain. A server that joins or was wiped is no founder, and gets its state by transfer."""
+    refresh_updates_max: int = 100
+    refresh_bytes_max: int = 4 * 1024 * 1024
+    buffer_bytes_max: int = 256 * 1024 * 1024
+    """A passive server signs no checkpoint while its domain lacks more updates than this."""
+    reply_bytes_max: int = 64 * 1024 * 1024
+    """The size of the reply cache."""
+    execution_limit_ms: int = 120_000
+    """A domain that owes an answer and is silent for this long is stopped."""
+    state_ms: int = 120_000
+    """A state transfer without progress ends after this time, and an unused snapshot is deleted."""
+    skips_automatically: bool = True
+    """Whether an operation that stops the domains of a quorum is skipped without the operator's consent."""
+    recovery_interval_ms: int = 0
+    recovery_updates: int = 0
+    """Each server replaces its domain once per interval, and once per this many updates. 0 disables a trigger."""
