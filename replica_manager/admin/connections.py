@@ -23,6 +23,7 @@ from replica_manager.config.key_files import (
 )
 from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import key_directory as key_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import (
@@ -58,15 +59,6 @@ def is_local(config: Config, member: MemberId) -> bool:
     paths = CellPaths.of(config)
     state = paths.state("server" if member.is_server else "witness", member.number)
     return os.path.exists(state) or os.path.exists(paths.member_socket(member))
-
-
-def key_directory(config: Config) -> Path:
-    """Return the directory in which commands keep keys: `keys/` next to the cell file, or else the members' own."""
-    beside, own = config.path.parent / "keys", CellPaths.of(config).keys
-    has_beside, has_own = (os.path.exists(one / "authority.crt") for one in (beside, own))
-    if config.cell.kind == "hosts":
-        return beside if has_beside or (beside.is_dir() and not has_own) else own
-    return beside if has_beside and not has_own else own
 
 
 def operator_file(config: Config) -> Path:

@@ -13,6 +13,8 @@ from replica_manager.cli.output import progress
 from replica_manager.system import event_loop
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
     from replica_manager.client.proxy.server import ProxySettings
     from replica_manager.config.schema import Config
     from replica_manager.protocol.addresses import Address
@@ -20,7 +22,10 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.option(
-    "--listen", "listen", required=True, metavar="ADDRESS:PORT", help="Address on which to accept HTTP clients."
+    "--listen",
+    "listen",
+    metavar="ADDRESS:PORT",
+    help="Address on which to accept HTTP clients. Required without --framed-listen.",
 )
 @click.option(
     "--inside",
@@ -73,19 +78,34 @@ if TYPE_CHECKING:
 @click.option(
     "--state-dir",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Keep the addresses of servers that have moved here.  [default: $STATE_DIRECTORY, or ~/.local/state/spare]",
+    help=(
+        "Keep the addresses of servers that have moved, or the cell's handovers, here.  [default: $STATE_DIRECTORY, "
+        "or ~/.local/state/spare]"
+    ),
+)
+@click.option(
+    "--framed-listen",
+    metavar="ADDRESS:PORT",
+    help="Address on which to accept clients of the framed protocol (modes pbft and rebft).",
+)
+@click.option(
+    "--client",
+    metavar="NAME",
+    help="Sign as this client; one process per name (modes pbft and rebft).  [default: the first in [byzantine]]",
 )
 @config_option
 @click.pass_obj
 def proxy(
     settings: Settings,
     /,
-    listen: str,
+    listen: str | None,
     inside: bool,
     deadline_s: float,
     connections_max: int,
     requests_max: int,
     state_dir: Path | None = None,
+    framed_listen: str | None = None,
+    client: str | None = None,
     **http_options: Any,
 ) -> None:
     """Serve HTTP clients and fail over between servers.
@@ -94,18 +114,60 @@ def proxy(
     its requests on another one. It uses the framed protocol, so each request is executed at most once. The cell needs
     `[service] listen = "http"`, or a service that accepts HTTP requests as payloads.
 
+    In the modes pbft and rebft, the proxy is the only way in. It signs the requests, and passes on a reply only if f+1
+    servers agree on it. Its users must trust it.
+
     Status 503 with Retry-After means that the request was not executed. 502 means that there is no reply; the body
     states whether the request was executed. 504 means that the outcome is unknown.
     """
-    config = _with_http_options(settings.load(), **http_options)
-    address = _parsed(listen)
-    proxied = _settings(config, deadline_s, connections_max, requests_max, state_dir or _default_state_dir())
+    if listen is None and framed_listen is None:
+        raise click.UsageError("Missing option '--listen'.")
+    config, state_dir = _with_http_options(settings.load(), **http_options), state_dir or _default_state_dir()
+    addresses = (_parsed(listen, "--listen"), _parsed(framed_listen, "--framed-listen"))
+    if addresses[0] == addresses[1]:
+        raise click.UsageError("--listen and --framed-listen need different ports")
+    if config.cell.is_byzantine:
+        from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
+
+        name, deadline_ms = _client_name(config, client), round(deadline_s * 1000)
+        voting = VotingProxySettings(config, name, deadline_ms, requests_max, connections_max, state_dir)
+        with _bound(config, addresses, inside=inside) as (http, framed):
+            event_loop.run(run_voting_proxy(voting, http, framed, progress()))
+        return
+    if framed_listen is not None or client is not None:
+        raise click.UsageError(
+            f'--framed-listen and --client do not apply to mode = "{config.cell.mode}": its servers accept framed '
+            "clients themselves"
+        )
+    proxied = _settings(config, deadline_s, connections_max, requests_max, state_dir)
     from replica_manager.client.proxy.server import run_proxy
 
+    with _bound(config, addresses, inside=inside) as (http, _):
+        assert http is not None
+        event_loop.run(run_proxy(proxied, http, progress()))
+
+
+def _client_name(config: "Config", given: str | None) -> str:
+    from replica_manager.config.byzantine_rules import CLIENT_NAME
+
+    if given is not None and not CLIENT_NAME.fullmatch(given):
+        message = f"{given[:40]!r} cannot be a client; the file lists {', '.join(config.byzantine.clients)}"
+        raise click.BadParameter(message, param_hint="--client")
+    return given or config.byzantine.clients[0]
+
+
+@contextlib.contextmanager
+def _bound(
+    config: "Config", addresses: "Sequence[Address | None]", *, inside: bool
+) -> "Iterator[list[socket.socket | None]]":
+    """Bind the addresses, here or `inside` the clients' network, and move this process into that network."""
     with contextlib.ExitStack() as stack:
-        here = None if inside else stack.enter_context(_bind(address))
-        _enter_clients_network(config, is_needed=inside)
-        event_loop.run(run_proxy(proxied, here or stack.enter_context(_bind(address)), progress()))
+        if inside:
+            _enter_clients_network(config, is_needed=True)
+        sockets = [None if one is None else stack.enter_context(_bind(one)) for one in addresses]
+        if not inside:
+            _enter_clients_network(config, is_needed=False)
+        yield sockets
 
 
 def _with_http_options(
@@ -144,13 +206,13 @@ def _with_http_options(
     return replace(config, http=http)
 
 
-def _parsed(text: str) -> "Address":
+def _parsed(text: str | None, option: str) -> "Address | None":
     from replica_manager.protocol.addresses import parse_address
 
     try:
-        return parse_address(text)
+        return None if text is None else parse_address(text)
     except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--listen") from error
+        raise click.BadParameter(str(error), param_hint=option) from error
 
 
 def _default_state_dir() -> Path:

@@ -8,4 +8,7 @@ Never:  retries a request under another number or id, because only an identical 
 A request passes through `proxy.server` (the process), `intake.http_listener`, `proxy.port` (client ids for
 connections), `failover_client` (sockets and timers), and `failover_core` with `server_choice` (decisions, no I/O).
 `framed_client` is a single connection without failover.
+
+The modes `pbft` and `rebft` have their own path, which imports none of the failover code: `proxy.voting_server`,
+`proxy.voting_ports`, `voting_client` and `voting_core`. Both proxies are built on `proxy.front`.
 """

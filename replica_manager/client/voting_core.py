@@ -146,6 +146,12 @@ class VotingCore:
         return self.epochs.membership
 
     @property
+    def is_member(self) -> bool:
+        """Whether that membership admits this client with a key that it has."""
+        key = self.membership.client_keys.get(self.name)
+        return key is not None and self._signatures.signer.can_sign(key)
+
+    @property
     def leader(self) -> int:
         """The leader of the highest view that `f + 1` servers have named."""
         return self.membership.leader(self._vouched(self._views.values()))
@@ -187,16 +193,11 @@ class VotingCore:
 
     def take_output(self, now_ms: float) -> list[Action]:
         """Return all pending work. Calling this once for many inputs makes the requests larger."""
-        while self._queue and self._free and self._can_send():
+        # Operations that no `f + 1` servers could answer stay in the queue, so that they are surely not executed.
+        while self._queue and self._free and self.is_member and len(self.connected) > self.membership.f:
             self._launch(now_ms)
         output, self._output = self._output, []
         return output
-
-    def _can_send(self) -> bool:
-        """Operations that no `f + 1` servers could answer stay in the queue, so that they are surely not executed."""
-        key = self.membership.client_keys.get(self.name)
-        is_member = key is not None and self._signatures.signer.can_sign(key)
-        return is_member and self.membership.is_weak_certificate(self.connected)
 
     def _take_operations(self) -> list[_Operation]:
         queue, taken = self._queue, [self._queue.popleft()]

@@ -3,6 +3,7 @@
 Persistent files are below `state_dir`. Files that are needed only while the processes run are below `runtime_dir`.
 """
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -125,3 +126,12 @@ class CellPaths:
     keeper_log = supervisor_log
     keeper_event_file = supervisor_event_file
     keeper_record = supervisor_record
+
+
+def key_directory(config: Config) -> Path:
+    """Return the directory in which commands keep keys: `keys/` next to the cell file, or else the members' own."""
+    beside, own = config.path.parent / "keys", CellPaths.of(config).keys
+    has_beside, has_own = (os.path.exists(one / "authority.crt") for one in (beside, own))
+    if config.cell.kind == "hosts":
+        return beside if has_beside or (beside.is_dir() and not has_own) else own
+    return beside if has_beside and not has_own else own

@@ -1,0 +1,117 @@
+"""`spare proxy` for `mode = "pbft"` and `"rebft"`: the listeners in front of a voting client.
+
+Servers accept only signed requests in these modes, so this is also where clients of the framed protocol connect.
+"""
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from replica_manager.client.proxy.front import Listener, ProxyFront
+from replica_manager.client.proxy.voting_ports import FramedClients, VotingPort
+from replica_manager.client.voting_client import VotingClient, client_ports, settings_of
+from replica_manager.client.voting_core import Noted
+from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
+from replica_manager.config.loader import FileWatch
+from replica_manager.config.schema import Config
+from replica_manager.intake.client_payloads import ClientPayloads
+from replica_manager.intake.framed_listener import FramedListener
+from replica_manager.intake.front_door import FrontDoor
+from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
+from replica_manager.system.clock import monotonic_ms
+
+LOOK_S = 1.0
+"""The interval between two looks at the configuration file, for servers that were added or have moved."""
+FRAMED_CLIENTS_MAX = 65_536
+CLIENT_ID_BYTES = 16
+
+
+@dataclass(frozen=True, slots=True)
+class VotingProxySettings:
+    """The configuration of a proxy, apart from its sockets."""
+
+    config: Config
+    client: str = ""
+    """The name under which the cell knows this proxy; by default the first of the cell's clients."""
+    deadline_ms: int = 30_000
+    requests_max: int = 2048
+    connections_max: int = 8192
+    state_dir: Path | None = None
+
+
+class VotingProxy(ProxyFront):
+    """A proxy for one Byzantine cell. Run it with `serve`."""
+
+    port: VotingPort
+
+    def __init__(self, settings: VotingProxySettings, tell: Callable[[str], None]) -> None:
+        """Create the proxy. `tell` receives log lines for the operator.
+
+        Raises:
+            SigningFileError, CertificateUnusable: a key file is missing or damaged.
+        """
+        self._settings, config = settings, settings.config
+        super().__init__(FrontDoor.of(config), tell)
+        voting = settings_of(config, settings.deadline_ms, settings.requests_max)
+        self._client = VotingClient.of(config, settings.client, voting, settings.state_dir, self._on_cell_note)
+        self.port = VotingPort(self._client.submit, self._loop.call_soon)
+
+    async def serve(self, http: socket.socket | None, framed: socket.socket | None = None) -> None:
+        """Serve on bound sockets until a signal arrives, then finish the pending requests and return."""
+        limit = min(self._settings.config.limits.request_bytes_max, REQUEST_BYTES_LIMIT)
+        self._listen(limit, self._settings.connections_max, 2 if http and framed else 1)
+        sockets: dict[Listener, socket.socket] = {} if http is None else {self.listener: http}
+        if framed is not None:
+            sockets[self._framed_listener(limit)] = framed
+        self._check_membership()
+        async with self._client:
+            await self._serve(sockets, self._follow_file())
+
+    def _framed_listener(self, limit: int) -> FramedListener:
+        clients = FramedClients(self.port, FRAMED_CLIENTS_MAX, lambda: os.urandom(CLIENT_ID_BYTES))
+        door, is_http = self._door, self._settings.config.service.listen == "http"
+        checked = HttpPayloads(clients, limit, door.head_limits) if is_http else ClientPayloads(clients)
+        listener = FramedListener(checked, limit, self._connections_max, self._on_rejected, monotonic_ms, door)
+        if is_http and door.forwards_headers:
+            untrusted = UntrustedPayloads(clients, limit, door.new_buffer, door.head_limits)
+            listener.port_for = lambda peer: checked if door.trusts(peer) else untrusted
+        return listener
+
+    async def _follow_file(self) -> None:
+        watch = FileWatch(self._settings.config)
+        while True:
+            await asyncio.sleep(LOOK_S)
+            if config := await asyncio.to_thread(watch.read_if_changed):
+                self._client.move(client_ports(config))
+
+    def _is_busy(self) -> bool:
+        return super()._is_busy() or self.port.open_count > 0
+
+    def _on_cell_note(self, note: Noted) -> None:
+        if note.server >= 0:
+            self._on_note(note)
+        elif note.kind == "epoch":
+            self._log(f"the cell is in epoch {note.detail}")
+            self._check_membership()
+        else:
+            self._log(note.detail)
+
+    def _check_membership(self) -> None:
+        if not self._client.core.is_member:
+            self._log(
+                f"epoch {self._client.membership.epoch} does not admit the client {self._client.core.name} with its "
+                "key; requests are refused unless a later epoch does"
+            )
+
+    def _summary(self) -> str:
+        return f"{super()._summary()}; {self._client.core.repeated} retries"
+
+
+async def run_voting_proxy(
+    settings: VotingProxySettings, http: socket.socket | None, framed: socket.socket | None, tell: Callable[[str], None]
+) -> None:
+    """Serve HTTP clients, framed clients or both on bound sockets, until a signal stops the proxy."""
+    await VotingProxy(settings, tell).serve(http, framed)
