@@ -1,7 +1,11 @@
-"""Derives the rules of a membership from the cell's configuration."""
+"""Derives the rules of a membership and the settings of a core from the cell's configuration."""
 
-from agreement.pbft.membership import Rules
-from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
+from msgspec.structs import asdict
+
+from agreement.pbft.context import Settings as AgreementSettings
+from agreement.pbft.membership import Membership, Rules
+from replica_manager.byzantine.settings import Application, Settings
+from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT, weights_of
 from replica_manager.config.schema import Config
 from replica_manager.intake.forwarding import ADDED_BYTES_MAX
 
@@ -14,4 +18,53 @@ def rules_of(config: Config) -> Rules:
         request_bytes_max=min(config.limits.request_bytes_max, REQUEST_BYTES_LIMIT) + forwarded,
         max_clock_skew_ms=config.cell.max_clock_skew_ms,
         has_passive_servers=config.cell.mode == "rebft",
+        application=_application_of(config).encode(),
+    )
+
+
+def _application_of(config: Config) -> Application:
+    return Application(
+        is_http=config.service.listen == "http",
+        is_best_effort=config.service.determinism == "best-effort",
+        clock_start_us=config.service.clock_start_us,
+        frame_bytes_max=config.limits.frame_bytes_max,
+        state_part_bytes_max=config.limits.state_part_bytes_max,
+        head_bytes_max=config.http.head_bytes_max,
+        header_lines_max=config.http.header_lines_max,
+        target_bytes_max=config.http.target_bytes_max,
+    )
+
+
+def differences(config: Config, membership: Membership) -> list[str]:
+    """Return the names of the agreed settings in which the file differs from a membership."""
+    in_file = asdict(rules_of(config)) | asdict(_application_of(config))
+    in_file |= {"f": config.cell.f, "weights": weights_of(config), "clients": set(config.byzantine.clients)}
+    agreed = asdict(membership.rules) | asdict(Application.of(membership))
+    agreed |= {"f": membership.f, "weights": membership.weights, "clients": {one.name for one in membership.clients}}
+    keys = {"has_passive_servers": "mode", "is_http": "listen", "is_best_effort": "determinism"}
+    return [keys.get(name, name) for name, value in agreed.items() if name != "application" and value != in_file[name]]
+
+
+def settings_of(config: Config, *, is_founder: bool) -> Settings:
+    """Return the local settings of a server's core."""
+    timeouts, limits, updates = config.timeouts, config.limits, config.updates
+    agreement = AgreementSettings(
+        heartbeat_ms=timeouts.heartbeat_ms,
+        election_ms=timeouts.election_ms,
+        stall_ms=timeouts.stall_start_ms,
+        calm_slots=config.byzantine.calm_slots,
+        history_bytes=limits.log_bytes_max,
+        history_slots=limits.log_entries_max,
+    )
+    return Settings(
+        agreement=agreement,
+        is_founder=is_founder,
+        refresh_updates_max=updates.refresh_updates_max,
+        refresh_bytes_max=updates.refresh_bytes_max,
+        buffer_bytes_max=updates.buffer_bytes_max,
+        execution_limit_ms=timeouts.execution_limit_ms,
+        state_ms=timeouts.state_ms,
+        skips_automatically=config.cell.held_requests == "resolve",
+        recovery_interval_ms=1000 * config.recovery.interval_s,
+        recovery_updates=config.recovery.updates,
     )

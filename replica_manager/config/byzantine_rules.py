@@ -25,11 +25,11 @@ SERVERS: KeyPath = ("cell", "servers")
 WEIGHTS: KeyPath = ("byzantine", "weights")
 PROXY: KeyPath = ("byzantine", "proxy_address")
 UNUSED_KEYS: Mapping[str, str] = {
-    "cell": "speak_at_most max_protocol_version extra_active repair held_requests",
+    "cell": "speak_at_most max_protocol_version extra_active repair passive_mode",
     "service": "record unordered_reads",
     "drills": "enabled probe_path",
-    "updates": "buffer_disk_bytes_max",
-    "recovery": "updates resilient_every proving_votes",
+    "updates": "buffer_entries_max buffer_disk_bytes_max applied_timeout_ms",
+    "recovery": "resilient_every proving_votes",
     "limits": "lag_requests_max lag_bytes_max client_table_entries_max open_requests_max own_entries_max",
     "timeouts": "lag_ms fence_ms fence_delay_ms stall_max_ms progress_ms",
 }
@@ -161,7 +161,7 @@ def _check_proxy(config: Config, report: Report) -> None:
 def _check_unused(config: Config, report: Report) -> None:
     unused: list[KeyPath] = [(section, key) for section, keys in UNUSED_KEYS.items() for key in keys.split()]
     if config.cell.mode == "pbft":
-        unused += [("byzantine", "calm_slots"), ("cell", "passive_mode")]
+        unused.append(("byzantine", "calm_slots"))
     for path in filter(report.is_given, unused):
         report.warning(path, f'has no effect with mode = "{config.cell.mode}"', "remove this key", uses=(MODE,))
     if config.limits.request_bytes_max > REQUEST_BYTES_LIMIT:

@@ -37,6 +37,7 @@ from replica_manager.core.reads.execution import ReadExecution
 from replica_manager.core.recovery.repair import Repair
 from replica_manager.core.transfer.checkpoint_board import CheckpointBoard
 from replica_manager.core.transfer.export import Export
+from replica_manager.core.transfer.filling import STATE_CREDIT
 from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.core.voting.voter import Voter
@@ -50,8 +51,6 @@ REPEATED_PARTS = 512
 """Part digests per repeated report. The next report continues where this one ended."""
 LANES_MAX = 64
 """A domain that claims more lanes is treated as if it had this many."""
-STATE_CREDIT = 4
-"""Snapshot parts that a domain may have in flight: enough to hide a round trip, few enough to bound memory."""
 
 
 class DomainAnswers:

@@ -2,6 +2,9 @@
 
 import enum
 
+NOT_SYNCED = "the log is not synced"
+"""A value of `LogReport.loss`: the log exists, but its end may be missing. Do not reword: it is stored and compared."""
+
 
 class MemberState(enum.Enum):
     """How a server currently takes part in the cell.

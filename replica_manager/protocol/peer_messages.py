@@ -9,9 +9,8 @@ import msgspec
 from agreement.identifiers import MemberId
 from agreement.interface import Message as AgreementMessage
 from agreement.progress import Progress, Seen
+from replica_manager.protocol.member_state import NOT_SYNCED as NOT_SYNCED
 
-NOT_SYNCED = "the log is not synced"
-"""A value of `LogReport.loss`: the log exists, but its end may be missing. Do not reword: it is stored and compared."""
 DIGEST_BYTES = 32
 LINKS_SINCE = 3
 """The first link version on which `Links` is sent."""

@@ -5,6 +5,9 @@ from typing import NamedTuple
 
 from replica_manager.protocol.identifiers import DomainId, server_of
 
+RETIRED_KEPT = 6
+"""Retired domains per server that remain visible to operators. The names of forgotten ones are never reused either."""
+
 
 class Role(enum.Enum):
     """The role of a domain in the cell."""

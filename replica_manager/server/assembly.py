@@ -36,9 +36,10 @@ from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.control.endpoints import open_endpoints
 from replica_manager.server.control.outage_watch import LOOK_S, OutageWatch
 from replica_manager.server.control.state_watch import StateWatch
+from replica_manager.server.domains.connector import wrapper_connector
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.domains.local_domains import LocalDomains
-from replica_manager.server.domains.provisioner import Provisioner, wrapper_connector
+from replica_manager.server.domains.provisioner import Provisioner
 from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.lifecycle import Lifecycle, StartOptions

@@ -15,10 +15,7 @@ from replica_manager.protocol.reasons import (
     SERVER_JOINED,
     SERVER_LEFT,
 )
-from replica_manager.protocol.roles import DomainRecord, Role
-
-RETIRED_KEPT = 6
-"""Retired domains per server that remain visible to operators. The names of forgotten ones are never reused either."""
+from replica_manager.protocol.roles import RETIRED_KEPT, DomainRecord, Role
 
 
 class DomainRecords(dict[DomainId, DomainRecord]):

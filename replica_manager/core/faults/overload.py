@@ -8,13 +8,12 @@ add a boot to the load. The host takes the measurements, so a faulty domain can 
 from collections.abc import Iterable, Mapping
 
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.starvation import SLOWDOWN_MIN
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import Overloaded
 
 FIRST_VERSION_THAT_TELLS = 3
-SLOWDOWN_MIN = 3.0
-"""Load average per CPU at which a host becomes overloaded. It stays so until the load is a third below this value."""
 VALID_MS = 10_000
 """How long a peer's report is valid, and how long a domain that has used CPU time counts as working."""
 

@@ -15,6 +15,8 @@ from replica_manager.protocol.state_digest import part_digest
 
 PARTS_IN_FLIGHT = 4
 """Maximum number of parts that have been requested and not yet consumed by the domain."""
+STATE_CREDIT = 4
+"""Snapshot parts that a domain may have in flight: enough to hide a round trip, few enough to bound memory."""
 CHANGES_MAX = 2
 """How many times each copy of a part is tried."""
 

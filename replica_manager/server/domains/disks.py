@@ -15,8 +15,8 @@ from pathlib import Path
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.core.cell.domain_table import RETIRED_KEPT
 from replica_manager.protocol.identifiers import DomainId, domain_id, generation_of
+from replica_manager.protocol.roles import RETIRED_KEPT
 from replica_manager.server.storage import storage_marks
 
 DISK_SUFFIX = ".qcow2"

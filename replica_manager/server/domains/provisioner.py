@@ -1,48 +1,21 @@
-"""Boots a server's domains: chooses the disk and the image, and connects to the wrapper."""
+"""Boots a server's domains: chooses the disk and the image."""
 
 import asyncio
-import os
-from collections.abc import Callable, Sequence
 from functools import partial
 
-from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from images.errors import ImageError
-from replica_manager.config.schema import Config
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.recovery.fresh_need import domains_that_stay
 from replica_manager.hypervisor.interface import DomainSpec, HypervisorError
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 from replica_manager.server.domains.disks import DomainStorage
-from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains
+from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
-from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
-from replica_manager.server.domains.wrapper_session import WrapperLimits
 from replica_manager.server.storage.clean_stop import FORMER_CELL
 from replica_manager.server.storage.startup import ServerLog
-
-
-def wrapper_connector(config: Config, new_buffer: NewBuffer) -> ConnectLink:
-    """Return the function that connects to a domain's wrapper, with the configured limits."""
-    limits = config.limits
-    settings = LinkSettings(
-        WrapperLimits(limits.frame_bytes_max, limits.state_part_bytes_max),
-        write_buffer_bytes_max=4 * limits.frame_bytes_max,
-        open_timeout_ms=config.timeouts.boot_ms,
-        new_buffer=new_buffer,
-    )
-
-    async def connect(
-        spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]
-    ) -> tuple[DomainLink, WrapperHello]:
-        link = UnixWrapperLink(spec.channel_path, settings, on_frames, lambda end: on_closed(str(end)))
-        hello = await link.open(os.urandom(16))
-        return link, hello
-
-    return connect
 
 
 class Provisioner:

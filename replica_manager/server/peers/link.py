@@ -104,6 +104,9 @@ class PeerLink:
             self._take_greeting()
             if not self.is_open:
                 return []
+        return self._take_frames()
+
+    def _take_frames(self) -> list[bytes]:
         return split_frames(self._plain, self._frame_bytes_max)
 
     def send(self, frames: Sequence[bytes]) -> None:
@@ -122,6 +125,9 @@ class PeerLink:
         except ssl.SSLError as error:
             raise LinkRefused(RefusalReason.TLS, tls_reason(error)) from error
         self._is_shaken = True
+        self._greet()
+
+    def _greet(self) -> None:
         self.member = self._accept(peer_identity(self._tls))
         self._tls.write(join_frames([greeting_of(self._own, is_hello_known=self._is_hello_known)]))
 

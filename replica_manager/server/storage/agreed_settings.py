@@ -34,6 +34,8 @@ def keep_agreed_settings(directory: Path, config: Config, *, is_new: bool) -> No
         MODE_FILE: f'mode = "{config.cell.mode}" and f = {config.cell.f}{determinism}',
         SETTINGS_FILE: f"client_table_entries_max = {entries} and clock_start_us = {begin}",
     }
+    if config.cell.is_byzantine:
+        wanted = {MODE_FILE: 'mode = "pbft" or mode = "rebft"'}  # the membership has the other settings
     # Earlier releases did not sync the first file, so a power failure could leave it empty. Treat that as missing.
     former = {name: _read(directory / name) for name in wanted}
     for name, values in wanted.items():

@@ -16,7 +16,7 @@ import os
 from datetime import UTC, datetime
 from pathlib import Path
 
-from replica_manager.protocol.peer_messages import NOT_SYNCED
+from replica_manager.protocol.member_state import NOT_SYNCED
 from replica_manager.system.durable_files import make_mark, remove_mark, replace_file, sync_directory
 
 CLEAN = "clean-stop"

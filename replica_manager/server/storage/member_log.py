@@ -6,7 +6,7 @@ import msgspec
 
 from agreement.storage import Put, StableStorage, Write
 from replica_manager.protocol.control_errors import AlreadyRuns
-from replica_manager.protocol.peer_messages import NOT_SYNCED
+from replica_manager.protocol.member_state import NOT_SYNCED
 from replica_manager.protocol.version import require_known
 from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, LogMarks
 from replica_manager.server.storage.log_database import Durability, LogCutShort, LogDamaged, LogInUse

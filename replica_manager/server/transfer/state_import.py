@@ -21,8 +21,7 @@ from exec_wrapper.protocol.wire import (
     TakeState,
     WrapperHello,
 )
-from replica_manager.core.domain_answers import STATE_CREDIT
-from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.transfer.filling import STATE_CREDIT, Filling
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.state_digest import StateOrderError, StateReader

@@ -438,7 +438,7 @@ def test_a_background_domain_follows_a_change_of_the_background_weight(tmp_path:
 
 def test_a_background_domain_that_starves_gets_a_full_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replica_manager.server.domains.local_domains.slowdown", lambda: 5.0)
-    monkeypatch.setattr("replica_manager.core.faults.starvation.WINDOW_S", 0.01)
+    monkeypatch.setattr("replica_manager.core.execution.starvation.WINDOW_S", 0.01)
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from replica_manager.core.faults.starvation import Starvation
+from replica_manager.core.execution.starvation import Starvation
 from replica_manager.protocol.identifiers import DomainId
 
 DOMAIN = DomainId("s0.g2")

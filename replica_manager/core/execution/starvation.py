@@ -5,8 +5,10 @@ The low CPU weight of a background domain protects the serving domains, but it a
 
 from collections.abc import Mapping
 
-from replica_manager.core.faults.overload import SLOWDOWN_MIN
 from replica_manager.protocol.identifiers import DomainId
+
+SLOWDOWN_MIN = 3.0
+"""Load average per CPU at which a host becomes overloaded. It stays so until the load is a third below this value."""
 
 WINDOW_S = 10.0
 SHARE_MIN = 0.05
