@@ -136,7 +136,7 @@ class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Slots between two checkpoints. Agreement runs at most twice as far ahead of the last stable one."""
     calm_slots: Count = 1000
     """With `rebft`: slots without a stall after which servers become passive again."""
-    clients: list[str] = ["proxy"]
+    clients: list[str] = msgspec.field(default_factory=lambda: ["proxy"])
     """Names of the processes that may submit requests, at most 64. Each has its own key."""
     proxy_address: str = ""
     """For one-machine cells: the `address:port` of the proxy that `spare cell up` starts as the first client. The
