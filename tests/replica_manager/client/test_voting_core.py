@@ -197,7 +197,8 @@ def test_at_the_deadline_only_a_confirmed_request_counts_as_executed(
     client.answer(confirming, client.submit(b"a"))
     client.wait(DEADLINE_MS)
     assert client.outcomes() == [outcome]
-    assert len([client.submit(b"b") for _ in range(4)]) == 4
+    client.take(Send)
+    assert {client.submit(b"b").session for _ in range(4)} == {0, 1, 2, 3}
 
 
 def test_a_reply_is_lost_only_after_the_other_servers_have_had_their_chance() -> None:
