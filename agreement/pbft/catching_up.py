@@ -8,6 +8,7 @@ from agreement.pbft.context import Context
 from agreement.pbft.messages import FETCHED_SLOTS_MAX, AgreementState, Fetch, Fetched
 from agreement.pbft.pending import Pending
 from agreement.pbft.slots import Slots
+from agreement.pbft.supplying import ANSWER_BYTES
 from agreement.pbft.voting import Voting
 
 PASSIVE_PATIENCE_FACTOR = 5
@@ -34,8 +35,9 @@ class CatchingUp:
         self._executed_ms: int | None = None
         """Since when a correct server is known to have executed it."""
         self._tried: set[int] = set()
+        """The peers that were asked for it once a stable checkpoint covered it. Before, it may not have existed."""
         self._lacking: set[int] = set()
-        """The peers that say that they cannot supply it."""
+        """Those of them that say that they cannot supply it."""
 
     def on_timer(self) -> None:
         """Fetch if delivery is stuck."""
@@ -79,13 +81,14 @@ class CatchingUp:
         elif context.stable is None:
             self._skip_to(context.epochs.handovers[-1].state)
         else:
-            self._ask(Fetch(context.stable_slot, wants_state=True))
+            self._ask(Fetch(context.stable_slot, context.stable.digest, wants_state=True))
 
     def _ask(self, fetch: Fetch | None = None) -> None:
         context, decision = self._context, self._voting.next_decision
         fetch = fetch or Fetch(context.delivered_slot + 1, b"" if decision is None else decision.digest)
         self._asked[self._peer], self._next_ms = fetch, context.now_ms + context.settings.stall_ms
-        self._tried.add(self._peer)
+        if context.delivered_slot < context.stable_slot:
+            self._tried.add(self._peer)
         context.outbox.send([self._peer], fetch)
 
     def on_fetched(self, sender: int, answer: Fetched) -> None:
@@ -94,23 +97,22 @@ class CatchingUp:
         if fetch is None or fetch.slot != answer.slot:
             return
         del self._asked[sender]
-        before = context.delivered_slot
+        before, history = context.delivered_slot, context.history
         for decided in answer.decisions:
             self._voting.on_decided(sender, decided)
         if answer.batch is not None:
             self._voting.on_batch(answer.slot, answer.batch)
-        is_certified = answer.state and context.stable and answer.state.digest == context.stable.digest
-        if fetch.wants_state and answer.state is not None and is_certified:
+        if fetch.wants_state and answer.state is not None and answer.state.digest == fetch.digest:
             self._skip_to(answer.state)
         if context.delivered_slot == before:
-            if not fetch.wants_state and fetch.slot == self._slot + 1:
+            if not fetch.wants_state and fetch.slot == self._slot + 1 and sender in self._tried:
                 self._lacking.add(sender)
             if sender == self._peer:
                 self._next_ms = context.now_ms + context.settings.heartbeat_ms // 2
             return
         self._reset()
         self._next_ms = context.now_ms
-        if context.delivered_slot - before >= FETCHED_SLOTS_MAX:
+        if context.delivered_slot - before >= FETCHED_SLOTS_MAX or 2 * history.bytes_after(before) >= ANSWER_BYTES:
             self._peer = sender
             self._ask()
         elif context.delivered_slot < context.stable_slot or self._has_later_decision():

@@ -4,6 +4,7 @@ A server signs a checkpoint only if it could rebuild the service state there fro
 is therefore backed by at least `f + 1` correct copies when `n` is `3f + 1`, which is what a state transfer needs.
 """
 
+from collections import deque
 from collections.abc import Callable
 
 from agreement.pbft import records
@@ -19,11 +20,15 @@ class Checkpoints:
         self._context, self._slots = context, slots
         self.on_stable: Callable[[], None] = lambda: None
         """Called after the window has moved."""
+        self._own: deque[Checkpoint] = deque(maxlen=3)
+        """This server's latest votes, which may lie beyond its own window. Older ones are stable somewhere."""
 
     def on_executed(self, slot: int, outcome: bytes) -> None:
         """Vote for the checkpoints up to `slot`, once the log is durable. `outcome` belongs to `slot` itself."""
         context = self._context
         earlier, context.executed_slot = context.executed_slot, slot
+        if slot < earlier:
+            self._own.clear()
         if slot <= earlier or not context.is_voter:
             return
         window = 2 * context.membership.rules.checkpoint_slots
@@ -35,8 +40,12 @@ class Checkpoints:
         # A checkpoint that is stable already still gets the vote, because the other servers compare the outcomes.
         context = self._context
         vote = Checkpoint(context.epoch, 0, slot, digest, context.sign(Kind.CHECKPOINT, 0, slot, digest), outcome)
-        context.outbox.send_when_durable(context.peers, vote)
-        context.outbox.when_durable(lambda: self.on_checkpoint(context.own, vote))
+        context.outbox.when_durable(lambda: self._announce(vote))
+
+    def _announce(self, vote: Checkpoint) -> None:
+        self._own.append(vote)
+        self._context.outbox.send(self._context.peers, vote)
+        self.on_checkpoint(self._context.own, vote)
 
     def on_checkpoint(self, sender: int, vote: Checkpoint) -> None:
         """Count a vote."""
@@ -73,6 +82,7 @@ class Checkpoints:
         context = self._context
         if context.stable is not None and stable_slot < context.stable_slot:
             context.outbox.send([server], Stable(context.epoch, context.stable))
-        for slot in self._slots.above(stable_slot):
-            if isinstance(vote := slot.checkpoints.get(context.own), Checkpoint):
+        for vote in self._own:
+            if vote.slot > max(stable_slot, context.stable_slot):
                 context.outbox.send([server], vote)
+                self.on_checkpoint(context.own, vote)  # it may have been beyond the window until now

@@ -31,7 +31,8 @@ class Context:
     """The shared state.
 
     Voting and delivery advance separately. Votes belong to the newest known epoch and to the window above the stable
-    checkpoint. Delivery may be far behind both, and a server votes all the same.
+    checkpoint. Delivery may be far behind both, and a server votes all the same. Delivery never passes the end of the
+    newest known epoch.
     """
 
     def __init__(
@@ -54,14 +55,16 @@ class Context:
         self.statuses: dict[int, Status] = {}
         """The last heartbeat of every peer."""
         self.heard_ms: dict[int, int] = {}
+        self.membership = epochs.membership
         self.begin_epoch()
 
     def begin_epoch(self) -> None:
         """Start in view 0 of the newest epoch."""
-        self.membership = self.epochs.membership
+        former_keys, self.membership = self.membership.server_keys, self.epochs.membership
         self.epoch = self.membership.epoch
         self.peers = [server for server in self.membership.weights if server != self.own]
-        self.statuses = {server: status for server, status in self.statuses.items() if server in self.peers}
+        keys = self.membership.server_keys
+        self.statuses = {one: status for one, status in self.statuses.items() if keys.get(one) == former_keys[one]}
         self.view = self.wanted_view = 0
         self.has_begun = True
         self.stable: Certificate | None = None
@@ -93,10 +96,8 @@ class Context:
     @property
     def limit(self) -> int:
         """The highest slot on which this server votes: the end of the window, or the slot that has ended the epoch."""
-        ledger = self.history.ledger
-        if ledger.membership.epoch > self.epoch:
-            return ledger.slot
-        return self.stable_slot + 2 * self.membership.rules.checkpoint_slots
+        ledger, end = self.history.ledger, self.stable_slot + 2 * self.membership.rules.checkpoint_slots
+        return min(end, ledger.slot) if ledger.membership.epoch > self.epoch else end
 
     @property
     def status(self) -> Status:

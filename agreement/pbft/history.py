@@ -4,12 +4,13 @@ from typing import NamedTuple
 
 from agreement.errors import StorageError
 from agreement.pbft import records
-from agreement.pbft.messages import AgreementState, Decided, Head
+from agreement.pbft.messages import COMMAND_BYTES_MAX, AgreementState, Decided, Head
 from agreement.pbft.output import Outbox, SlotsSkipped
 from agreement.pbft.records import Logged, Stored
 from agreement.pbft.state import Ledger
 
 SLOT_OVERHEAD_BYTES = 1024
+REQUEST_OVERHEAD_BYTES = 256
 OPERATION_OVERHEAD_BYTES = 48
 """Rough memory costs beyond the payloads, so that a history of empty operations is bounded too."""
 
@@ -69,8 +70,10 @@ class History:
 
     def _deliver(self, head: Head, decided: Decided | None, body: bytes | None) -> None:
         delivery = self.ledger.deliver(head, None if decided is None else decided.batch, body)
-        size = len(body or b"") if decided is None else decided.batch.size
-        size += SLOT_OVERHEAD_BYTES + OPERATION_OVERHEAD_BYTES * sum([one.operation_count for one in head.requests])
+        size = SLOT_OVERHEAD_BYTES + (len(body or b"") if decided is None else decided.batch.size)
+        for request in head.requests:
+            size += REQUEST_OVERHEAD_BYTES + OPERATION_OVERHEAD_BYTES * request.operation_count
+            size += 0 if request.command is None else COMMAND_BYTES_MAX
         self._entries[delivery.slot] = _Entry(decided, self._entries[delivery.slot - 1].total_bytes + size)
         if delivery.is_checkpoint:
             self.states[delivery.slot] = self.ledger.snapshot()
@@ -113,7 +116,7 @@ class History:
             for slot in range(self.base.slot, base.slot):
                 del self._entries[slot]
                 self.states.pop(slot, None)
-            self.base = base
+            self.base, self._entries[base.slot] = base, self._entries[base.slot]._replace(decided=None)
             self._delete_through(base.slot)
 
     def _delete_through(self, slot: int) -> None:

@@ -161,13 +161,14 @@ class Membership(Value, frozen=True, dict=True):
         if len(self.client_keys) != len(ids) + len(self.clients) + 1:
             return "a client has the name of another client, a server or the operator"
         if len(set(keys)) != len(keys):
-            return "a key is used twice, or was retired in an earlier epoch"
+            return "a key is used twice, has changed its owner, or was retired in an earlier epoch"
         return ""
 
     def successor(self, **changes: object) -> "Membership":
         """Return the membership of the next epoch, with these fields changed and the replaced keys retired."""
         changed = replace(self, **changes)
-        retired = {*self.retired, *(set(self.client_keys.values()) - set(changed.client_keys.values()))}
+        # A key cannot change its owner: if it later returned to the first one, its requests could be replayed.
+        retired = {*self.retired, *(key for _, key in self.client_keys.items() - changed.client_keys.items())}
         return replace(changed, epoch=self.epoch + 1, origin=self.cell_id, retired=tuple(sorted(retired)))
 
     def objection_to(self, successor: "Membership") -> str:

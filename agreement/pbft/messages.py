@@ -311,7 +311,7 @@ class Fetch(Value, frozen=True, tag=111):
     slot: Number
     digest: OptionalDigest = b""
     wants_state: bool = False
-    """Asks for the agreement state at the checkpoint `slot` instead."""
+    """Asks for the agreement state at the checkpoint `slot`, which has `digest`, instead."""
 
 
 class Fetched(Value, frozen=True, tag=112):

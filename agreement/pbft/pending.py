@@ -5,14 +5,19 @@ from dataclasses import dataclass
 from agreement.pbft.context import Context
 from agreement.pbft.messages import Forward, Head, Request, SessionId
 
+PAUSE_FACTOR_MAX = 4
+"""The longest pause between two broadcasts of a request, in view timeouts."""
+
 
 @dataclass(slots=True)
 class _Waiting:
     request: Request
     since_ms: int
     """On the clock of the view timer."""
+    broadcast_ms: int
+    """When the request is next sent to all servers, on the clock of `Pending._clock_ms`."""
+    pause_ms: int
     is_proposed: bool = False
-    is_broadcast: bool = False
 
 
 class Pending:
@@ -30,7 +35,7 @@ class Pending:
     @property
     def oldest_ms(self) -> int | None:
         """Since when the oldest request has waited in this view; None if there is none."""
-        return next((waiting.since_ms for waiting in self._waiting.values()), None)
+        return min((waiting.since_ms for waiting in self._waiting.values()), default=None)
 
     def add(self, request: Request) -> str:
         """Make a new request pending, and pass it on. Return why it is invalid, or an empty string.
@@ -43,29 +48,37 @@ class Pending:
             return ""
         if objection := context.signatures.objection_to(context.membership, request):
             return objection
-        self._waiting.pop(session, None)
-        self._waiting[session] = waiting = _Waiting(request, context.timer_ms)
-        self._forward(waiting, to_all=context.is_passive)
+        # A session keeps its turn. Otherwise, a client that keeps replacing its request at the leader would never be
+        # served, and the backups would blame the leader.
+        if earlier is not None and earlier.is_proposed:
+            del self._waiting[session]
+        self._wait(request, to_all=context.is_passive)
         return ""
 
-    def _forward(self, waiting: _Waiting, *, to_all: bool) -> None:
-        context = self._context
-        waiting.is_broadcast = to_all
+    def _wait(self, request: Request, *, to_all: bool) -> None:
+        context, pause_ms = self._context, self._context.timeout_ms // 2
+        waiting = _Waiting(request, context.timer_ms, self._clock_ms(request) + pause_ms, pause_ms)
+        self._waiting[request.client, request.session] = waiting
         servers = [server for server in context.peers if to_all or server == context.leader]
-        context.outbox.send(servers, Forward(context.epoch, waiting.request))
+        context.outbox.send(servers, Forward(context.epoch, request))
+
+    def _clock_ms(self, request: Request) -> int:
+        # A command must reach all servers even while the view timer stands still: it may be what moves the window.
+        return self._context.timer_ms if request.command is None else self._context.now_ms
 
     def on_timer(self) -> None:
-        """Tell all servers of a request that has used half the timeout, so that their timers run too."""
+        """Tell all servers of a request that has used half the timeout, so that their timers run too. Repeat that."""
         context = self._context
         for waiting in self._waiting.values():
-            if not waiting.is_broadcast and 2 * (context.timer_ms - waiting.since_ms) >= context.timeout_ms:
-                self._forward(waiting, to_all=True)
+            if (clock_ms := self._clock_ms(waiting.request)) >= waiting.broadcast_ms:
+                waiting.pause_ms = min(2 * waiting.pause_ms, PAUSE_FACTOR_MAX * context.timeout_ms)
+                waiting.broadcast_ms = clock_ms + waiting.pause_ms
+                context.outbox.send(context.peers, Forward(context.epoch, waiting.request))
 
     def on_new_leader(self) -> None:
         """Pass every request to the new leader, and give it the whole timeout."""
-        for waiting in self._waiting.values():
-            waiting.since_ms, waiting.is_proposed = self._context.timer_ms, False
-            self._forward(waiting, to_all=False)
+        for request in self.requests:
+            self._wait(request, to_all=False)
 
     def on_delivered(self, head: Head) -> None:
         """Drop the requests that this slot contains or supersedes."""

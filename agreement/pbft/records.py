@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from agreement.errors import StorageError
-from agreement.pbft.membership import Value
+from agreement.pbft.membership import Digest, Number, Value
 from agreement.pbft.messages import AgreementState, Batch, Certificate, Handover, Head, NewView
 from agreement.storage import DeleteRange, Put
 
@@ -35,16 +35,16 @@ class Position(Value, frozen=True):
     format: int
     cell_id: bytes
     server: int
-    view: int
-    wanted_view: int
+    view: Number
+    wanted_view: Number
     stable: Certificate | None
 
 
 class Acceptance(Value, frozen=True):
     """This server's `Prepare` in the highest view."""
 
-    view: int
-    digest: bytes
+    view: Number
+    digest: Digest
 
 
 class Logged(Value, frozen=True):
@@ -93,7 +93,10 @@ class Stored:
         elif table == PREPARED:
             self.prepared[slot] = decode(value, type=Certificate)
         elif table == BATCH:
-            self.batches.setdefault(slot, {})[rest[8:]] = decode(value, type=Batch)
+            batch = decode(value, type=Batch)
+            if batch.digest != rest[8:]:
+                raise StorageError(f"a batch of slot {slot} in the agreement log does not match its digest")
+            self.batches.setdefault(slot, {})[batch.digest] = batch
         elif table == LOGGED:
             self.logged[slot] = decode(value, type=Logged)
         elif table != STATE:

@@ -90,7 +90,6 @@ class Replica:
         self._voting = Voting(context, self._slots, self._pending, self._roles, random)
         self._checkpoints = Checkpoints(context, self._slots)
         self._views = Views(context, self._slots, self._pending, self._roles, self._voting, self._checkpoints)
-        self._slots.on_leader_equivocated = self._views.suspect_leader
         self._checkpoints.on_stable = self._on_stable
         self._restore(log)
         self._catching_up = CatchingUp(context, self._slots, self._pending, self._voting)
@@ -151,7 +150,11 @@ class Replica:
     # -- from the network, the disk and the clock ------------------------------------------------------------------
 
     def receive(self, sender: int, message: Message, now_ms: int) -> None:
-        """Handle a message. Except for `Handover`, the link must prove that `sender` has its key of this epoch."""
+        """Handle a message. The link must prove that `sender` has its key of this epoch.
+
+        A `Handover` may come from any link. If that has proved nothing, `sender` must not be the id of a member, who
+        would be blamed for an invalid one.
+        """
         context = self.context
         context.now_ms = now_ms
         if isinstance(message, Handover):

@@ -1,6 +1,5 @@
 """The votes on the slots above the stable checkpoint, and how they become certificates."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from agreement.pbft.context import Context
@@ -24,7 +23,7 @@ class Slot:
     """Every batch that this server has accepted, in any view: a certificate for it may appear later. All are on disk.
     """
     held: PrePrepare | None = None
-    """An unchecked proposal that waits for the window to reach this slot."""
+    """A valid proposal that waits for the window to reach this slot."""
     accepted: Acceptance | None = None
     prepared: Certificate | None = None
     decided: Certificate | None = None
@@ -46,7 +45,6 @@ class Slots:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.known: dict[int, Slot] = {}
-        self.on_leader_equivocated: Callable[[], None] = lambda: None
         self._equivocated: dict[int, tuple[int, int]] = {}
         """The epoch and view in which each server was last reported."""
 
@@ -77,15 +75,16 @@ class Slots:
             self._report_conflict(server, earlier, vote)
         return False
 
+    def has_equivocated(self, server: int) -> bool:
+        """Return whether two conflicting votes of a server have been seen during the current view."""
+        return self._equivocated.get(server) == (self._context.epoch, self._context.view)
+
     def _report_conflict(self, server: int, first: Vote, second: Vote) -> None:
+        # The view must not change here: the caller would go on to sign its vote for the next view.
         context = self._context
-        if self._equivocated.get(server) == (context.epoch, context.view):
-            return
-        if self._is_signed(server, first) and self._is_signed(server, second):
+        if not self.has_equivocated(server) and self._is_signed(server, first) and self._is_signed(server, second):
             self._equivocated[server] = (context.epoch, context.view)
             context.outbox.report(Equivocated(server, first, second))
-            if server == context.leader and first.view == context.view:
-                self.on_leader_equivocated()
 
     def certificate(self, votes: Votes, view: int, slot: int, digest: bytes) -> Certificate | None:
         """Return a certificate if a quorum has voted so. Only the signatures that it needs are verified."""

@@ -69,7 +69,8 @@ class Ledger:
 
     def deliver(self, head: Head, batch: Batch | None, body: bytes | None) -> Delivery:
         """Advance by one slot."""
-        membership, accepted = self.membership, []
+        membership = self.membership
+        accepted: list[Accepted] = []
         self.slot += 1
         self.chain = sha256(self.chain + head.digest).digest()
         for index, summary in enumerate(head.requests):

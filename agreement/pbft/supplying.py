@@ -26,7 +26,7 @@ class Supplying:
             self._postponed[sender] = fetch
             return
         answer = self._answer(fetch)
-        size = sum(one.batch.size for one in answer.decisions) + (answer.batch.size if answer.batch else 0)
+        size = self._size(fetch.slot, len(answer.decisions)) + (answer.batch.size if answer.batch else 0)
         self._spent[sender] = spent + max(size, ANSWER_COST_MIN)
         self._context.outbox.send([sender], answer)
 
@@ -37,6 +37,10 @@ class Supplying:
         for server, fetch in postponed.items():
             self.on_fetch(server, fetch)
 
+    def _size(self, first: int, count: int) -> int:
+        history = self._context.history
+        return history.bytes_after(first - 1) - history.bytes_after(first - 1 + count)
+
     def _answer(self, fetch: Fetch) -> Fetched:
         history = self._context.history
         if fetch.wants_state:
@@ -44,8 +48,7 @@ class Supplying:
         decisions: list[Decided] = []
         for number in range(fetch.slot, fetch.slot + FETCHED_SLOTS_MAX):
             decided = history.decided(number)
-            size = history.bytes_after(fetch.slot - 1) - history.bytes_after(number)
-            if decided is None or (decisions and size > ANSWER_BYTES):
+            if decided is None or (decisions and self._size(fetch.slot, len(decisions) + 1) > ANSWER_BYTES):
                 break
             decisions.append(decided)
         slot = self._slots.known.get(fetch.slot)

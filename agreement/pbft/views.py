@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from agreement.errors import StorageError
 from agreement.pbft import records
 from agreement.pbft.checkpoints import Checkpoints
 from agreement.pbft.context import Context
@@ -51,6 +52,8 @@ class Views:
         self._roles, self._voting, self._checkpoints = roles, voting, checkpoints
         self._has_expired = False
         """Whether the timer has expired since the last stable checkpoint."""
+        self._delivered_slot = context.delivered_slot
+        """At the last tick."""
         self.begin_epoch()
 
     def begin_epoch(self) -> None:
@@ -61,8 +64,14 @@ class Views:
         self._entered_ms = self._context.timer_ms
 
     def restore(self, new_view: NewView | None) -> None:
-        """Continue in the stored view."""
+        """Continue in the stored view.
+
+        Raises:
+            StorageError: the stored message is damaged.
+        """
         context = self._context
+        if new_view is not None and not self._is_from_leader(new_view):
+            raise StorageError("the NewView in the agreement log does not match its signature")
         context.has_begun = context.view == (0 if new_view is None else new_view.view)
         if context.has_begun and new_view is not None:
             self._new_view = new_view
@@ -74,19 +83,20 @@ class Views:
     def on_timer(self, passed_ms: int) -> None:
         """Advance the timer, and want the next view when it expires."""
         context = self._context
-        if context.has_begun:
-            # No leader can help at the limit. The timer is not reset, or a leader that fills the window could censor.
-            is_waiting = context.delivered_slot >= context.limit or context.delivered_slot < context.stable_slot
-            if is_waiting or context.is_passive:
-                return
-        context.timer_ms += passed_ms
+        # No leader can help at the limit. But a leader that keeps the window full must not be able to censor, so the
+        # timer is not reset there, and it counts every tick in which a slot was delivered.
+        is_at_limit = self._delivered_slot == context.delivered_slot >= context.limit
+        is_paused = is_at_limit or context.delivered_slot < context.stable_slot or context.is_passive
+        self._delivered_slot = context.delivered_slot
+        if not is_paused or not context.has_begun:
+            context.timer_ms += passed_ms
         since_ms = self._pending.oldest_ms if context.has_begun else self._entered_ms
-        if since_ms is not None and context.timer_ms - since_ms >= context.timeout_ms:
-            self.suspect_leader()
+        is_expired = since_ms is not None and context.timer_ms - since_ms >= context.timeout_ms
+        if is_expired or self._slots.has_equivocated(context.leader):
+            self._suspect_leader()
         self._maybe_lead()
 
-    def suspect_leader(self) -> None:
-        """Want the next view."""
+    def _suspect_leader(self) -> None:
         self._has_expired = True
         if self._context.is_voter:
             self._want(self._context.view + 1)
@@ -164,7 +174,7 @@ class Views:
         for change in offered:
             if membership.is_quorum(chosen):
                 break
-            if self._is_valid(change, context.view):
+            if self._is_signed(change, context.view) and self._is_proved(change):
                 chosen[change.server] = change
             else:
                 del self._changes[change.server]
@@ -173,14 +183,19 @@ class Views:
             message = NewView(context.epoch, context.view, tuple(chosen.values()), b"")
             self._begin(replace(message, signature=context.sign(Kind.NEW_VIEW, message.view, 0, message.digest)))
 
-    def _is_valid(self, change: ViewChange, view: int) -> bool:
+    def _is_signed(self, change: ViewChange, view: int) -> bool:
+        context = self._context
+        is_for_view = (change.epoch, change.view) == (context.epoch, view)
+        return is_for_view and context.is_signed(
+            change.server, Kind.VIEW_CHANGE, change.view, 0, change.digest, change.signature
+        )
+
+    def _is_proved(self, change: ViewChange) -> bool:
         context, checkpoint = self._context, change.checkpoint
         stable_slot = context.epochs.first_slot - 1 if checkpoint is None else checkpoint.slot
         window = range(stable_slot + 1, stable_slot + 2 * context.membership.rules.checkpoint_slots + 1)
         return (
-            (change.epoch, change.view) == (context.epoch, view)
-            and all(one.view < view and one.slot in window for one in change.prepared)
-            and context.is_signed(change.server, Kind.VIEW_CHANGE, view, 0, change.digest, change.signature)
+            all(one.view < change.view and one.slot in window for one in change.prepared)
             and (checkpoint is None or context.is_certified(Kind.CHECKPOINT, checkpoint))
             and all(context.is_certified(Kind.PREPARE, one) for one in change.prepared)
         )
@@ -192,12 +207,14 @@ class Views:
         context, view = self._context, message.view
         if view < context.view or (view == context.view and context.has_begun):
             return
+        # The many certificates come last, so that they are verified only for a view that a quorum has entered.
+        servers = {change.server for change in message.changes}
         is_valid = (
-            context.membership.is_quorum({change.server for change in message.changes})
-            and context.is_signed(
-                context.membership.leader(view), Kind.NEW_VIEW, view, 0, message.digest, message.signature
-            )
-            and all(self._is_valid(change, view) for change in message.changes)
+            len(servers) == len(message.changes)
+            and context.membership.is_quorum(servers)
+            and self._is_from_leader(message)
+            and all(self._is_signed(change, view) for change in message.changes)
+            and all(map(self._is_proved, message.changes))
         )
         if not is_valid:
             context.blame(sender, f"its NewView for view {view} is invalid")
@@ -205,6 +222,10 @@ class Views:
         if view > context.view:
             self._enter(view)
         self._begin(message)
+
+    def _is_from_leader(self, message: NewView) -> bool:
+        leader = self._context.membership.leader(message.view)
+        return self._context.is_signed(leader, Kind.NEW_VIEW, message.view, 0, message.digest, message.signature)
 
     def _begin(self, message: NewView) -> None:
         context = self._context

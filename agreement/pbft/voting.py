@@ -87,20 +87,17 @@ class Voting:
         is_current = sender == context.leader and message.view == context.view and context.has_begun
         if not is_current or message.slot <= context.bound_slot or (slot := self._slots.get(message.slot)) is None:
             return
-        if message.slot > context.limit:
-            held_bytes = sum(one.held.batch.size for one in self._slots.known.values() if one.held)
-            if slot.held is None and held_bytes + batch.size <= HELD_BYTES_MAX:
-                slot.held = message
-            return
         vote = Prepare(message.epoch, message.view, message.slot, batch.digest, message.signature)
-        if (slot.accepted is None or slot.accepted.view < message.view) and self._is_timely(batch):
-            if objection := self._objection_to(vote, batch):
-                context.blame(sender, f"its proposal for slot {message.slot} is invalid: {objection}")
-                return
+        is_first = slot.held is None and (slot.accepted is None or slot.accepted.view < message.view)
+        if not is_first or not self._is_timely(batch):
+            self.on_prepare(sender, vote)
+        elif objection := self._objection_to(vote, batch):
+            context.blame(sender, f"its proposal for slot {message.slot} is invalid: {objection}")
+        elif message.slot <= context.limit:
             self._slots.add(slot.prepares, sender, vote)
             self._accept(slot, batch.digest, batch)
-        else:
-            self.on_prepare(sender, vote)
+        elif batch.size + sum(one.held.batch.size for one in self._slots.known.values() if one.held) <= HELD_BYTES_MAX:
+            slot.held = message
 
     def _is_timely(self, batch: Batch) -> bool:
         context = self._context
@@ -159,9 +156,9 @@ class Voting:
     def _first_vote(self, slot: Slot) -> Prepare | PrePrepare:
         context, vote = self._context, slot.prepares[self._context.own]
         assert isinstance(vote, Prepare)
-        if context.leader != context.own or slot.number <= context.bound_slot:
-            return vote
-        return PrePrepare(vote.epoch, vote.view, vote.slot, slot.batches[vote.digest], vote.signature)
+        is_proposal = context.leader == context.own and slot.number > context.bound_slot
+        batch = slot.batches.get(vote.digest) if is_proposal else None
+        return vote if batch is None else PrePrepare(vote.epoch, vote.view, vote.slot, batch, vote.signature)
 
     def _passive_of(self, slot: Slot) -> tuple[int, ...]:
         batch = None if slot.accepted is None or slot.involves_all else slot.batches.get(slot.accepted.digest)
@@ -180,10 +177,10 @@ class Voting:
     def _maybe_commit(self, slot: Slot, digest: bytes) -> None:
         context = self._context
         is_prepared = slot.prepared is not None and slot.prepared.view == context.view
-        if is_prepared or not context.has_begun or slot.number > context.limit:
+        if is_prepared or not context.has_begun or slot.number > context.limit or not context.is_voter:
             return
         certificate = self._slots.certificate(slot.prepares, context.view, slot.number, digest)
-        if certificate is not None and context.is_voter:
+        if certificate is not None:
             slot.prepared = certificate
             context.voted_slot, context.is_passive = max(context.voted_slot, slot.number), False
             context.outbox.write(records.put(records.PREPARED, slot.number, certificate))
@@ -209,7 +206,7 @@ class Voting:
     def on_timer(self) -> None:
         """Switch: involve the passive servers in the slots that have been open for too long."""
         context = self._context
-        for slot in self._undelivered():
+        for slot in self._voted_above(context.delivered_slot):
             if slot.decided is None and context.now_ms - slot.opened_ms >= context.settings.stall_ms:
                 passive, slot.involves_all = self._passive_of(slot), True
                 late = [one for one in context.peers if one not in passive and one not in slot.commits]
@@ -218,18 +215,18 @@ class Voting:
                 self._repeat(slot, list(passive))
 
     def repeat_for(self, server: int, delivered_slot: int) -> None:
-        """Send a peer this server's messages for the slots that neither has delivered, with doubling pauses."""
+        """Send a peer this server's messages for the slots that it lacks and cannot fetch, with doubling pauses."""
         now_ms, settings = self._context.now_ms, self._context.settings
-        for slot in self._undelivered():
+        for slot in self._voted_above(delivered_slot):
             is_due = now_ms >= slot.repeat_ms.get(server, slot.opened_ms + settings.heartbeat_ms)
-            if is_due and slot.number > delivered_slot and server not in self._passive_of(slot):
+            if is_due and server not in self._passive_of(slot):
                 slot.repeat_ms[server] = now_ms + min(now_ms - slot.opened_ms, self._context.timeout_ms // 4)
                 self._repeat(slot, [server])
 
-    def _undelivered(self) -> list[Slot]:
-        """Return the undelivered slots on which this server has voted in the current view."""
-        context = self._context
-        return [slot for slot in self._slots.above(context.delivered_slot) if self._own_votes(slot)]
+    def _voted_above(self, number: int) -> list[Slot]:
+        """Return the slots on which this server has voted in the current view, and whose proof its log lacks."""
+        history = self._context.history
+        return [one for one in self._slots.above(number) if not history.decided(one.number) and self._own_votes(one)]
 
     def _own_votes(self, slot: Slot) -> list[Message]:
         own, view = self._context.own, self._context.view
@@ -274,12 +271,12 @@ class Voting:
         self.deliver()
 
     def on_decided(self, sender: int, decided: Decided) -> None:
-        """Learn a decision from its proof: that of the next slot in any epoch, or a later one in the window."""
+        """Learn a decision from its proof: that of the next slot, or a later one in the window."""
         context, certificate, ledger = self._context, decided.certificate, self._context.history.ledger
         is_next = (decided.epoch, certificate.slot) == (ledger.membership.epoch, ledger.slot + 1)
         is_later = decided.epoch == context.epoch and certificate.slot > ledger.slot
         slot = self._slots.get(certificate.slot) if is_later else None
-        if not is_next and slot is None:
+        if decided.epoch > context.epoch or (not is_next and slot is None):
             return
         membership = ledger.membership if is_next else context.membership
         is_valid = context.signatures.is_certified(membership, Kind.COMMIT, certificate)
