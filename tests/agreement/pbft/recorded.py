@@ -1,0 +1,27 @@
+"""A run in which every kind of message is sent and every kind of record is written."""
+
+from dataclasses import replace
+
+from agreement.pbft.membership import OPERATOR
+from agreement.pbft.messages import Command, Commit
+from tests.agreement.pbft.lockstep import REBFT, SETTINGS, Cell
+
+
+def recorded_cell() -> Cell:
+    """Return a cell in view 1 of epoch 1, with a stable checkpoint, adopted slots and an open slot."""
+    cell = Cell(REBFT, replace(SETTINGS, history_slots=4))
+    cell.submit(cell.request(b"first", b"second"))
+    cell.submit(cell.request(b"attachment", client=OPERATOR, command=Command(b"command")))
+    cell.submit(cell.reconfiguration())
+    cell.fill(5)
+    cell.isolated = {0}
+    cell.submit(b"in the next view")
+    assert cell.delivers(b"in the next view")
+    cell.fill(2)
+    cell.isolated = set()
+    cell.run(600)
+    cell.send(1, [0], cell[1].context.history.decided(1))
+    cell.lose(Commit)
+    cell.submit(b"open")
+    cell.lose()
+    return cell
