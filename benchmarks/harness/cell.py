@@ -6,7 +6,7 @@ case that measures replication alone: the key-value service in child processes.
 
 import tomllib
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,7 +16,7 @@ from benchmarks.harness.draining import are_replicas_done
 from benchmarks.harness.environment import python_command
 from benchmarks.harness.usage import peak_memory_bytes, process_cpu_seconds
 from replica_manager.config.tuning import TimeoutsSection
-from replica_manager.lab.cell import LocalCell, config_text, loopback_members, write_config
+from replica_manager.lab.cell import LocalCell, byzantine_members, config_text, loopback_members, write_config
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.system.directories import data_directory
 
@@ -78,6 +78,13 @@ class MeasuredPlan:
     """Whether a supervisor restarts members that exit."""
     orders_reads: bool = False
     """Whether every request gets a log entry and a sequence number, even if it changes nothing."""
+    byzantine: Mapping[str, Any] = field(default_factory=dict)
+    """Keys of `[byzantine]`."""
+
+    @property
+    def is_byzantine(self) -> bool:
+        """Whether the cell has a proxy, which is then its only client address."""
+        return self.mode in ("pbft", "rebft")
 
     @property
     def is_on_loopback(self) -> bool:
@@ -161,20 +168,27 @@ def cell_text(plan: MeasuredPlan) -> str:
         "timeouts": {
             "boot_ms": BOOT_MS,
             "stall_start_ms": plan.stall_start_ms or None,
-            "stall_max_ms": max(TimeoutsSection().stall_max_ms, plan.stall_start_ms),
+            "stall_max_ms": plan.stall_start_ms if plan.stall_start_ms > TimeoutsSection().stall_max_ms else None,
         },
         "updates": {"refresh_updates_max": plan.refresh_updates_max or None},
         "hypervisor": hypervisor_section(plan.driver, images) | ({"image_dir": images} if has_image else {}),
         "service": {
             "listen": service.listen,
             **program,
-            "unordered_reads": False if plan.orders_reads else None,
+            "unordered_reads": False if plan.orders_reads and not plan.is_byzantine else None,
             **tomllib.loads(service.settings),
         },
     }
-    servers = mode_of(plan.mode, plan.f).server_count
-    members = loopback_members(servers, servers - 1, is_http=service.listen == "http") if plan.is_on_loopback else ""
-    return HEADER + config_text(document) + members
+    return HEADER + config_text(document) + _members_text(plan)
+
+
+def _members_text(plan: MeasuredPlan) -> str:
+    servers, is_http = mode_of(plan.mode, plan.f).server_count, plan.service.listen == "http"
+    if not plan.is_byzantine:
+        return loopback_members(servers, servers - 1, is_http=is_http) if plan.is_on_loopback else ""
+    if plan.is_on_loopback:
+        return byzantine_members(servers, is_http=is_http, **plan.byzantine)
+    return config_text({"byzantine": plan.byzantine})
 
 
 def hypervisor_section(driver: str, images: Path) -> dict[str, Any]:

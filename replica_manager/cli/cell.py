@@ -155,11 +155,11 @@ def _up(
     if dry_run:
         deletions = [f"delete {path} with everything in it" for path in old_state]
         loading = [] if imported is None else [f"load the state in {imported.path} into every domain"]
-        for line in (*deletions, *_risk_lines(restart), *_up_lines(config), *loading):
+        for line in (*deletions, *_risk_lines(config, restart), *_up_lines(config), *loading):
             click.echo(f"would {line}")
         return ExitCode.OK
-    if restart.without:
-        confirm_plan(_risk_lines(restart), yes=yes, dry_run=False)
+    if risks := _risk_lines(config, restart):
+        confirm_plan(risks, yes=yes, dry_run=False)
     if old_state:
         confirm_plan([f"delete {path} with everything in it" for path in old_state], yes=yes, dry_run=False)
         if is_running(config):  # the supervisor may have restarted members during the prompt
@@ -311,7 +311,9 @@ def _checked_import(config: "Config", file: Path | None, digest: str, *, fresh: 
     return read_import(config, file.absolute(), digest, progress())
 
 
-def _risk_lines(restart: "Restart") -> list[str]:
+def _risk_lines(config: "Config", restart: "Restart") -> list[str]:
+    if config.cell.is_byzantine:
+        return []  # the absent server stays a member, and catches up when it is started
     lines = [
         (
             f"continue without server {server}: if it is still running anywhere, clients get conflicting replies; "
@@ -390,6 +392,7 @@ def _require_one_machine(config: "Config") -> None:
 
 def _up_lines(config: "Config") -> list[str]:
     members = [f"server {server.id}" for server in config.server] + [f"witness {one.id}" for one in config.witness]
+    members += ["the proxy"] if config.cell.is_byzantine else []
     networks = ["create the cell's network namespaces"] if config.cell.network == "namespaces" else []
     size_mib = config.cell.state_disk_mib
     disks = [f"mount a disk of {size_mib} MiB for server {server.id}" for server in config.server if size_mib]
@@ -397,6 +400,10 @@ def _up_lines(config: "Config") -> list[str]:
 
 
 def _client_addresses(config: "Config") -> list[str]:
+    if config.cell.is_byzantine:
+        from replica_manager.config.byzantine_rules import proxy_address
+
+        return [f"the proxy at {proxy_address(config)[0].text}"]
     return [server.publish or server.public_address for server in config.server]
 
 

@@ -109,13 +109,20 @@ def run_server_command(
             raise click.BadParameter(f"{lost} is not another server of the cell", param_hint="--without")
     from replica_manager.hypervisor.selection import preload_hypervisor
     from replica_manager.records.state_files.fitting import ImportedState
-    from replica_manager.server.main import run_server
 
     preload_hypervisor(config)
     # Full collections would traverse all loaded modules, and young ones every open request several times.
     gc.freeze()
     gc.set_threshold(7_000, 3, 3)
     imported = None if import_file is None else ImportedState(import_file, digest)
+    if config.cell.is_byzantine:
+        from replica_manager.server.byzantine.main import run_byzantine_server
+
+        if vouched:
+            raise click.UsageError("--without does not apply in this mode: the cell serves whenever a quorum runs")
+        return event_loop.run(run_byzantine_server(config, server_id, bootstrap, accept_loss, imported))
+    from replica_manager.server.main import run_server
+
     return event_loop.run(
         run_server(
             config, server_id, is_born=bootstrap, vouched=vouched, is_loss_accepted=accept_loss, imported=imported

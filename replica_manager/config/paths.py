@@ -17,7 +17,7 @@ SOCKET_PATH_BYTES_MAX = 107
 HYPERVISOR_DIRECTORY = "hv"
 """Name of a server's libvirt directory, below its runtime directory."""
 
-MemberKind = Literal["server", "witness"]
+MemberKind = Literal["server", "witness", "proxy"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@
 | `membership.json` | the membership of epoch 0, whose digest is the cell id; public | everyone |
 | `signing/NAME/HEX.key` | the 32 bytes of an Ed25519 private key; `HEX` is the public key | only `NAME` |
 | `signing/NAME/tls.pem` | a client's TLS key and certificate; a server uses `server-N.crt` | only `NAME` |
-| `signing/sN/bootstrapped` | marks the server's first key as used | that server |
+| `signing/sN/bootstrapped` | the id of the cell in which the server's first key is in use | that server |
 
 `NAME` is a client's name, `operator`, or `sN` for server `N`. Everyone also needs `authority.crt`.
 """

@@ -278,6 +278,8 @@ def _check_times(config: Config, report: Report) -> None:
             " one lost message may change the leader",
             uses=(("timeouts", "election_ms"),),
         )
+    if config.cell.is_byzantine:
+        return
     if election >= times.crash_ms:
         report.error(
             ("timeouts", "election_ms"),

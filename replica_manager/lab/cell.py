@@ -18,6 +18,7 @@ from typing import Any, Self, TypeVar
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.event_reader import EventQuery, read_events
 from replica_manager.config.address_plan import namespace_name
+from replica_manager.config.byzantine_rules import proxy_address
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
@@ -29,6 +30,7 @@ from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.member_process import member_command, start_member
 from replica_manager.lab.network import namespaces
 from replica_manager.lab.network.cell_network import CellNetwork, network_of
+from replica_manager.lab.proxy_process import proxy_command
 from replica_manager.lab.up import bring_up
 from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.control_errors import ControlError
@@ -101,6 +103,12 @@ def loopback_members(servers: int = 2, witnesses: int = 1, *, is_http: bool = Fa
     )
 
 
+def byzantine_members(servers: int = 4, *, is_http: bool = False, **settings: Any) -> str:
+    """Like `loopback_members`, for `pbft` and `rebft`. It adds `[byzantine]` with `settings` and a proxy port."""
+    section = {"proxy_address": f"127.0.0.1:{free_port()}", **settings}
+    return config_text({"byzantine": section}) + loopback_members(servers, 0, is_http=is_http)
+
+
 def write_config(file: Path, text: str) -> Config:
     """Write a configuration file, creating its directory if necessary, and load it.
 
@@ -142,12 +150,14 @@ class LocalCell:
 
     @property
     def addresses(self) -> list[str]:
-        """The public address of each server, as `host:port`."""
+        """Where clients connect, as `host:port`: the public address of each server, or that of the cell's proxy."""
+        if self.config.cell.is_byzantine:
+            return [proxy_address(self.config)[0].text]
         return [server.public_address for server in self.config.server]
 
     @property
     def client_addresses(self) -> list[Address]:
-        """The public address of each server, parsed."""
+        """`addresses`, parsed."""
         return [parse_address(address) for address in self.addresses]
 
     @property
@@ -199,7 +209,8 @@ class LocalCell:
 
     def start_member(self, kind: MemberKind, member: int, *options: str) -> None:
         """Start the process of one member, with further command-line `options`; do not wait until it serves."""
-        start_member(self.paths, self.network, kind, member, (*member_command(kind, member, self.file), *options))
+        command = proxy_command(self.config) if kind == "proxy" else member_command(kind, member, self.file)
+        start_member(self.paths, self.network, kind, member, (*command, *options))
 
     # -- querying servers --------------------------------------------------------------------------------------
 
@@ -229,6 +240,8 @@ class LocalCell:
 
     def leader(self) -> int:
         """Return the server that leads the agreement. Its clients save one network hop."""
+        if self.config.cell.is_byzantine:
+            return next(int(one["server"]) for one in self.statuses() if one["leader"] == f"s{one['server']}")
         return next(int(status["server"]) for status in self.statuses() if status["is_leader"])
 
     def counters(self) -> dict[str, float]:
@@ -260,6 +273,8 @@ class LocalCell:
             statuses = self.statuses()
         except ControlError:
             return False
+        if self.config.cell.is_byzantine:
+            return all(status["state"] == "serving" and len(status["domains"]) == 1 for status in statuses)
         roles = ("active", "passive") if self.config.cell.mode == "spare" else ("active",)
         found = [(row["server"], row["role"]) for row in own_domains(statuses).values() if row["role"] != "retired"]
         wanted = [(server, role) for server in self.servers for role in roles]

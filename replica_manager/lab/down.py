@@ -133,7 +133,7 @@ def plan_fresh(config: Config) -> Sequence[Path]:
     paths = CellPaths.of(config)
     if not is_marked(paths.state_dir):
         return []
-    members = sorted(path for pattern in ("s[0-9]*", "w[0-9]*") for path in paths.state_dir.glob(pattern))
+    members = sorted(path for pattern in ("s[0-9]*", "w[0-9]*", "p0") for path in paths.state_dir.glob(pattern))
     served = [mark for mark in (paths.state_dir / SERVED_MARK,) if mark.exists()]
     return [*served, *members, *_domain_disks(config)]
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.config.schema import Config
 from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
 from replica_manager.lab.network.cell_network import CELL_MARK, CellNetwork
 from replica_manager.protocol.addresses import parse_address
@@ -33,6 +34,11 @@ def member_command(kind: MemberKind, member: int, config_file: Path) -> Sequence
         *(sys.executable, "-P", "-m", "replica_manager"),
         *(kind, "run", "--id", str(member), "--config", str(config_file)),
     )
+
+
+def published_addresses(config: Config) -> Mapping[tuple[MemberKind, int], str]:
+    """Return the `publish` address of each server. With `pbft` and `rebft`, clients reach only the proxy."""
+    return {("server", server.id): server.publish for server in config.server if not config.cell.is_byzantine}
 
 
 def start_member(

@@ -63,7 +63,7 @@ def wait_until_serving(
     timer = LoadTimer(limit_s)
     while True:
         for record in records:
-            _require_alive(record)
+            require_alive(record)
         answers = {server.member: _ask(paths.control_socket(server.member)) for server in servers}
         for server in servers:
             progress = progress_of(server.member, answers[server.member])
@@ -77,7 +77,10 @@ def wait_until_serving(
                 timer.restart()
         require_no_outage(answers.values())
         states = {str(answer.get("state", "starting")) for answer in answers.values()}
-        if states == {"serving"} or (may_be_degraded and states <= set(SERVES)):
+        # With `pbft` and `rebft`, a server that has lost its log waits for the operator to order a new key.
+        able = {str(answer.get("state", "starting")) for answer in answers.values() if not answer.get("needs_key")}
+        is_incomplete = may_be_degraded or any(answer.get("needs_key") for answer in answers.values())
+        if states == {"serving"} or (is_incomplete and able and able <= set(SERVES)):
             return "serving" if states == {"serving"} else "degraded"
         if not timer.left_s():
             if states & set(SERVES) and states <= {*SERVES, "learning"}:
@@ -96,7 +99,8 @@ def _late(
     return ControlTimeout(message, hint or tail_of(Path(late.log), late.log_offset))
 
 
-def _require_alive(record: ProcessRecord) -> None:
+def require_alive(record: ProcessRecord) -> None:
+    """Raise `ProcessError` with the end of its log if a process has exited."""
     if not record.is_alive:
         how = ending(reap(record.identity.pid))
         raise ProcessError(f"{record.name} exited{how}", tail_of(Path(record.log), record.log_offset))

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from replica_manager.config.byzantine_rules import tolerance_of
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
@@ -43,7 +44,9 @@ def require_complete_logs(config: Config, restart: Restart) -> None:
     wanted = [server.id for server in config.server if server.id not in restart.without]
     durability = config.cell.durability
     unclean = [server for server in wanted if LogMarks(paths.state("server", server), durability).is_unsynced]
-    if unclean:
+    # With `pbft` and `rebft`, such a server does not vote. If the others form a quorum, they have every request.
+    spare = tolerance_of(config).liveness - len(restart.without) if config.cell.is_byzantine else 0
+    if len(unclean) > max(0, spare):
         raise LogsIncomplete(unclean)
 
 

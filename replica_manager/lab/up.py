@@ -13,8 +13,9 @@ from replica_manager.lab.cleanup import has_leftovers
 from replica_manager.lab.directories import claim, require_own, require_usable_directory
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down, take_down_whole
 from replica_manager.lab.import_state import confirm_import, import_words
-from replica_manager.lab.member_process import MemberCommand, member_command, start_member, tail_of
+from replica_manager.lab.member_process import MemberCommand, member_command, published_addresses, start_member, tail_of
 from replica_manager.lab.network.cell_network import CellNetwork
+from replica_manager.lab.proxy_process import proxy_command, wait_until_listening
 from replica_manager.lab.readiness import wait_until_serving
 from replica_manager.lab.restart_plan import (
     PLAIN,
@@ -96,7 +97,13 @@ def bring_up(
         if imported is not None:
             confirm_import(config, imported, report)
         mark_served(paths.state_dir)
-        set_absent_aside(config, restart, report)
+        if config.cell.is_byzantine:
+            # Start it last, so that the first request finds every server, and none precedes the check of an import.
+            proxy = start_member(paths, network, "proxy", 0, proxy_command(config))
+            report(f"proxy: process {proxy.identity.pid}, log {proxy.log}")
+            wait_until_listening(proxy)
+        else:
+            set_absent_aside(config, restart, report)
         if config.cell.restart == "always":
             ensure_supervisor(paths, report)
         return state
@@ -160,18 +167,23 @@ def _start(
         discard(plan_fresh(config))
     claim(config)
     issue_keys(config, paths.keys)
+    if is_new and config.cell.is_byzantine:
+        from replica_manager.admin.pki.signing_keys import ensure_membership
+
+        ensure_membership(config, paths.keys, is_new_cell=True)
     attach_state_disks(config, report)
     if not is_new:
         require_complete_logs(config, restart)  # after mounting: the log markers are on those disks
         reset_witnesses(config, restart)
         report("restarting the cell from its disks")
     network.up(report)
-    publish = {("server", server.id): server.publish for server in config.server}
+    publish = published_addresses(config)
+    options = Restart((), restart.accepts_loss) if config.cell.is_byzantine else restart
     records: list[ProcessRecord] = []
     for kind, member in _members(config, restart):
         # Members cannot tell a new cell from a lost log, so they are told explicitly.
         # Pass `--born` instead of `--bootstrap`, because the member may run release 0.1.0.
-        words = ("--born", *import_words(kind, imported)) if is_new else restart.words(kind)
+        words = ("--born", *import_words(kind, imported)) if is_new else options.words(kind)
         command = (*command_of(kind, member, config.path), *words)
         records.append(start_member(paths, network, kind, member, command, publish.get((kind, member), "")))
         report(f"{kind} {member}: process {records[-1].identity.pid}, log {records[-1].log}")

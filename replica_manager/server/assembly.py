@@ -37,7 +37,7 @@ from replica_manager.server.control.endpoints import open_endpoints
 from replica_manager.server.control.outage_watch import LOOK_S, OutageWatch
 from replica_manager.server.control.state_watch import StateWatch
 from replica_manager.server.domains.connector import wrapper_connector
-from replica_manager.server.domains.disks import DomainStorage
+from replica_manager.server.domains.disks import DomainStorage, make_directories
 from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.provisioner import Provisioner
 from replica_manager.server.domains.set_aside import SetAside
@@ -60,7 +60,7 @@ from replica_manager.server.settings import core_settings
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.snapshots import delete_all_checkpoints
-from replica_manager.server.storage.startup import ServerLog, make_directories
+from replica_manager.server.storage.startup import ServerLog
 from replica_manager.server.transfer.part_spool import DirectorySpool, UpdateSpool
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.server.transfer.state_import import StateImport

@@ -5,13 +5,13 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
-from replica_manager.lab.cell import LocalCell, loopback_members, wait_for, write_config
+from replica_manager.lab.cell import LocalCell, byzantine_members, loopback_members, wait_for, write_config
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
 
@@ -35,7 +35,6 @@ isolation = "none"
 [timeouts]
 crash_ms = {crash_ms}
 boot_ms = 60000
-fence_delay_ms = 1000
 {rest}
 """
 
@@ -59,6 +58,10 @@ class LiveCell(LocalCell):
         service: str = SERVICE,
         service_lines: str = "",
         crash_ms: int = 2000,
+        *,
+        mode: str = "spare",
+        servers: int = 4,
+        byzantine: Mapping[str, Any] | None = None,
     ) -> None:
         """Write the configuration.
 
@@ -70,6 +73,9 @@ class LiveCell(LocalCell):
             service: module of the adapter.
             service_lines: of `[service]`; empty: those that run `service`.
             crash_ms: silence for which a server is taken for crashed.
+            mode: with `pbft` and `rebft`, the cell has no witnesses, and its only client address is its proxy's.
+            servers: the number of servers in these modes.
+            byzantine: more keys of `[byzantine]`.
         """
         self.directory = directory
         self.first = ""
@@ -78,14 +84,22 @@ class LiveCell(LocalCell):
         """Where the program is that `spare` runs, and with it the members that it starts."""
         self.launcher: tuple[str, ...] = ()
         """The command that starts `spare`, for example as another user."""
+        if mode in ("pbft", "rebft"):
+            cell, members = (
+                f'mode = "{mode}"\nservers = {servers}\n{cell}',
+                byzantine_members(servers, **byzantine or {}),
+            )
+        else:
+            cell, members = f"witnesses = {witnesses}\n{cell}", loopback_members(witnesses=witnesses)
+            rest = f"fence_delay_ms = 1000\n{rest}"
         text = CELL.format(
             name=f"ops-{os.getpid()}",
             crash_ms=crash_ms,
-            cell=f"witnesses = {witnesses}\n{cell}",
+            cell=cell,
             rest=rest,
             service=service_lines or COMMAND.format(python=sys.executable, service=service),
         )
-        super().__init__(write_config(directory / "spare.toml", text + loopback_members(witnesses=witnesses)))
+        super().__init__(write_config(directory / "spare.toml", text + members))
 
     # -- commands ----------------------------------------------------------------------------------------------
 
@@ -124,7 +138,7 @@ class LiveCell(LocalCell):
         self.wait("a whole cell", self.serves)
 
     def _story(self) -> str:
-        rows = [self.ask(server) for server in (0, 1)]
+        rows = [self.ask(server) for server in self.servers]
         states = [(row.get("server"), row.get("state"), row.get("delivered"), row.get("stable")) for row in rows]
         _, out, _ = self.spare("events", "-n", "60")
         return f"{states}\n{out}"

@@ -108,6 +108,8 @@ class NamespaceNetwork:
         from replica_manager.config.address_plan import member_namespace
         from replica_manager.lab.network import namespaces
 
+        if kind == "proxy":
+            return action()  # it may listen on this machine, and then enters the clients' network itself
         name = member_namespace(self._config.cell.name, member_id(kind, member))
         return namespaces.call_in(name, action)
 

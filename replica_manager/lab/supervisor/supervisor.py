@@ -16,8 +16,9 @@ from typing import Any
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
-from replica_manager.lab.member_process import MemberCommand, member_command, start_member
+from replica_manager.lab.member_process import MemberCommand, member_command, published_addresses, start_member
 from replica_manager.lab.network.cell_network import CellNetwork
+from replica_manager.lab.proxy_process import proxy_command
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
 
@@ -87,7 +88,7 @@ class Supervisor:
         """Watched members whose process has exited."""
         self._delays: dict[Member, RestartDelay] = {}
         self._starting: dict[Member, asyncio.TimerHandle] = {}
-        self._publish = {("server", server.id): server.publish for server in config.server}
+        self._publish = published_addresses(config)
         self._stopping = asyncio.Event()
         self.look_count = 0
         """Number of times that the process records have been read."""
@@ -159,7 +160,7 @@ class Supervisor:
         if self._stopping.is_set() or self._records.is_held(*member) or self._runs(member):
             return
         kind, number = member
-        command = self._command_of(kind, number, self._config.path)
+        command = proxy_command(self._config) if kind == "proxy" else self._command_of(kind, number, self._config.path)
         try:
             record = start_member(self._paths, self._network, kind, number, command, self._publish.get(member, ""))
         except (ControlError, OSError) as error:

@@ -28,6 +28,19 @@ avoiding a directory puts two domains on one disk until the next recovery.
 """
 
 
+def make_directories(config: Config, server_id: int) -> None:
+    """Create the directories of a server that do not exist yet."""
+    paths = CellPaths.of(config)
+    runtime, state = paths.runtime("server", server_id), paths.state("server", server_id)
+    own = next(server for server in config.server if server.id == server_id)
+    for directory in (runtime, state, paths.state_dir / "log"):
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+    for storage in map(Path, own.storage):
+        # One of the disks may have failed. The error is reported when a domain is to boot from it.
+        with contextlib.suppress(OSError):
+            storage.mkdir(parents=True, exist_ok=True, mode=0o700)
+
+
 def disk_name(config: Config, domain: str) -> str:
     """Return the name of a domain's disk in its storage directory: a file for a VM, otherwise a directory."""
     return f"{domain}{DISK_SUFFIX}" if config.hypervisor.driver == "libvirt" else domain

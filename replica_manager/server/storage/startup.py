@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 from collections.abc import Callable
-from pathlib import Path
 
 from agreement.errors import StorageError
 from agreement.interface import is_log_empty, writes_to_undo_departure
@@ -19,19 +18,6 @@ from replica_manager.server.storage.member_log import open_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import StartState, read_log, recall
 from replica_manager.system.errors import CellHasServed, ImportUnfinished
-
-
-def make_directories(config: Config, server_id: int) -> None:
-    """Create the directories of a server that do not exist yet."""
-    paths = CellPaths.of(config)
-    runtime, state = paths.runtime("server", server_id), paths.state("server", server_id)
-    own = next(server for server in config.server if server.id == server_id)
-    for directory in (runtime, state, paths.state_dir / "log"):
-        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    for storage in map(Path, own.storage):
-        # One of the disks may have failed. The error is reported when a domain is to boot from it.
-        with contextlib.suppress(OSError):
-            storage.mkdir(parents=True, exist_ok=True, mode=0o700)
 
 
 class ServerLog:

@@ -1,0 +1,316 @@
+"""All links of a server: who is behind each, whose turn it is, and who is shut out. See `byzantine.link_proof`.
+
+Links are lossy. A message to someone who is not connected, or who reads too slowly, is dropped; heartbeats and the
+clients' repetitions recover it.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any, Protocol, cast
+
+import msgspec
+
+from agreement.pbft.epochs import Epochs
+from agreement.pbft.membership import client_name_of
+from agreement.pbft.messages import Handover
+from replica_manager.byzantine.client_messages import ToServer
+from replica_manager.byzantine.link_proof import UNPROVEN_FRAME_BYTES_MAX, LinkProof, prove
+from replica_manager.byzantine.messages import PeerMessage
+from replica_manager.byzantine.signing import Ed25519Signer
+from replica_manager.server.byzantine.link import HANDSHAKE_TIMEOUT_S, Link
+from replica_manager.server.peers.connection import PeerConnection
+from replica_manager.server.peers.errors import LinkRefused, RefusalReason
+from replica_manager.server.peers.interface import PeerCounters
+from replica_manager.server.peers.transport import FRAME_BYTES_MAX, HANDSHAKES_MAX, QUEUE_BYTES_MAX
+
+TURN_S = 0.005
+"""In one iteration of the event loop, each server gets this much time, and all other links get as much together."""
+CLIENT_QUEUE_BYTES_MAX = 16 * 1024 * 1024
+"""While this much waits for a client, further replies are dropped."""
+PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 60.0
+"""The pause after a violation doubles with each. It is reset after `PAUSE_S_MAX` without one."""
+
+_SERVER_IDS = {client_name_of(server): server for server in range(256)}
+
+
+class LinkHandler(Protocol):
+    """Receives the messages. `flush` follows each round of turns."""
+
+    def on_peer_message(self, server: int, message: PeerMessage) -> None:
+        """A server has sent this under its key of the current epoch."""
+        ...
+
+    def on_client_message(self, client: str, message: ToServer) -> None:
+        """A client has sent this under its key of the current epoch."""
+        ...
+
+    def on_handover(self, handover: Handover) -> None:
+        """Someone claims that the current epoch has ended. If that is true, the epochs advance during the call."""
+        ...
+
+    def flush(self) -> None:
+        """Carry out the work that the messages have caused."""
+        ...
+
+
+class Links:
+    """The owner of all connections. `ports` creates them."""
+
+    def __init__(
+        self, own: int, epochs: Epochs, signer: Ed25519Signer, handler: LinkHandler, record: Callable[..., None]
+    ) -> None:
+        """`epochs` is the core's own object; `record` logs an event."""
+        self._own, self._epochs, self._signer = client_name_of(own), epochs, signer
+        self._handler, self._record = handler, record
+        self._membership = epochs.membership
+        self._loop = asyncio.get_running_loop()
+        self._peer_decoder = msgspec.msgpack.Decoder(LinkProof | PeerMessage)
+        self._client_decoder = msgspec.msgpack.Decoder(LinkProof | ToServer)
+        self.connections: dict[Link, None] = {}
+        """Oldest first."""
+        self._named: dict[str, Link] = {}
+        self._waiting: dict[Link, None] = {}
+        """The links with frames to process, in the order of their turns."""
+        self._is_round_due = self._is_closed = False
+        self._dirty: dict[Link, None] = {}
+        self._encoded: tuple[object, bytes] = (None, b"")
+        """The last message, since a broadcast is a series of equal sends."""
+        self._pauses: dict[str, tuple[float, float]] = {}
+        """The end and the length of the last pause, by proven name or else by the identity in the certificate."""
+        self.counters, self.client_counters = PeerCounters(), PeerCounters()
+
+    def is_up(self, server: int) -> bool:
+        """Return whether a server is connected under its current key."""
+        return client_name_of(server) in self._named
+
+    @property
+    def clients(self) -> list[str]:
+        """The clients that are connected under their current keys."""
+        return [name for name, link in self._named.items() if link.is_of_client]
+
+    def close(self) -> None:
+        """End all connections, and accept no more."""
+        self._is_closed = True
+        for link in list(self.connections):
+            link.end()
+
+    # -- sending -----------------------------------------------------------------------------------------------
+
+    def send(self, name: str, message: object) -> None:
+        """Queue a message for a client or server until `flush`."""
+        link = self._named.get(name)
+        if link is not None and link.unsent_bytes < (CLIENT_QUEUE_BYTES_MAX if link.is_of_client else QUEUE_BYTES_MAX):
+            self._post(link, message)
+        else:
+            (self.counters if name in _SERVER_IDS else self.client_counters).dropped_frame_count += 1
+
+    def _post(self, link: Link, message: object) -> None:
+        if self._encoded[0] is not message:
+            self._encoded = (message, msgspec.msgpack.encode(message))
+        link.post(self._encoded[1])
+        self._counters(link).sent_frame_count += 1
+        self._dirty[link] = None
+
+    def flush(self) -> None:
+        """Write the queued messages, with one write per link."""
+        dirty, self._dirty, self._encoded = self._dirty, {}, (None, b"")
+        for link in dirty:
+            counters = self._counters(link)
+            counters.sent_byte_count += link.flush()
+            counters.write_count += 1
+
+    def _counters(self, link: Link) -> PeerCounters:
+        return self.client_counters if link.is_of_client else self.counters
+
+    # -- taking turns ------------------------------------------------------------------------------------------
+
+    def on_frame(self, link: Link) -> None:
+        """Give a link a turn in the next round."""
+        self._waiting.setdefault(link)
+        if not self._is_round_due:
+            self._is_round_due = True
+            self._loop.call_soon(self._run_round)
+
+    def _run_round(self) -> None:
+        self._is_round_due = False
+        servers = [link for link in self._waiting if link.name and not link.is_of_client]
+        others = [link for link in self._waiting if not link.name or link.is_of_client]
+        for link in servers:
+            self._take_turn(link, time.monotonic() + TURN_S)
+        end_s = time.monotonic() + TURN_S
+        for link in others:
+            if time.monotonic() < end_s:
+                self._take_turn(link, end_s)
+            else:
+                self.on_frame(link)  # it keeps its place, ahead of those that have had their turn
+        self._handler.flush()
+
+    def _take_turn(self, link: Link, end_s: float) -> None:
+        del self._waiting[link]
+        counters = self._counters(link)
+        try:
+            while (frame := link.take_frame()) is not None:
+                counters.received_frame_count += 1
+                counters.received_byte_count += len(frame)
+                self._receive(link, self._decode(link, frame))
+                if time.monotonic() >= end_s:
+                    self.on_frame(link)
+                    return
+        except LinkRefused as refusal:
+            self._shut_out(link, refusal)
+
+    def _decode(self, link: Link, frame: bytes) -> Any:
+        try:
+            return (self._client_decoder if link.is_of_client else self._peer_decoder).decode(frame)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise LinkRefused(RefusalReason.MESSAGE, str(error)[:200]) from error
+
+    def _receive(self, link: Link, message: Any) -> None:
+        if isinstance(message, LinkProof):
+            self._on_proof(link, message)
+        elif link.proof is None:
+            raise LinkRefused(RefusalReason.PROTOCOL, "the first message is not a proof")
+        elif isinstance(message, Handover):
+            self._on_handover(message)
+        elif link.name and link.is_of_client:
+            self._handler.on_client_message(link.name, message)
+        elif link.name:
+            self._handler.on_peer_message(_SERVER_IDS[link.name], message)
+        if self._epochs.membership is not self._membership:
+            self.follow_epoch()
+
+    def _on_handover(self, handover: Handover) -> None:
+        if self._epochs.is_next(handover):
+            self._handler.on_handover(handover)
+            if self._epochs.is_next(handover):
+                raise LinkRefused(RefusalReason.MESSAGE, "the handover is not certified")
+
+    # -- proofs ------------------------------------------------------------------------------------------------
+
+    def _on_proof(self, link: Link, proof: LinkProof) -> None:
+        expected = link.proof.name if link.proof else link.dialed[0] if link.dialed else proof.name
+        if proof.name != expected or proof.name == self._own or (proof.name in _SERVER_IDS) == link.is_of_client:
+            raise LinkRefused(RefusalReason.IDENTITY, f"{proof.name!r} is not expected at this end of the link")
+        if link.proof is not None and proof.epoch <= link.proof.epoch:
+            raise LinkRefused(RefusalReason.PROTOCOL, "a proof is repeated")
+        if proof.signature and not proof.is_valid(self._membership, self._signer, link.session.binding):
+            raise LinkRefused(RefusalReason.IDENTITY, "the proof is invalid; are the files membership.json equal?")
+        link.proof, link.epoch = proof, max(link.epoch, proof.epoch)
+        self._send_handovers(link)
+        self._judge(link)
+        if not link.name and link.is_open and proof.epoch == self._membership.epoch:
+            self._record("link_unproven", name=proof.name, address=link.address, epoch=proof.epoch)
+
+    def _send_handovers(self, link: Link) -> None:
+        for handover in self._epochs.handovers[link.epoch :]:
+            self._post(link, handover)
+        link.epoch = max(link.epoch, self._membership.epoch)
+
+    def _judge(self, link: Link) -> None:
+        """Give the link its name if its proof fits. Each name, and each certificate without one, has one link."""
+        proof = link.proof
+        assert proof is not None
+        if not (proof.signature and proof.fits(self._membership)):
+            self._take_name(link)
+            for other in self.connections:
+                is_twin = other is not link and other.session.identity == link.session.identity
+                if is_twin and other.proof is not None and not other.name and other.dialed == link.dialed:
+                    other.end()
+        elif self.is_paused(proof.name):
+            link.end()
+        elif not link.name:
+            if (former := self._named.get(proof.name)) is not None:
+                self._take_name(former)
+                former.end()
+            link.name, self._named[proof.name] = proof.name, link
+            request_bytes_max = self._membership.rules.request_bytes_max + UNPROVEN_FRAME_BYTES_MAX
+            link.frame_bytes_max = request_bytes_max if link.is_of_client else FRAME_BYTES_MAX
+            self._counters(link).link_count += 1
+            self._record("peer_up", member=link.name)
+
+    def _take_name(self, link: Link) -> None:
+        if link.name:
+            del self._named[link.name]
+            if not self._is_closed:
+                self._record("peer_down", member=link.name)
+            link.name = ""
+
+    def follow_epoch(self) -> None:
+        """If an epoch has begun, tell everyone, prove the new key and judge all links. Call this before `send`."""
+        if self._epochs.membership is self._membership:
+            return
+        self._membership = self._epochs.membership
+        for link in [link for link in self.connections if link.is_open]:
+            if link.proof is not None and link.is_open:
+                self._send_handovers(link)
+                self._judge(link)
+            self._prove(link)
+
+    def _prove(self, link: Link) -> None:
+        self._post(link, prove(self._membership, self._signer, self._own, link.session.binding))
+
+    # -- violations --------------------------------------------------------------------------------------------
+
+    def shut_out(self, name: str, reason: str) -> None:
+        """Close the link of a server or client that has misbehaved, and refuse it for a while."""
+        if (link := self._named.get(name)) is not None:
+            self._shut_out(link, LinkRefused(RefusalReason.MESSAGE, reason))
+
+    def _shut_out(self, link: Link, refusal: LinkRefused) -> None:
+        """A name that is only claimed is never paused: anyone could otherwise shut out a correct server."""
+        who, now_s = link.name or link.session.identity, time.monotonic()
+        end_s, pause_s = self._pauses.get(who, (now_s, 0.0))
+        pause_s = max(PAUSE_S_MIN, min(PAUSE_S_MAX, 2 * pause_s if now_s < end_s + PAUSE_S_MAX else 0.0))
+        self._pauses[who] = (now_s + pause_s, pause_s)
+        self._record("link_shut_out", name=who, address=link.address, reason=refusal.detail, pause_s=pause_s)
+        self._take_name(link)
+        link.end()
+
+    def is_paused(self, who: str) -> bool:
+        """Return whether a name, or the identity in a certificate, is shut out now."""
+        return who in self._pauses and time.monotonic() < self._pauses[who][0]
+
+    def close_silent(self) -> None:
+        """Close the connections that have sent no proof in time. Call this periodically."""
+        for link in list(self.connections):
+            if link.proof is None and time.monotonic() - link.began_s > HANDSHAKE_TIMEOUT_S:
+                link.refuse(LinkRefused(RefusalReason.HANDSHAKE_TIMEOUT, f"no proof in {HANDSHAKE_TIMEOUT_S:g} s"))
+
+    # -- ConnectionOwner ---------------------------------------------------------------------------------------
+
+    def connection_begun(self, connection: PeerConnection) -> None:
+        """Limit the connections without a proof. Each port counts its own, so clients cannot displace servers."""
+        link = cast(Link, connection)
+        silent = [one for one in self.connections if one.proof is None and one.is_of_client == link.is_of_client]
+        if len(silent) >= HANDSHAKES_MAX:
+            silent[0].refuse(LinkRefused(RefusalReason.TOO_MANY_HANDSHAKES, "too many connections have sent no proof"))
+            del self.connections[silent[0]]
+        self.connections[link] = None
+        if self._is_closed:
+            link.end()
+
+    def connection_opened(self, connection: PeerConnection) -> None:
+        """Send the first proof."""
+        link = cast(Link, connection)
+        if self.is_paused(link.session.identity):
+            link.end()
+        else:
+            self._prove(link)
+            self.flush()
+
+    def connection_frames(self, connection: PeerConnection, frames: list[bytes]) -> None:
+        """Never called: frames wait for the link's turn."""
+
+    def connection_drained(self, connection: PeerConnection) -> None:
+        """Do nothing: the socket's buffer is the only queue."""
+
+    def connection_refused(self, connection: PeerConnection, refusal: LinkRefused) -> None:
+        """Log a failed handshake."""
+        self._record("peer_refused", address=connection.address, reason=str(refusal.reason), detail=refusal.detail)
+
+    def connection_closed(self, connection: PeerConnection, error: Exception | None) -> None:
+        """Forget the link."""
+        link = cast(Link, connection)
+        self.connections.pop(link, None)
+        self._take_name(link)

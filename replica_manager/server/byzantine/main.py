@@ -1,0 +1,186 @@
+"""The entry point of a server process: builds the server, runs it, and closes its parts in reverse order."""
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Mapping
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from agreement.identifiers import MemberId
+from agreement.pbft.certificates import Signatures
+from agreement.pbft.membership import Membership
+from agreement.pbft.messages import RANDOM_BYTES
+from replica_manager.byzantine.configured import differences, settings_of
+from replica_manager.byzantine.core import ByzantineCore
+from replica_manager.byzantine.settings import Application
+from replica_manager.config.key_files import member_files
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.config.signing_files import read_membership
+from replica_manager.hypervisor.selection import open_hypervisor
+from replica_manager.protocol.large_values import MemoryBuffer
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.records.audit.file import AuditFile
+from replica_manager.records.events.alarm_hook import AlarmHook
+from replica_manager.records.events.file import EventFile
+from replica_manager.records.events.log import EventLog
+from replica_manager.records.state_files.fitting import ImportedState
+from replica_manager.server.byzantine.booting import Booting
+from replica_manager.server.byzantine.control import open_endpoints
+from replica_manager.server.byzantine.log import ServerKeys, ServerLog
+from replica_manager.server.byzantine.ports import Ports
+from replica_manager.server.byzantine.shell import ByzantineServer
+from replica_manager.server.control.control_socket import require_unserved
+from replica_manager.server.domains.connector import wrapper_connector
+from replica_manager.server.domains.disks import make_directories
+from replica_manager.server.domains.local_domains import ConnectLink, LocalDomains
+from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.peers.certificate_watch import watch_certificates
+from replica_manager.server.storage.agreed_settings import keep_agreed_settings
+from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
+from replica_manager.server.transfer.part_spool import DirectorySpool
+from replica_manager.system.clock import SystemClock, monotonic_ms
+from replica_manager.system.loop_failures import end_on_failure
+from replica_manager.system.random_bytes import RandomBytes
+from replica_manager.system.service_manager import ServiceManager
+from replica_manager.system.signals import end_signals
+
+OBSERVE_INTERVAL_S = 1.0
+
+
+async def run_byzantine_server(
+    config: Config, server_id: int, is_born: bool, accepts_loss: bool, imported: ImportedState | None
+) -> int:
+    """Run a server until it is stopped, and return the exit code of the process.
+
+    Args:
+        config: the complete, validated configuration.
+        server_id: the server to run. It need not be a member yet.
+        is_born: whether to bootstrap a new cell.
+        accepts_loss: vote with the log even if its end may be missing.
+        imported: the state to load into the domain of a new cell.
+
+    Raises:
+        SigningFileError, StorageError, TransportError, HypervisorError: a required resource is unavailable.
+        StateFileError, OSError: the state cannot be imported.
+    """
+    # Refuse a second process for this server before touching any of its files.
+    require_unserved(CellPaths.of(config).control_socket(server_id))
+    make_directories(config, server_id)
+    async with contextlib.AsyncExitStack() as stack:
+        assembly = _Assembly(config, server_id, stack)
+        server = assembly.open_server(is_born=is_born, accepts_loss=accepts_loss)
+        await assembly.start(server, imported)
+        server.record("manager_stopping", reason=await assembly.lifecycle.wait())
+    return 1 if assembly.lifecycle.has_failed else 0
+
+
+class _Assembly:
+    def __init__(self, config: Config, server_id: int, stack: contextlib.AsyncExitStack) -> None:
+        self._config, self._id, self._stack, self._paths = config, server_id, stack, CellPaths.of(config)
+        self._loop, self._wall_us = asyncio.get_running_loop(), SystemClock().wall_us
+        self._server: ByzantineServer | None = None
+        stack.enter_context(ServiceManager().reporting(self._status_line))
+        self._events = events = EventLog(server_id, self._wall_us, EventFile(self._paths.event_file(server_id)))
+        stack.callback(events.close)
+        if config.alarm.command:
+            stack.push_async_callback(AlarmHook(config.alarm, config.cell.name, events).close)
+        self.lifecycle = Lifecycle(events.record, 0)
+        for number in (signal.SIGINT, *end_signals()):
+            self._loop.add_signal_handler(number, self.lifecycle.stop, f"signal {number.name}")
+        end_on_failure(self._loop, self._report, self.lifecycle.halt)
+
+    def open_server(self, *, is_born: bool, accepts_loss: bool) -> ByzantineServer:
+        """Read the server's files, and restore its core from them."""
+        config, directory = self._config, self._paths.state("server", self._id)
+        keep_agreed_settings(directory, config, is_new=False)
+        first = read_membership(self._paths.keys)
+        log = ServerLog(config, self._id, is_born=is_born, accepts_loss=accepts_loss)
+        self._stack.push_async_callback(self._close_log, log)
+        log.storage.on_sync_failure = partial(self._loop.call_soon_threadsafe, self._on_storage_failure)
+        standing = MemberState.SERVING if is_born else MemberState.LEARNING if log.is_new else MemberState.RETURNING
+        self._events.record("manager_started", pid=os.getpid(), standing=standing.value)
+        keys = ServerKeys(config, self._id, log, self._events.record)
+        spool, signatures = DirectorySpool(directory), Signatures(keys.signer)
+        self._stack.callback(spool.close)
+        if is_born:
+            keys.bootstrap(first)
+        settings, random = settings_of(config, is_founder=is_born), partial(RandomBytes().take, RANDOM_BYTES)
+        parts = (self._id, first, signatures, settings, log.storage.scan, spool)
+        core = ByzantineCore(*parts, wall_us=self._wall_us, random=random, now_ms=monotonic_ms())
+        audit = self._open_audit(standing, is_loss=log.has_accepted_loss)
+        server = ByzantineServer(config, core, log, keys, self._events, audit, self._on_storage_failure)
+        self._stack.callback(server.worker.close)
+        self.lifecycle.on_halt.append(server.halt)
+        self._server = server
+        return server
+
+    def _open_audit(self, standing: MemberState, *, is_loss: bool) -> AuditLog:
+        file = AuditFile(self._paths.audit_log(self._id), self._paths.audit_head(self._id))
+        audit = AuditLog(self._id, self._wall_us, file, self._report, is_synced=self._config.cell.durability != "none")
+        self._stack.callback(audit.close)
+        audit.open(standing.value, None, is_loss=is_loss)
+        self.lifecycle.repeat(SYNC_INTERVAL_S, audit.tend)
+        return audit
+
+    async def start(self, server: ByzantineServer, imported: ImportedState | None) -> None:
+        """Connect to the hypervisor and open the ports."""
+        config, membership = self._config, server.core.replica.context.membership
+        if names := differences(config, membership):
+            text = (
+                f"the file differs from the membership of epoch {membership.epoch}, which applies: {', '.join(names)}"
+            )
+            server.record("settings_differ", settings=names, text=text)
+        connect = await self._connector(server, membership, imported)
+        hypervisor = open_hypervisor(config, self._id, on_acceleration=self._on_acceleration)
+        weight, boot_s = config.hypervisor.cpu_weight_background, config.timeouts.boot_ms / 1000
+        server.domains = LocalDomains(hypervisor, connect, server, weight, boot_s)
+        server.booting = Booting(config, self._id, server.domains, server.log, server.record)
+        await server.domains.open()
+        self._stack.push_async_callback(server.domains.close)
+        await open_endpoints(config, server, self.lifecycle, self._stack)
+        self._stack.callback(server.halt)
+        server.begin()
+        await Ports(config, self._id, server.links, self.lifecycle, server.record).open(self._stack)
+        self.lifecycle.repeat(OBSERVE_INTERVAL_S, server.observe)
+        self.lifecycle.spawn(
+            watch_certificates(member_files(self._paths.keys, MemberId.server(self._id)), self._report)
+        )
+
+    async def _connector(
+        self, server: ByzantineServer, membership: Membership, imported: ImportedState | None
+    ) -> ConnectLink:
+        agreed = Application.of(membership)
+        sizes = {"frame_bytes_max": agreed.frame_bytes_max, "state_part_bytes_max": agreed.state_part_bytes_max}
+        config = replace(self._config, limits=replace(self._config.limits, **sizes))
+        connect = wrapper_connector(config, MemoryBuffer)
+        if imported is None:
+            return connect
+        from replica_manager.server.byzantine.importing import importing_connector
+
+        return await importing_connector(config, server, imported, connect, self.lifecycle, self._stack)
+
+    async def _close_log(self, log: ServerLog) -> None:
+        await asyncio.to_thread(log.storage.close if self.lifecycle.has_failed else log.close)
+
+    def _status_line(self) -> str:
+        """Return the line for `systemctl status`. It is empty until the server runs."""
+        if self._server is None or not self._server.is_running:
+            return ""
+        status = self._server.core.status()
+        return f"{status.member} in epoch {status.epoch}, view {status.view}; slot {status.executed_slot} executed"
+
+    def _report(self, kind: str, data: Mapping[str, Any]) -> None:
+        self._events.record(kind, **data)
+
+    def _on_acceleration(self, choice: Any) -> None:
+        self._events.record("acceleration_chosen", **asdict(choice), is_fallback=choice.is_fallback)
+
+    def _on_storage_failure(self, error: Exception) -> None:
+        self._events.record("storage_failed", reason=str(error))
+        self.lifecycle.halt(f"the agreement log cannot be written: {error}")

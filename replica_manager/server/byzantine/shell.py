@@ -1,0 +1,207 @@
+"""Runs a `ByzantineCore` in asyncio: passes every input to it and carries out its output."""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from agreement.pbft.membership import Membership, client_name_of
+from agreement.pbft.messages import Handover
+from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
+from replica_manager.byzantine.client_messages import ToServer
+from replica_manager.byzantine.core import ByzantineCore
+from replica_manager.byzantine.messages import PeerMessage
+from replica_manager.byzantine.output import Boot, Output
+from replica_manager.config.marks import mark_served
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.core.execution.power import PowerAction
+from replica_manager.hypervisor.interface import HypervisorError
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import BOOT_FAILED_PREFIX
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.byzantine.booting import Booting
+from replica_manager.server.byzantine.links import Links
+from replica_manager.server.byzantine.log import ServerKeys, ServerLog
+from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.storage.audit_log import AuditLog
+from replica_manager.server.storage.storage_worker import StorageWorker
+from replica_manager.system.clock import monotonic_ms
+
+TICK_MS_MAX = 50
+_NOBODY = -1
+"""The sender of a handover. It proves itself, and its link may prove nothing, so the core must not blame a server."""
+
+
+class ByzantineServer:
+    """A running server. It implements `LinkHandler` and `DomainHandler`.
+
+    Every input ends with `touch`, which schedules one flush for all inputs of a loop iteration.
+    """
+
+    domains: LocalDomains
+    booting: Booting
+    """These call back into the server, so `main` sets them afterwards."""
+
+    def __init__(
+        self,
+        config: Config,
+        core: ByzantineCore,
+        log: ServerLog,
+        keys: ServerKeys,
+        events: EventLog,
+        audit: AuditLog,
+        on_storage_failure: Callable[[Exception], None],
+    ) -> None:
+        """Start the log's worker. Nothing else happens before `begin`."""
+        self.config, self.core, self.log, self.keys, self.events, self.audit = config, core, log, keys, events, audit
+        context = core.replica.context
+        self.id = context.own
+        self.links = Links(self.id, context.epochs, keys.signer, self, self.record)
+        self.worker = StorageWorker(log.storage, self._on_written, on_storage_failure)
+        keys.attach(self.worker)
+        self.started_s = time.monotonic()
+        self.importing: Callable[[], dict[str, Any] | None] = lambda: None
+        """Returns the progress of a state import, for the status."""
+        self.is_running = self._is_flush_due = self._has_answered = False
+        self._loop = asyncio.get_running_loop()
+
+    def begin(self) -> None:
+        """Start the timer, and carry out the core's first output."""
+        self.is_running = True
+        self.flush()
+        self._on_epoch(self.core.replica.context.membership)
+        self._tick()
+
+    def halt(self) -> None:
+        """Stop carrying out the core's output, which may no longer be trustworthy."""
+        self.is_running = False
+        self.links.close()
+
+    def record(self, kind: str, /, **data: Any) -> None:
+        """Log an event, and audit it if it is of such a kind."""
+        self.audit.note(kind, data)
+        self.events.record(kind, **data)
+
+    # -- inputs ------------------------------------------------------------------------------------------------
+
+    def _tick(self) -> None:
+        if self.is_running:
+            self.core.on_timer(monotonic_ms())
+            self.touch()
+            self._loop.call_later(min(TICK_MS_MAX, self.config.timeouts.heartbeat_ms / 2) / 1000, self._tick)
+
+    def _on_written(self, token: int, _duration_ms: float) -> None:
+        self.core.on_persisted(token, monotonic_ms())
+        self.flush()
+
+    def on_peer_message(self, server: int, message: PeerMessage) -> None:
+        """See `LinkHandler`."""
+        self.core.receive(server, message, monotonic_ms())
+
+    def on_client_message(self, client: str, message: ToServer) -> None:
+        """See `LinkHandler`."""
+        if objection := self.core.on_client(client, message, monotonic_ms()):
+            self.links.shut_out(client, objection)
+
+    def on_handover(self, handover: Handover) -> None:
+        """See `LinkHandler`."""
+        self.core.receive(_NOBODY, handover, monotonic_ms())
+
+    def on_domain_linked(self, domain: DomainId, hello: WrapperHello) -> None:
+        """See `DomainHandler`."""
+        self.log.marks.end_import()
+        self.core.on_domain_linked(domain, hello, monotonic_ms())
+        self.touch()
+
+    def on_domain_frames(self, domain: DomainId, frames: Sequence[FromWrapper]) -> None:
+        """See `DomainHandler`."""
+        self.core.on_domain_frames(domain, frames, monotonic_ms())
+        self.touch()
+
+    def on_domain_gone(self, domain: DomainId, reason: str) -> None:
+        """See `DomainHandler`."""
+        self.core.on_domain_gone(domain, reason, monotonic_ms())
+        self.touch()
+
+    def on_power_done(self, domain: DomainId, action: PowerAction) -> None:
+        """See `DomainHandler`."""
+        self.core.on_power_done(domain, action, monotonic_ms())
+        self.touch()
+
+    def on_domain_event(self, kind: str, domain: DomainId, **data: Any) -> None:
+        """See `DomainHandler`."""
+        self.record(kind, domain=domain, **data)
+
+    async def observe(self) -> None:
+        """Refresh `domains.observed`."""
+        try:
+            await self.domains.observe()
+        except (HypervisorError, OSError) as error:
+            self.record("hypervisor_failed", reason=str(error))
+
+    # -- output ------------------------------------------------------------------------------------------------
+
+    def touch(self) -> None:
+        """Schedule a flush."""
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self._flush_if_due)
+
+    def _flush_if_due(self) -> None:
+        if self._is_flush_due:
+            self.flush()
+
+    def flush(self) -> None:
+        """Carry out the core's pending output."""
+        self._is_flush_due = False
+        if not self.is_running:
+            return
+        output = self.core.take_output()
+        if output.token is not None:
+            self.worker.submit(tuple(output.writes), output.token)
+        self.links.follow_epoch()
+        self._send(output)
+        for domain, frame in output.frames:
+            self.domains.send(domain, frame)
+        self._run_domains(output)
+        for kind, data in output.events:
+            self.record(kind, **data)
+        if output.membership is not None:
+            self._on_epoch(output.membership)
+
+    def _send(self, output: Output) -> None:
+        links = self.links
+        for server, message in output.sends:
+            links.send(client_name_of(server), message)
+        for server in output.offenders:
+            links.shut_out(client_name_of(server), "it sent a message that no correct server sends")
+        if output.replies and not self._has_answered:
+            mark_served(CellPaths.of(self.config).state_dir)
+            self._has_answered = True
+        for client, reply in output.replies:
+            links.send(client, reply)
+        links.flush()
+
+    def _run_domains(self, output: Output) -> None:
+        for domain, action in output.power:
+            if action is PowerAction.DESTROY:
+                self.booting.wanted.discard(domain)
+            self.domains.power(domain, action)
+        for boot in output.boots:
+            self.booting.wanted.add(boot.domain)
+            self.domains.spawn(self._boot(boot))
+        for discard in output.discards:
+            self.domains.spawn(self.booting.discard(discard))
+
+    async def _boot(self, boot: Boot) -> None:
+        if (objection := await self.booting.boot(boot)) and boot.domain in self.booting.wanted:
+            self.on_domain_gone(boot.domain, f"{BOOT_FAILED_PREFIX}: {objection}")
+
+    def _on_epoch(self, membership: Membership) -> None:
+        self.keys.on_epoch(membership)
+        key = membership.server_keys.get(self.id)
+        if key is not None and not self.keys.signer.can_sign(key):
+            reason = self.log.marks.former_reason or self.log.loss or "its log or its key is missing"
+            text = f"this server must not vote, because {reason}; run `spare keys refresh s{self.id}`"
+            self.record("memory_lost", reason=reason, text=text)
