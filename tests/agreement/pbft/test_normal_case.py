@@ -213,13 +213,11 @@ def test_conflicting_votes_are_reported_once_with_both_signatures() -> None:
 
 def test_a_proposal_that_proves_an_equivocation_gets_no_vote_in_the_next_view() -> None:
     """The proof may complete the quorum for the next view, in which only a `NewView` decides what gets a vote."""
-    cell = Cell(membership_of([1, 1, 2, 1, 2]))
+    cell = Cell(membership_of([2, 1, 2]))
     faulty = FaultyServer(cell, 0)
-    cell.isolated = {1, 3, 4}
-    cell[2].receive(4, faulty.status(wanted_view=1))
+    faulty.send(faulty.status(wanted_view=1), [2])
     faulty.send(faulty.vote(Prepare, bytes(32)), [2])
     faulty.send(faulty.proposal(faulty.batch(b"x")), [2])
-    faulty.send(faulty.status(wanted_view=1), [2])
     cell.run(TICK_MS)
     assert cell[2].context.view == 1
     assert {vote.view for vote in cell.messages(Prepare, sender=2)} == {0}

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from agreement.pbft.messages import (
     EMPTY_BATCH,
+    Certificate,
     Checkpoint,
     Commit,
     Forward,
@@ -189,6 +190,16 @@ def test_an_invalid_new_view_is_refused(flaw: str) -> None:
     faulty.send(replace(message, changes=message.changes[::-1]) if flaw == "altered" else message)
     assert cell.each("has_begun") == [flaw == "none"] * 3
     assert len(cell[0].reported(Misbehaved)) == (flaw != "none")
+
+
+@pytest.mark.parametrize(("view", "slot", "is_valid"), [(0, 8, True), (0, 9, False), (1, 8, False)])
+def test_a_prepared_certificate_must_be_of_a_lower_view_and_in_the_window(view: int, slot: int, is_valid: bool) -> None:
+    cell = Cell()
+    signers = [FaultyServer(cell, server) for server in (1, 2, 3)]
+    votes = tuple((one.own, one.vote(Prepare, bytes(32), view, slot).signature) for one in signers)
+    changes = [one.view_change(1, Certificate(view, slot, bytes(32), votes)) for one in signers]
+    signers[0].send(signers[0].new_view(1, changes))
+    assert cell[0].context.view == is_valid
 
 
 def test_only_the_first_new_view_of_a_view_counts_even_after_a_restart() -> None:
