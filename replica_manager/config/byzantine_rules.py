@@ -11,6 +11,7 @@ from replica_manager.config.findings import Report
 from replica_manager.config.member_addresses import framed_address, public_address
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config
+from replica_manager.config.tuning import ByzantineSection
 from replica_manager.protocol.addresses import Address, parse_address
 
 REQUEST_BYTES_LIMIT = 7 * 1024 * 1024
@@ -87,7 +88,8 @@ def proxy_address(config: Config) -> tuple[Address, bool]:
 def check_byzantine(config: Config, report: Report) -> None:
     """Report settings that contradict the mode, or that it does not read."""
     if not config.cell.is_byzantine:
-        for path in filter(report.is_given, (SERVERS, ("byzantine",))):
+        given = {SERVERS: bool(config.cell.servers), ("byzantine",): config.byzantine != ByzantineSection()}
+        for path in filter(given.get, given):
             report.error(path, 'applies only to mode = "pbft" and mode = "rebft"', "remove it", uses=(MODE,))
         return
     _refuse_witnesses(config, report)

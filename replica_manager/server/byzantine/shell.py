@@ -60,6 +60,8 @@ class ByzantineServer:
         self.links = Links(self.id, context.epochs, keys.signer, self, self.record)
         self.worker = StorageWorker(log.storage, self._on_written, on_storage_failure)
         keys.attach(self.worker)
+        self.service = ""
+        """The name of the service, as the newest domain reports it."""
         self.started_s = time.monotonic()
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
         """Returns the progress of a state import, for the status."""
@@ -110,6 +112,7 @@ class ByzantineServer:
 
     def on_domain_linked(self, domain: DomainId, hello: WrapperHello) -> None:
         """See `DomainHandler`."""
+        self.service = hello.service
         self.log.marks.end_import()
         self.core.on_domain_linked(domain, hello, monotonic_ms())
         self.touch()

@@ -153,8 +153,7 @@ def test_a_leader_replays_the_view_changes_of_an_earlier_view() -> None:
     cell = Cell()
     faulty = FaultyServer(cell, 2)
     cell.loses = lambda packet: (
-        (isinstance(packet.message, PrePrepare)
-        and packet.sender == 0)
+        (isinstance(packet.message, PrePrepare) and packet.sender == 0)
         or (isinstance(packet.message, Commit) and packet.receiver != 3)
     )
     cell.submit(b"x")

@@ -1,0 +1,99 @@
+"""The configuration of the modes `pbft` and `rebft`."""
+
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from replica_manager.cli.root import spare
+from replica_manager.config.byzantine_rules import UNUSED_KEYS, Tolerance, proxy_address, tolerance_of, weights_of
+from replica_manager.config.loader import examine, load
+from replica_manager.config.schema import RENAMED_KEYS
+
+REST = '[hypervisor]\ndriver = "subprocess"\nisolation = "none"\n[service]\ncommand = ["env", "{channel}"]\n'
+
+
+def write(directory: Path, lines: str = "", mode: str = "rebft") -> Path:
+    """Write a file that has `lines` at the end of [cell]."""
+    path = directory / "spare.toml"
+    path.write_text(f'{REST}[cell]\nname = "shop"\nmode = "{mode}"\nnetwork = "loopback"\n{lines}\n')
+    return path
+
+
+def servers(*ids: int) -> str:
+    return "".join(f"[[server]]\nid = {one}\n" for one in ids)
+
+
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+@pytest.mark.parametrize("f", [1, 2, 5])
+def test_the_mode_alone_gives_3f_plus_1_servers_and_no_witness(tmp_path: Path, mode: str, f: int) -> None:
+    config, report = examine(write(tmp_path, f"f = {f}", mode))
+    assert (report.findings, len(config.server), config.witness) == ([], 3 * f + 1, [])
+    assert tolerance_of(config) == Tolerance(f, f, 2 * f + 1, 3 * f + 1)
+
+
+def test_five_weighted_servers_tolerate_one_fault_with_a_quorum_of_three(tmp_path: Path) -> None:
+    config, report = examine(write(tmp_path, "servers = 5\n[byzantine]\nweights = [2, 2, 1, 1, 1]"))
+    assert (report.findings, tolerance_of(config)) == ([], Tolerance(1, 1, 5, 7))
+
+
+def test_ids_may_have_gaps_and_weights_follow_their_order(tmp_path: Path) -> None:
+    path = write(tmp_path, "servers = 5\n[byzantine]\nweights = [1, 1, 1, 1, 0]\n" + servers(7, 0, 1, 3, 4))
+    assert weights_of(load(path)) == {0: 1, 1: 1, 3: 1, 4: 1, 7: 0}
+
+
+@pytest.mark.parametrize(
+    ("lines", "severity", "path", "words"),
+    [
+        ("witnesses = 1", "error", "cell.witnesses", "neither witnesses nor fencing"),
+        ("[[witness]]\nid = 0", "error", "witness", "neither witnesses nor fencing"),
+        ('fencing = "local"', "error", "cell.fencing", "neither witnesses nor fencing"),
+        ("f = 6", "error", "cell.f", "at most 16"),
+        (servers(0, 1), "error", "server", "needs 4 [[server]] sections"),
+        ("servers = 1", "error", "cell.servers", "more than 1 servers"),
+        ("servers = 3", "warning", "cell.servers", "1 can stop it"),
+        ("[byzantine]\nweights = [1, 1]", "error", "byzantine.weights", "2 weights for 4 servers"),
+        ("[byzantine]\nweights = [5, 1, 1, 1]", "warning", "byzantine.weights", "1 can stop it"),
+        ("[byzantine]\nweights = [1, 1, -1, 1]", "error", "byzantine.weights[2]", "from 0 to 1000"),
+        ("[byzantine]\nweights = 1", "error", "byzantine.weights", "a list of integers"),
+        ("[byzantine]\nclients = []", "error", "byzantine.clients", "1 to 64 clients"),
+        ('[byzantine]\nclients = ["a", "a"]', "error", "byzantine.clients", "listed twice"),
+        ('[byzantine]\nclients = ["s1"]', "error", "byzantine.clients", "not a valid name"),
+        ('[byzantine]\nclients = ["operator"]', "error", "byzantine.clients", "not a valid name"),
+        ('[byzantine]\nclients = ["../a"]', "error", "byzantine.clients", "not a valid name"),
+        ('[byzantine]\nproxy_address = "80"', "error", "byzantine.proxy_address", "80"),
+        ("[byzantine]\nfast_reads = true", "error", "byzantine.fast_reads", "unknown key"),
+        ("extra_active = 1", "warning", "cell.extra_active", "has no effect"),
+        ("[limits]\nrequest_bytes_max = 8000000", "warning", "limits.request_bytes_max", "above 7340032"),
+    ],
+)
+def test_a_setting_that_does_not_fit_is_reported_once(
+    tmp_path: Path, lines: str, severity: str, path: str, words: str
+) -> None:
+    (finding,) = examine(write(tmp_path, lines))[1].findings
+    assert (finding.severity, finding.path) == (severity, path)
+    assert words in finding.message
+
+
+@pytest.mark.parametrize("lines", ["servers = 4", "[byzantine]\ncalm_slots = 5"])
+def test_another_mode_refuses_the_settings(tmp_path: Path, lines: str) -> None:
+    (finding,) = examine(write(tmp_path, lines, "spare"))[1].findings
+    assert (finding.severity, "applies only to" in finding.message) == ("error", True)
+
+
+def test_every_unused_key_exists(tmp_path: Path) -> None:
+    config = load(write(tmp_path))
+    for section, keys in UNUSED_KEYS.items():
+        assert set(keys.split()) <= {*getattr(config, section).__struct_fields__, *RENAMED_KEYS.values()}
+
+
+def test_the_proxy_takes_over_the_published_address(tmp_path: Path) -> None:
+    path = write(tmp_path, servers(0, 1, 2, 3) + 'publish = "127.0.0.1:8080"')
+    assert proxy_address(load(path))[0].text == "127.0.0.1:8080"
+
+
+def test_cell_check_prints_what_is_tolerated(tmp_path: Path) -> None:
+    words = ["cell", "check", "-c", str(write(tmp_path, "servers = 3"))]
+    assert "1 for safety, 0 for liveness" in CliRunner().invoke(spare, words).stdout
+    assert json.loads(CliRunner().invoke(spare, [*words, "-o", "json"]).stdout)["tolerance"]["liveness"] == 0

@@ -1,0 +1,283 @@
+"""The links of one server on loopback, with the test at the other end of each."""
+
+import asyncio
+import contextlib
+import functools
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from agreement.identifiers import MemberId
+from agreement.pbft.certificates import Signatures, statement
+from agreement.pbft.epochs import Epochs
+from agreement.pbft.membership import Membership, Server, Value
+from agreement.pbft.messages import AgreementState, Certificate, Fetch, Handover, Kind, Request
+from replica_manager.admin.connections import client_context
+from replica_manager.byzantine.client_messages import Submit
+from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, LinkProof, frame_of, prove
+from replica_manager.byzantine.messages import PeerMessage, StateFetched
+from replica_manager.byzantine.signing import Ed25519Signer
+from replica_manager.config.byzantine_rules import client_port
+from replica_manager.config.key_files import member_files
+from replica_manager.config.member_addresses import private_addresses
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.signing_files import client_certificate, read_membership, read_secrets
+from replica_manager.lab.loopback_ports import free_port
+from replica_manager.server.byzantine.link import READ_AHEAD_BYTES
+from replica_manager.server.byzantine.links import CLIENT_QUEUE_BYTES_MAX, Links
+from replica_manager.server.byzantine.ports import Ports
+from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.peers.connection import READ_BUFFER_BYTES
+from replica_manager.system import event_loop
+from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
+
+pytestmark = pytest.mark.slow
+TIMEOUT_S = 60.0
+
+
+class End:
+    """The test's end of a link."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader, self.writer = reader, writer
+        self.binding: bytes = writer.get_extra_info("ssl_object").get_channel_binding()
+
+    def send(self, *messages: Value) -> None:
+        self.writer.write(b"".join(map(frame_of, messages)))
+
+    async def receive(self) -> Any:
+        (length,) = LENGTH.unpack(await self.reader.readexactly(LENGTH.size))
+        return msgspec.msgpack.decode(await self.reader.readexactly(length), type=LinkProof | PeerMessage)
+
+    async def closed(self) -> None:
+        with contextlib.suppress(OSError):
+            await self.reader.read()
+
+
+class Bench:
+    """The ports of the servers that a test opens. It is their `LinkHandler`."""
+
+    def __init__(self, directory: Path, stack: contextlib.AsyncExitStack) -> None:
+        self.config, self._stack = keyed_config(directory), stack
+        self._keys = CellPaths.of(self.config).keys
+        self.first = read_membership(self._keys)
+        names = self.first.client_keys
+        self.signer = Ed25519Signer(secret for name in names for secret in read_secrets(self._keys, name))
+        self.epochs = Epochs(self.first, Signatures(self.signer))
+        self.received: list[tuple[int | str, object]] = []
+        self.events: list[tuple[str, dict[str, Any]]] = []
+        self.cost_s = 0.0
+        self.lifecycle = Lifecycle(self._record, 0)
+
+    async def open(self, server: int, config: Any = None) -> Links:
+        links = Links(server, self.epochs, self.signer, self, self._record)
+        await Ports(config or self.config, server, links, self.lifecycle, self._record).open(self._stack)
+        self.links = links
+        return links
+
+    def _record(self, kind: str, **data: Any) -> None:
+        self.events.append((kind, data))
+
+    def logged(self, kind: str, field: str) -> list[Any]:
+        return [data[field] for one, data in self.events if one == kind]
+
+    def on_peer_message(self, server: int | str, message: object) -> None:
+        self.received.append((server, message))
+        if self.cost_s:
+            time.sleep(self.cost_s)
+
+    def on_client_message(self, client: str, message: object) -> None:
+        self.on_peer_message(client, message)
+
+    def on_handover(self, handover: Handover) -> None:
+        self.epochs.accept(handover)
+
+    def flush(self) -> None:
+        self.links.flush()
+
+    async def dial(self, name: str) -> End:
+        """Connect to server 0 with the certificate of `name`."""
+        if name in ("proxy", "other"):
+            certificate = key = client_certificate(self._keys, name)
+            address = client_port(self.config, 0)
+        else:
+            files = member_files(self._keys, MemberId.server(int(name[1:])))
+            certificate, key, address = files.certificate, files.key, private_addresses(self.config)[MemberId.server(0)]
+        context = client_context(certificate, key, self._keys / "authority.crt")
+        end = End(*await asyncio.open_connection(*address, ssl=context))
+        self._stack.callback(end.writer.transport.abort)
+        return end
+
+    async def join(self, name: str, membership: Membership | None = None) -> End:
+        """Connect, send the proof of `name`, and check the server's."""
+        end = await self.dial(name)
+        end.send(prove(membership or self.first, self.signer, name, end.binding))
+        proof = await end.receive()
+        assert proof.is_valid(self.first, self.signer, end.binding)
+        return end
+
+    def replace_key(self, server: int) -> Handover:
+        """Return the handover to an epoch in which a server has a new key."""
+        servers = [*self.first.servers]
+        servers[server] = Server(server, self.signer.add(bytes([server]) * 32))
+        state = AgreementState(self.first.successor(servers=tuple(servers)), epoch_slot=1, slot=1)
+        data = statement(self.first, Kind.CHECKPOINT, 0, 1, state.digest)
+        signatures = tuple((one.id, self.signer.sign(one.key, data)) for one in self.first.servers)
+        return Handover(Certificate(0, 1, state.digest, signatures), state)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.002)
+
+
+def on_bench(test: Callable[[Bench], Awaitable[None]]) -> Callable[[Path], None]:
+    """Run a test against the open ports of server 0."""
+
+    async def run(directory: Path) -> None:
+        failures: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: failures.append(context))
+        async with asyncio.timeout(TIMEOUT_S), contextlib.AsyncExitStack() as stack:
+            bench = Bench(directory, stack)
+            await bench.open(0)
+            await test(bench)
+            bench.lifecycle.stop("")
+            await bench.lifecycle.wait()
+        await asyncio.sleep(0)
+        assert failures == []
+
+    @functools.wraps(test)
+    def wrapped(tmp_path: Path) -> None:
+        event_loop.run(run(tmp_path))
+
+    del wrapped.__wrapped__  # or pytest would look for a fixture `bench`
+    return wrapped
+
+
+@on_bench
+async def test_a_large_request_may_follow_the_proof_at_once(bench: Bench) -> None:
+    end, submit = await bench.dial("proxy"), Submit(Request("proxy", 0, 1, 0, (bytes(1_000_000),)))
+    end.send(prove(bench.first, bench.signer, "proxy", end.binding), submit)
+    await until(lambda: bench.received)
+    assert bench.received == [("proxy", submit)]
+
+
+@on_bench
+async def test_a_proof_from_another_session_is_refused_and_does_not_harm_its_owner(bench: Bench) -> None:
+    genuine = await bench.join("s1")
+    for certificate in ("s1", "s3"):
+        replayed = await bench.dial(certificate)
+        replayed.send(prove(bench.first, bench.signer, "s1", genuine.binding), Fetch(1))
+        await replayed.closed()
+    genuine.send(Fetch(2))
+    await until(lambda: bench.received)
+    assert (bench.received, bench.links.is_paused("s1")) == ([(1, Fetch(2))], False)
+
+
+@on_bench
+async def test_a_new_link_of_a_key_replaces_the_former(bench: Bench) -> None:
+    former = await bench.join("proxy")
+    await until(lambda: bench.links.clients)
+    await bench.join("proxy")
+    await former.closed()
+    assert bench.links.clients == ["proxy"]
+
+
+@on_bench
+async def test_a_replaced_key_gets_only_the_handover_and_replaces_no_link(bench: Bench) -> None:
+    stolen, handover = await bench.join("s3"), bench.replace_key(3)
+    await until(lambda: bench.links.is_up(3))
+    (await bench.join("s1")).send(handover)
+    assert await stolen.receive() == handover
+    assert not bench.links.is_up(3)
+    genuine = await bench.join("s3", handover.state.membership)
+    await until(lambda: bench.links.is_up(3))
+    again = await bench.join("s3")
+    assert await again.receive() == handover
+    await stolen.closed()
+    count = bench.links.counters.received_frame_count
+    again.send(Fetch(1))
+    genuine.send(Fetch(2))
+    await until(lambda: bench.links.counters.received_frame_count == count + 2)
+    bench.links.send("s3", Fetch(3))
+    bench.flush()
+    assert (bench.received, await genuine.receive()) == ([(3, Fetch(2))], Fetch(3))
+
+
+@on_bench
+async def test_a_key_of_the_next_epoch_counts_once_its_handover_has_come(bench: Bench) -> None:
+    handover = bench.replace_key(3)
+    end = await bench.join("s3", handover.state.membership)
+    end.send(Fetch(1), handover, Fetch(2))
+    assert (await end.receive()).epoch == 1
+    await until(lambda: bench.received)
+    assert bench.received == [(3, Fetch(2))]
+
+
+@on_bench
+async def test_each_violation_closes_the_link_and_doubles_the_pause(bench: Bench) -> None:
+    handover = bench.replace_key(3)
+    forged = replace(handover, certificate=replace(handover.certificate, signatures=()))
+    for violation in (LENGTH.pack(1) + b"\xc1", frame_of(forged)):
+        await until(lambda: not bench.links.is_paused("s1"))
+        end = await bench.join("s1")
+        end.writer.write(violation)
+        await end.closed()
+    assert (bench.logged("link_shut_out", "pause_s"), bench.epochs.handovers) == ([0.25, 0.5], [])
+    for _ in range(7):
+        bench.links._pauses["s1"] = (time.monotonic(), bench.links._pauses["s1"][1])
+        await bench.join("s1")
+        await until(lambda: bench.links.is_up(1))
+        bench.links.shut_out("s1", "")
+    await (await bench.join("s1")).closed()
+    assert (bench.logged("link_shut_out", "pause_s")[-1], bench.links.is_up(1)) == (60, False)
+
+
+@on_bench
+async def test_a_link_without_a_fitting_proof_cannot_send_much_or_take_another_role(bench: Bench) -> None:
+    silent, large, client = await bench.dial("s1"), await bench.dial("s2"), await bench.dial("proxy")
+    silent.send(Fetch(1))
+    large.writer.write(LENGTH.pack(UNPROVEN_FRAME_BYTES_MAX + 1))
+    client.send(prove(bench.first, bench.signer, "s3", client.binding))
+    await asyncio.gather(silent.closed(), large.closed(), client.closed())
+    assert (len(bench.logged("link_shut_out", "name")), bench.received) == (3, [])
+
+
+@on_bench
+async def test_floods_wait_in_the_network_while_others_get_their_turns(bench: Bench) -> None:
+    server, client, calm = await bench.join("s3"), await bench.join("other"), await bench.join("proxy")
+    submit, bench.cost_s = Submit(Request("proxy", 0, 1, 0, ())), 0.001
+    server.writer.write(frame_of(Fetch(1)) * 300_000)
+    client.writer.write(frame_of(submit) * 150_000)
+    await until(lambda: {sender for sender, _ in bench.received} == {3, "other"})
+    bench.received.clear()
+    calm.send(*[submit] * 10)
+    await until(lambda: Counter(sender for sender, _ in bench.received)["proxy"] == 10)
+    assert len(bench.received) < 500
+    assert max(len(link.session.plain) for link in bench.links.connections) < READ_AHEAD_BYTES + 2 * READ_BUFFER_BYTES
+
+
+@on_bench
+async def test_replies_to_a_client_that_does_not_read_are_dropped(bench: Bench) -> None:
+    await bench.join("proxy")
+    await until(lambda: bench.links.clients)
+    for index in range(40):
+        bench.links.send("proxy", StateFetched(bytes(32), index, data=bytes(1 << 20)))
+        bench.flush()
+    assert bench.links.client_counters.dropped_frame_count > 0
+    assert max(link.unsent_bytes for link in bench.links.connections) < CLIENT_QUEUE_BYTES_MAX + (2 << 20)
+
+
+@on_bench
+async def test_a_server_that_has_moved_is_found_through_the_file(bench: Bench) -> None:
+    config, address = bench.config, bench.config.server[0].private_address
+    stale = [replace(config.server[0], private_address=f"127.0.0.1:{free_port()}"), *config.server[1:]]
+    links = await bench.open(1, replace(config, server=stale))
+    await until(lambda: links.is_up(0))
+    assert bench.logged("peer_moved", "address") == [address]
