@@ -5,6 +5,7 @@ The same command goes on where it was interrupted; `--seed N` runs one seed and 
 
 import argparse
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from replica_manager.protocol.modes import BASELINES
@@ -29,13 +30,17 @@ def main() -> int:
         print(f"seed {options.seed}: {draw_options(options.seed, options.mode)}", flush=True)
         print(run_seed(options.seed, mode_name=options.mode))
         return 0
-    shown = _Shown(options.seeds)
+    return run_campaign(options.progress, options.first, options.seeds, run_seed, NAMED_EVENTS)
+
+
+def run_campaign(path: Path, first: int, count: int, simulate: campaign.Simulate, names: Sequence[str]) -> int:
+    """Run and report a campaign in which each of the named events must occur; return the exit code."""
     try:
-        progress = campaign.run(options.progress, options.first, options.seeds, shown)
+        progress = campaign.run(path, first, count, _Shown(count), simulate)
     except KeyboardInterrupt:
         print("\ninterrupted; the same command goes on", file=sys.stderr)
         return 130
-    return report(progress)
+    return report(progress, names)
 
 
 class _Shown:
@@ -61,12 +66,12 @@ class _Shown:
             print(line, flush=True)
 
 
-def report(progress: campaign.Progress) -> int:
+def report(progress: campaign.Progress, names: Sequence[str]) -> int:
     """Print what came of it; return the exit code."""
     print(f"\n{progress.done} seeds, {progress.failure_count} failed; CPU per seed: median {progress.median_cpu_ms} ms")
-    for kind, count in sorted(progress.events.items(), key=lambda row: (row[0] not in NAMED_EVENTS, row[0])):
+    for kind, count in sorted(progress.events.items(), key=lambda row: (row[0] not in names, row[0])):
         print(f"  {kind}: in {100 * count / progress.done:.1f} % of the seeds")
-    rare = progress.rare_events()
+    rare = progress.rare_events(names)
     if rare:
         print(f"occurred in fewer than {100 * LEAST_SHARE:.0f} % of the seeds: {', '.join(rare)}")
     return 1 if progress.failure_count or rare else 0

@@ -8,11 +8,12 @@ import multiprocessing
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tests.simulation.cell.named_events import LEAST_SHARE, NAMED_EVENTS
 from tests.simulation.cell.run import run_seed
@@ -24,6 +25,8 @@ SAVE_S = 2.0
 FAILURES_KEPT = 100
 CHUNK = 5
 """Seeds handed to a process at a time."""
+Simulate = Callable[[int], dict[str, Any]]
+"""Runs one seed, and returns at least its `events`."""
 
 
 class SeedResult(NamedTuple):
@@ -67,10 +70,10 @@ class Progress:
         """CPU time of a seed in the middle."""
         return sorted(self.cpu_ms)[len(self.cpu_ms) // 2] if self.cpu_ms else 0
 
-    def rare_events(self) -> list[str]:
+    def rare_events(self, names: Sequence[str] = NAMED_EVENTS) -> list[str]:
         """Return the named events that occurred in too few seeds."""
         least = LEAST_SHARE * self.done
-        return [name for name in NAMED_EVENTS if self.events.get(name, 0) < least]
+        return [name for name in names if self.events.get(name, 0) < least]
 
 
 def tree_digest(root: Path = ROOT) -> str:
@@ -99,19 +102,21 @@ def save(path: Path, progress: Progress) -> None:
     unfinished.replace(path)
 
 
-def run_one(seed: int) -> SeedResult:
+def run_one(seed: int, simulate: Simulate = run_seed) -> SeedResult:
     """Run one seed; a failure is part of the result, so that it does not hide the others'."""
     started_s = time.process_time()
     events: list[str] = []
     failure = ""
     try:
-        events = list(run_seed(seed)["events"])
+        events = list(simulate(seed)["events"])
     except Exception as error:  # noqa: BLE001  # a supervisor of seeds
         failure = f"{error!r}\n  {' '.join(getattr(error, '__notes__', ()))}"
     return SeedResult(seed, events, 1000 * (time.process_time() - started_s), failure)
 
 
-def run(path: Path, first: int, count: int, on_progress: Callable[[Progress, float], None]) -> Progress:
+def run(
+    path: Path, first: int, count: int, on_progress: Callable[[Progress, float], None], simulate: Simulate = run_seed
+) -> Progress:
     """Run what is missing of the seeds `first` to `first + count`.
 
     Args:
@@ -119,12 +124,13 @@ def run(path: Path, first: int, count: int, on_progress: Callable[[Progress, flo
         first: the first seed.
         count: how many.
         on_progress: called after each seed with what is done and the seconds that are left, as far as can be seen.
+        simulate: the simulator; by default that of SPARE cells.
     """
     progress = load(path, tree_digest(), first)
     started_s, done_before = time.monotonic(), progress.done
     saved_s = started_s
     try:
-        for result in _results(range(first + progress.done, first + count)):
+        for result in _results(range(first + progress.done, first + count), simulate):
             progress.add(result)
             now_s = time.monotonic()
             left_s = (now_s - started_s) / (progress.done - done_before) * (count - progress.done)
@@ -137,9 +143,9 @@ def run(path: Path, first: int, count: int, on_progress: Callable[[Progress, flo
     return progress
 
 
-def _results(seeds: range) -> Iterator[SeedResult]:
+def _results(seeds: range, simulate: Simulate) -> Iterator[SeedResult]:
     processes = min(2, os.cpu_count() or 1)
     if not seeds:
         return
     with multiprocessing.get_context("spawn").Pool(processes) as pool:
-        yield from pool.imap(run_one, seeds, CHUNK)
+        yield from pool.imap(partial(run_one, simulate=simulate), seeds, CHUNK)
